@@ -16,7 +16,7 @@ from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import InboundEvent
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.consumers.sql.inbox import Inbox
+from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
 from zzol_relay.consumers.sql.savepoints import send_to_driver
 from zzol_relay.core.telemetry import ConsumerFailed
 
@@ -29,33 +29,41 @@ def statements_so_far(connection):
 
 
 @ON_MYSQLDB_TOO
-def test_the_inbox_needs_four_statements_for_a_batch_of_any_size(engine):
-    books = Inbox(Tables("zzol_", None), "billing")
-    for numbers in (range(1, 3), range(3, 51)):
+def test_the_inbox_needs_four_statements_for_a_page_of_any_size(engine):
+    statements = Inbox(Tables("zzol_", None), "billing")
+    for channels, numbers in (("A", range(1, 3)), ("ABCD", range(3, 15))):
+        lanes = [f"orders:{channel}" for channel in channels]
         events = [
-            InboundEvent(channel="orders:A", type="paid", sequence=number, event_id=uuid.uuid4(), entry_id="1-0")
+            InboundEvent(channel=lane, type="paid", sequence=number, event_id=uuid.uuid4(), entry_id="1-0")
+            for lane in lanes
             for number in numbers
         ]
         with engine.begin() as connection:
             before = statements_so_far(connection)
-            with books.enter(connection, "orders:A", [each.event_id for each in events]) as progress:
-                assert progress.last == numbers[0] - 1
-                for each in events:
-                    progress.note(each, "applied")
-                progress.last = numbers[-1]
+            books = OpenBooks()
+            statements.open(connection, books, lanes, [each.event_id for each in events])
+            assert books.lanes["orders:A"].last == numbers[0] - 1
+            for each in events:
+                books.lanes[each.channel].note(each, "applied")
+            for place, lane in enumerate(lanes):
+                books.lanes[lane].last = numbers[-1] + place
+            statements.close(connection, books)
             assert statements_so_far(connection) - before - 1 == 4
     assert inbox(engine) == {"applied": 50}
+    assert column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint ORDER BY channel") == [14, 15, 16, 17]
 
 
-def test_an_event_is_noted_with_the_time_at_which_its_batch_ends(engine):
-    books = Inbox(Tables("zzol_", None), "billing")
+def test_an_event_is_noted_with_the_time_at_which_its_transaction_ends(engine):
+    statements, books = Inbox(Tables("zzol_", None), "billing"), OpenBooks()
     paid = InboundEvent(channel="orders:A", type="paid", event_id=uuid.uuid4(), entry_id="1-0")
-    with engine.begin() as connection, books.enter(connection, "orders:A", [paid.event_id]) as progress:
+    with engine.begin() as connection:
+        statements.open(connection, books, ["orders:A"], [paid.event_id])
         connection.execute(text("DO SLEEP(0.05)"))
-        progress.note(paid, "applied")
+        books.lanes["orders:A"].note(paid, "applied")
+        statements.close(connection, books)
     (noted,) = column(engine, "SELECT processed_at FROM zzol_inbox_event")
     (now,) = column(engine, "SELECT UTC_TIMESTAMP(6)")
-    assert progress.entered + timedelta(seconds=0.04) < noted <= now
+    assert books.lanes["orders:A"].entered + timedelta(seconds=0.04) < noted <= now
 
 
 @ON_ONE_DATABASE

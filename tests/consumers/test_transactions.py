@@ -34,7 +34,7 @@ class Effect(Base):
 
 @pytest.fixture(autouse=True)
 def whole_batches(monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.transaction._TURN", 60.0, raising=False)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TURN", 60.0, raising=False)
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ def test_only_the_event_that_failed_runs_again(error, engine, handle_all, effect
 
 @ON_ONE_DATABASE
 def test_an_entry_that_is_no_event_repeats_no_handler(start_consumer, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.execution._SHARED_TIME", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.execution.SHARED_TIME", 60.0)
     calls = []
     add_numbers(redis_client, "A", [1, 2])
     add_numbers(redis_client, "B", [3])

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from tests.support.databases import TABLES
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Stream
-from zzol_relay.consumers.sql.inbox import Inbox
+from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
 
 ORDERS = Stream(name="orders", groups=True)
 KEY = "zzol:{orders:0}"
@@ -66,9 +66,9 @@ def write(session: Session, event: InboundEvent) -> None:
 
 def hold(connection: Any, *channels: str) -> None:
     """Lock checkpoints as a consumer does, until the transaction of ``connection`` ends."""
-    for channel in channels:
-        with Inbox(TABLES, "billing").enter(connection, f"orders:{channel}", [uuid.uuid4()]):
-            pass
+    books = OpenBooks()
+    Inbox(TABLES, "billing").open(connection, books, [f"orders:{channel}" for channel in channels], [uuid.uuid4()])
+    assert len(books.lanes) == len(channels)
 
 
 def sees_later_commits(connection: Any, engine: Engine) -> bool:

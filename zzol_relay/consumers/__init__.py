@@ -8,13 +8,15 @@ An entry's way from Redis to the commit of your handler, file by file:
 1. ``consumer``: what you declared with ``@relay.consumer(...)``. ``consumers`` starts and stops them all.
 2. ``shard_reader``: reads the entries of one shard. Only one process reads a shard at a time.
 3. ``lanes``: queues the entries. The entries of a channel stay in order in one lane.
-4. ``runner``: takes lanes, has them handled, and acknowledges their entries after the commit.
+4. ``runner``: takes a page of lanes, has it handled, and acknowledges its entries after the commit. ``pages`` decides
+   how many lanes a page has, and when the shards are read.
 5. ``execution``: runs the transaction, and decides what happens to entries that fail.
-6. ``transaction``: checks the inbox, calls your handler and updates the inbox, all in one transaction.
-7. ``sequence_check``: decides whether an event is applied, ignored, or waits for an earlier one.
-8. ``savepoint``: undoes a handler that fails, and notices if the transaction has ended under it. ``sessions`` has
-   the session that a handler gets, and ``sharing`` decides whether the next handler may have it too. ``mistakes``
-   recognizes a handler whose work never runs, and warns of skipped versions. ``watch`` keeps its span.
+6. ``transaction``: locks and reads the books of the page, follows the plan, and writes the books.
+7. ``plan``: decides which events are applied, ignored, or wait for an earlier one. ``sequence_check`` has its rules.
+8. ``handler_calls``: calls your handler. ``savepoint`` undoes one that fails, and notices if the transaction has ended
+   under it. ``sessions`` has the session that a handler gets, and ``sharing`` decides whether the next handler may
+   have it too. ``mistakes`` recognizes a handler whose work never runs, and warns of skipped versions. ``watch`` keeps
+   its span.
 
 ``webhooks`` has the consumers that send their events to a URL.
 

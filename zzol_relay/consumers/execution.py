@@ -1,6 +1,6 @@
 """Runs a consumer's transactions, and decides what happens to entries that fail.
 
-``def`` handlers run on threads, ``async def`` handlers on the event loop; the code around them is the same. Lanes share
+``def`` handlers run on threads, ``async def`` handlers on the event loop; the code around them is the same. Pages share
 a transaction as long as they are fast. If a handler fails, the entries before it are committed. If the whole
 transaction fails, each entry is tried in one of its own, so that only the entry that is to blame is charged.
 
@@ -54,8 +54,10 @@ from zzol_relay.base.telemetry import ConsumerDeadLettered, Observer
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.failure_notes import FailureNotes, is_unavailable
+from zzol_relay.consumers.handler_calls import HandlerCalls, OutOfOrderError, keep_thread_alive
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.mistakes import ResultCheck
+from zzol_relay.consumers.pages import SHARED_TIME, PageSize, Taken
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.replays import WaitingReplays
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
@@ -64,9 +66,7 @@ from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.transaction import (
-    OutOfOrderError,
     Transaction,
-    keep_thread_alive,
     received_again,
 )
 from zzol_relay.consumers.watch import SpanOf, Watch
@@ -75,11 +75,6 @@ T = TypeVar("T")
 
 _log = get_logger("zzol_relay.consumer")
 
-_SHARED_TIME = 0.05
-"""Seconds after which no further lane joins a transaction. Only lanes that are ready join; it never waits for one.
-
-Four busy threads share one interpreter, so each gets a quarter of this time: enough for a few dozen small handlers.
-With less, most transactions would have one lane. With more, handlers would keep their rows locked for longer."""
 _FIRST_ALONE = 2
 """The first delivery that can be noted beforehand, and made alone. The one before it only says that it was read."""
 _DEADLOCKS = 5
@@ -144,8 +139,7 @@ class Execution:
         self._results = ResultCheck(consumer)
         self._shares = not consumer.own_transaction
         self.waiting_replays = WaitingReplays()
-        self.width = settings.consumer_batch if self._shares else 1
-        """How many entries of a lane are worth taking. Each is decoded and looked up, even if its turn never comes."""
+        self.page_size = PageSize(settings.consumer_batch, shares=self._shares)
         self._warned_of_commit = False
 
     @property
@@ -164,24 +158,25 @@ class Execution:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def run(self, first: Batch) -> list[BatchResult]:
-        """Handle a batch, and other lanes with it. Everything in the results is committed."""
-        batches = [first]
-        results = await self._run(batches)
-        for batch, result in zip(batches, results, strict=True):
+    async def run(self, taken: Taken) -> list[BatchResult]:
+        """Handle a page, and further ones with it. Everything in the results is committed.
+
+        Each lane that has begun gets a result.
+        """
+        results = await self._run(taken)
+        for batch, result in zip(taken.begun, results, strict=True):
             result.refund_rest(batch)
         return results
 
-    async def _run(self, batches: list[Batch]) -> list[BatchResult]:
-        """Adds the lanes that join to ``batches``, and returns a result for each."""
+    async def _run(self, taken: Taken) -> list[BatchResult]:
         failures: list[tuple[Received, Exception]] = []
         watch = Watch(self._span_of)
         try:
-            results = await self._in_transaction(functools.partial(self._handle, batches, failures), watch)
+            results = await self._in_transaction(functools.partial(self._handle, taken, failures), watch)
         except _NothingToCommitError:
-            results = [BatchResult(batch) for batch in batches]
+            results = [BatchResult(batch) for batch in taken.begun]
         except Exception as error:
-            return await self._after_rollback(batches, error, has_begun=watch.has_begun)
+            return await self._after_rollback(taken, error, has_begun=watch.has_begun)
         for result in results:
             if result.handled:
                 self._deadlocks.pop(result.batch.lane, None)
@@ -237,7 +232,7 @@ class Execution:
         loop = asyncio.get_running_loop()
         waiting = self.waiting_replays
 
-        def replay(transaction: Transaction) -> None:
+        def replay(transaction: Transaction[HandlerCalls]) -> None:
             name = self._consumer.name
             dead = self._books.dead_letters.next_replay(transaction.connection, name, passed_over, waiting.position)
             if dead is not None:
@@ -282,7 +277,7 @@ class Execution:
         self.waiting_replays.add(dead, pause, reason)
         return True
 
-    async def _in_transaction(self, work: Callable[[Transaction], T], watch: Watch | None = None) -> T:
+    async def _in_transaction(self, work: Callable[[Transaction[Any]], T], watch: Watch | None = None) -> T:
         watch = watch or Watch()
         handler = self._consumer.handler
         begin = self._consumer.begin
@@ -322,7 +317,7 @@ class Execution:
         self,
         session: Session,
         call_handler: Callable[[InboundEvent], object],
-        work: Callable[[Transaction], T],
+        work: Callable[[Transaction[Any]], T],
         watch: Watch,
     ) -> T:
         with watch, keep_thread_alive(), _hiding_parameters(), session.begin():
@@ -336,40 +331,35 @@ class Execution:
                     session.invalidate()
                 raise
 
-    def _work_in(self, scope: Scope, work: Callable[[Transaction], T], watch: Watch) -> T:
+    def _work_in(self, scope: Scope, work: Callable[[Transaction[HandlerCalls]], T], watch: Watch) -> T:
+        handlers = HandlerCalls(scope, self._books.inbox, self._results, watch, shares=self._shares)
+        transaction = Transaction(self._consumer, self._books, scope.connection, handlers)
         with _hiding_parameters():
-            return work(Transaction(self._consumer, self._books, scope, self._results, watch, shares=self._shares))
+            result = work(transaction)
+            transaction.finish()
+        return result
 
     def _handle(
-        self, batches: list[Batch], failures: list[tuple[Received, Exception]], transaction: Transaction
+        self, taken: Taken, failures: list[tuple[Received, Exception]], transaction: Transaction[HandlerCalls]
     ) -> list[BatchResult]:
-        """Handle the first batch, then batches of other lanes, which are added to ``batches``, for a short time.
+        """Handle the first page, and then pages of other lanes that are ready, for a short time.
 
-        If an entry of the last batch fails, it is added to ``failures``.
+        If an entry of the last lane fails, it is added to ``failures``.
         """
-        results = []
-        begun = time.monotonic()
-        batch: Batch | None = batches[0]
-        while batch is not None:
-            earlier_seconds = transaction.handler_seconds
-            first = batch.entries[0]
-            if batch.alone and first.deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
-                error = f"delivered {first.deliveries - 1} times and never finished: does its handler end the process?"
-                result = transaction.dead_letter(batch, error)
-                about = {"consumer": self._consumer.name, "entry_id": first.id, "stream_key": first.key}
-                _log.error("entry is a dead letter", extra={**about, "error": error})
-            else:
-                result = transaction.handle(batch, _RETRY_STOPPED, self._must_stop)
-            result.seconds = (transaction.handler_seconds - earlier_seconds) / max(1, result.counts["applied"])
-            results.append(result)
-            may_share = transaction.can_go_on and not batches[0].alone and time.monotonic() < begun + _SHARED_TIME
-            if not may_share or self._must_stop():
+        first = taken.begun[0]
+        if first.alone and first.entries[0].deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
+            return [self._give_up(first, transaction)]
+        handlers = transaction.handlers
+        size = self.page_size
+        results = self._handle_page(taken, transaction)
+        while not first.alone and not taken.ahead and self._may_share(taken, transaction):
+            page = self._lanes.take_page(size.lanes, most=size.width, joining=True)
+            if not page:
                 break
-            batch = self._lanes.take(joining=True, most=self.width)
-            if batch is not None:
-                batches.append(batch)
-        self._adapt_width(transaction, results[-1])
-        if transaction.was_committed and not self._warned_of_commit:
+            taken.add(page)
+            results += self._handle_page(taken, transaction)
+        size.after_transaction(len(results[-1].handled), needs_commit=handlers.needs_commit)
+        if handlers.was_committed and not self._warned_of_commit:
             self._warned_of_commit = True
             _log.warning(
                 "a handler ran a statement that commits, such as COMMIT or CREATE TABLE; remove it, or a crash can"
@@ -381,27 +371,62 @@ class Execution:
             _, failure = transaction.failure
             if isinstance(failure, StatementError):
                 failure.hide_parameters = True
-            if transaction.has_called_handler and not transaction.applied:
+            if handlers.has_begun and not handlers.applied:
                 raise _NothingToCommitError
-        transaction.finish()
         return results
+
+    def _handle_page(self, taken: Taken, transaction: Transaction[HandlerCalls]) -> list[BatchResult]:
+        """Handle the lanes of the last page that was taken, until its time is over or the transaction must end."""
+        handlers = transaction.handlers
+        page = transaction.decode(taken.page)
+        transaction.lock(page)
+        began = time.monotonic()
+        taken.ends = min(taken.ends, began + SHARED_TIME)
+        results: list[BatchResult] = []
+        for decoded in page:
+            if results:
+                if not self._may_share(taken, transaction):
+                    break
+                taken.begin_next()
+            earlier_seconds = handlers.seconds
+            result = transaction.handle(decoded, _RETRY_STOPPED, self._must_stop)
+            result.seconds = (handlers.seconds - earlier_seconds) / max(1, result.counts["applied"])
+            results.append(result)
+        # Ignored events and duplicates say nothing about the handler.
+        if handlers.has_begun:
+            per_handler = handlers.seconds / max(1, handlers.applied)
+            is_cut_short = handlers.needs_commit or transaction.failure is not None
+            self.page_size.after_page(len(results), time.monotonic() - began, per_handler, is_cut_short=is_cut_short)
+        return results
+
+    def _give_up(self, batch: Batch, transaction: Transaction[HandlerCalls]) -> BatchResult:
+        (received,) = batch.entries
+        error = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
+        result = transaction.dead_letter(batch, error)
+        about = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
+        _log.error("entry is a dead letter", extra={**about, "error": error})
+        return result
+
+    def _may_share(self, taken: Taken, transaction: Transaction[HandlerCalls]) -> bool:
+        """Whether one more lane may begin."""
+        return transaction.can_go_on and time.monotonic() < taken.ends and not self._must_stop()
 
     def _must_stop(self) -> bool:
         return self._lanes.is_closed or self._is_paused()
 
-    def _adapt_width(self, transaction: Transaction, last: BatchResult) -> None:
-        """If each handler needs a commit, lanes give one entry at a time. If the fifth has needed one, nine."""
-        wanted = 2 * len(last.handled) - 1 if transaction.needs_commit else 2 * self.width
-        self.width = min(wanted, self._settings.consumer_batch)
-
-    async def _after_rollback(self, batches: list[Batch], error: Exception, *, has_begun: bool) -> list[BatchResult]:
-        """Decide what happens to the batches of a transaction that failed as a whole. ``has_begun``: a handler has."""
+    async def _after_rollback(self, taken: Taken, error: Exception, *, has_begun: bool) -> list[BatchResult]:
+        """Decide what happens to the lanes of a transaction that failed as a whole. ``has_begun``: a handler has."""
         if isinstance(error, NotUndoneError):
             # The handlers before it run again. Once is enough.
             self._shares = False
-        if len(batches) == 1 and len(batches[0].entries) == 1:
+        batches = taken.begun
+        # Before the first handler, any lane of the page may be to blame.
+        is_only_entry = len(batches) == 1 and len(batches[0].entries) == 1 and (has_begun or not taken.ahead)
+        if is_only_entry:
             results = [await self._after_failure(batches[0], error, has_begun=has_begun)]
         else:
+            if has_begun:
+                self.page_size.stop_gathering()
             # Try each entry alone to find out which one is to blame.
             outage = repr(error) if is_unavailable(error) else ""
             results = [BatchResult(each, alone=True, outage=outage) for each in batches]
@@ -410,6 +435,7 @@ class Execution:
 
     def _may_repeat(self, name: str) -> bool:
         """Count a conflict with another transaction. False if there were so many that they count as an attempt."""
+        self.page_size.stop_gathering()
         count = self._deadlocks.get(name, 0) + 1
         self._deadlocks[name] = count
         # SQLite allows one writer. Another writer is not the entry's fault.
@@ -491,7 +517,7 @@ class Execution:
         _log.info("an event waits, as its handler has asked", extra={**about, "again_in": pause, "reason": reason})
         return BatchResult(batch, alone=True, retry_in=pause, waits_for=reason)
 
-    async def _record(self, batch: Batch, work: Callable[[Transaction], BatchResult]) -> BatchResult:
+    async def _record(self, batch: Batch, work: Callable[[Transaction[Any]], BatchResult]) -> BatchResult:
         """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
         try:
             return await self._in_transaction(work)

@@ -15,7 +15,8 @@ many lanes wait. A slow lane lets the others go first after half a second, when 
 A retry may hang as its failure did, so retries never get all workers. With four workers, three may run retries, and two
 of those may run retries of failures that were slow. A retry that finds no place waits like a lane with a delay.
 
-``take``, ``next_in`` and ``holds`` may be called on any thread, the other methods on the event loop only.
+``take``, ``take_page``, ``begin``, ``next_in`` and ``holds`` may be called on any thread, the other methods on the
+event loop only.
 """
 
 from __future__ import annotations
@@ -36,8 +37,10 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import MAX_CHANNEL
 from zzol_relay.consumers.redis.group import Received
 
-_SLOW = 0.01
+SLOW = 0.01
 """A lane whose handler took longer than this for an entry, in seconds, does not join the transaction of other lanes."""
+_FULL_PAGE = 100
+"""A page with so many entries takes no further lane."""
 _UNORDERED_LANES = 64
 _IDS_PER_ENTRY = 20
 """How many ids are kept for each entry that may be in memory."""
@@ -170,6 +173,8 @@ class _Lane:
     taken: int = 0
     """How many of its entries a transaction is handling."""
     taken_at: float = 0.0
+    is_ahead: bool = False
+    """It is in a page, and its turn has not come yet."""
     queued: bool = False
     delayed: bool = False
     """It waits for its time, or for a place among the retries."""
@@ -284,6 +289,8 @@ class Lanes:
             slots: list[_Slot] = []
             for lane in self._lanes.values():
                 busy = lane.taken if running is None else min(lane.taken, running)
+                if lane.is_ahead:
+                    busy = 0
                 slots += [*itertools.islice(lane.slots, busy, None), *lane.waiting]
         return [slot.received for slot in slots if slot.received.key == stream_key]
 
@@ -309,7 +316,7 @@ class Lanes:
                     batch = self._next_batch(lane, most)
                     redelivered = any(one.needs_counting for one in batch.entries)
                     retry = _retry_of(lane, batch)
-                    if joining and (retry or lane.seconds > _SLOW or lane.waiting or redelivered):
+                    if joining and (retry or lane.seconds > SLOW or lane.waiting or redelivered):
                         passed.append(lane)
                         continue
                     lane.queued = False
@@ -323,6 +330,36 @@ class Lanes:
                 return None
             finally:
                 self._queue.extendleft(reversed(passed))
+
+    def take_page(self, size: int, *, most: int, joining: bool = False) -> list[Batch]:
+        """``take`` up to ``size`` lanes. Call ``begin`` for each whose turn comes, and ``put_back`` for the others."""
+        first = self.take(joining=joining, most=most)
+        if first is None:
+            return []
+        page = [first]
+        entries = len(first.entries)
+        # The others would have to wait for its retry, or until Redis has noted its delivery.
+        is_shared = not first.alone and not any(one.needs_counting for one in first.entries)
+        while is_shared and len(page) < size and entries < _FULL_PAGE and self._lanes[first.lane].seconds <= SLOW:
+            batch = self.take(joining=True, most=most)
+            if batch is None:
+                break
+            self._lanes[batch.lane].is_ahead = True
+            page.append(batch)
+            entries += len(batch.entries)
+        return page
+
+    def begin(self, batch: Batch) -> None:
+        self._lanes[batch.lane].is_ahead = False
+
+    def put_back(self, batches: Sequence[Batch]) -> None:
+        """Return lanes whose turn has not come. They are the next to be taken."""
+        with self._lock:
+            for batch in reversed(batches):
+                lane = self._lanes[batch.lane]
+                lane.taken = 0
+                lane.is_ahead = False
+                self._settle(lane, goes_first=True)
 
     def give_back(self, result: BatchResult) -> None:
         """Return a lane after its batch was handled, or failed."""
@@ -571,7 +608,7 @@ class Lanes:
                 self._retrying.add(lane.name)
                 self._settle(lane)
 
-    def _settle(self, lane: _Lane) -> None:
+    def _settle(self, lane: _Lane, *, goes_first: bool = False) -> None:
         """After any change of a lane: queue it, ask for the entries that it needs, or remove it."""
         if not lane.slots and lane.name in self._retrying:
             self._retrying.remove(lane.name)
@@ -586,7 +623,10 @@ class Lanes:
             return
         if lane.slots and lane.slots[0].loaded and not lane.taken and not lane.queued:
             lane.queued = True
-            self._queue.append(lane)
+            if goes_first:
+                self._queue.appendleft(lane)
+            else:
+                self._queue.append(lane)
             self.ready.set()
         missing = self._missing(lane)
         if missing:

@@ -29,6 +29,7 @@ from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
 from zzol_relay.consumers.mistakes import SkippedVersions
+from zzol_relay.consumers.pages import Gathering, Taken
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.consumers.sql.groups import GroupStore
@@ -71,6 +72,8 @@ class ConsumerRunner:
         self._settings = settings
         self._observe = observe
         self._thread = OwnThreads("consumer-upkeep")
+        self._gathering = Gathering(execution.page_size)
+        self._watching = asyncio.Lock()
         # Tokens sort by age: the oldest member keeps its shards when others join.
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
         self._shards = tuple(
@@ -80,6 +83,7 @@ class ConsumerRunner:
                 number=number,
                 token=token,
                 lanes=lanes,
+                gathering=self._gathering,
                 wait_until_free=self._wait_until_free,
                 is_paused=self._is_paused,
                 settings=settings,
@@ -233,27 +237,37 @@ class ConsumerRunner:
         while self._is_paused():
             await asyncio.sleep(_PAUSE / 4)
 
+    async def _next_page(self) -> list[Batch]:
+        """Only one idle worker watches the lanes. Otherwise each entry would wake them all."""
+        size = self._execution.page_size
+        async with self._watching:
+            while True:
+                await self._gathering.wait_for_reads()
+                await self._wait_while_paused()
+                self._lanes.ready.clear()
+                page = self._lanes.take_page(size.lanes, most=size.width)
+                self._ask_for_entries()
+                if page:
+                    return page
+                await wait_for_event(self._lanes.ready, self._lanes.next_in())
+
     async def _work(self) -> None:
         while True:
-            await self._wait_while_paused()
-            self._lanes.ready.clear()
-            batch = self._lanes.take(most=self._execution.width)
-            self._ask_for_entries()
-            if batch is None:
-                await wait_for_event(self._lanes.ready, self._lanes.next_in())
-                continue
+            taken = Taken(self._lanes, await self._next_page())
             self._busy += 1
             self._progress.begin()
             waits_ended = self._waits_ended
             results = []
             try:
-                await self._count_redelivery(batch)
-                results = await self._execution.run(batch)
+                await self._count_redelivery(taken.begun[0])
+                results = await self._execution.run(taken)
                 await self._refund(results)
             except BaseException:
-                self._lanes.give_back(BatchResult(batch, retry_in=_PAUSE, alone=True))
+                for batch in taken.begun:
+                    self._lanes.give_back(BatchResult(batch, retry_in=_PAUSE, alone=True))
                 raise
             finally:
+                self._lanes.put_back(taken.ahead)
                 self._busy -= 1
                 self._progress.end(has_progressed=any(not result.outage and not result.held for result in results))
                 self._batch_done.set()

@@ -28,6 +28,10 @@ class Decision(StrEnum):
     """A replayed event that is stale, and the consumer declared ``on_replay="decline"``."""
     WAIT = "wait"
     """An earlier event is missing and may still come."""
+    BLOCKED = "blocked"
+    """An earlier event is a dead letter, and the consumer declared ``on_dead_letter="block"``."""
+    IGNORED = "ignored"
+    """The consumer does not handle its type or its version."""
 
 
 def decide(

@@ -27,6 +27,7 @@ from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRes
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Lanes, lane_of
+from zzol_relay.consumers.pages import Gathering
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.sql.groups import GroupStore
 
@@ -52,6 +53,7 @@ class ShardReader:
         number: int,
         token: str,
         lanes: Lanes,
+        gathering: Gathering,
         wait_until_free: Callable[[], Awaitable[None]],
         is_paused: Callable[[], bool],
         settings: Settings,
@@ -66,6 +68,7 @@ class ShardReader:
         self._number = number
         self._token = token
         self._lanes = lanes
+        self._gathering = gathering
         self._wait_until_free = wait_until_free
         self._is_paused = is_paused
         self._settings = settings
@@ -159,18 +162,20 @@ class ShardReader:
             started = time.monotonic()
             if not await self._wait_for_lanes():
                 return
-            received = await self.group.read(self._token, self._lease_number, min(_MAX_READ, self._lanes.free))
-            if received is None:
-                return
-            if received:
+            async with self._gathering.read() if is_announced else contextlib.nullcontext():
+                # Redis would take 0 for no limit.
+                most = max(1, min(_MAX_READ, self._lanes.free))
+                received = await self.group.read(self._token, self._lease_number, most)
+                if received is None:
+                    return
                 self._add(received)
+            if received:
                 last = received[-1].id
-                is_announced = False
-            else:
-                if is_announced:
-                    # Somebody has moved the group past that entry, for example a change of shards.
-                    last = await self.group.last_read()
-                is_announced = await self.group.wait(last)
+            elif is_announced:
+                # Somebody has moved the group past that entry, for example a change of shards.
+                last = await self.group.last_read()
+            may_have_more = len(received) == most
+            is_announced = not may_have_more and await self.group.wait(last)
             if time.monotonic() - self._last_takeover > self._settings.consumer_idle and self._lanes.free > 0:
                 # In this loop and not beside it: entries must be added in order.
                 await self._take_over(self._settings.consumer_idle)

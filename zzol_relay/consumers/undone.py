@@ -25,10 +25,10 @@ long before it judges them. Workers of earlier releases never do."""
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Screened:
-    """The first ``ready`` entries may be handled now, and the others wait. ``undone`` has shard and id."""
+    """Entries by shard and id. One that is ``unsure`` waits, and so do those behind it in its lane."""
 
-    ready: int
-    undone: frozenset[tuple[str, str]] = frozenset()
+    unsure: set[tuple[str, str]] = dataclasses.field(default_factory=set)
+    undone: set[tuple[str, str]] = dataclasses.field(default_factory=set)
 
 
 class UndoneCheck:
@@ -55,26 +55,26 @@ class UndoneCheck:
         """The time of the timeline that entries wait behind, and since when."""
 
     def screen(self, connection: Connection, entries: Sequence[Received]) -> Screened:
-        """Call it in the transaction, before the entries of a lane are handled."""
-        ready = len(entries)
-        undone: set[tuple[str, str]] = set()
+        """Call it in the transaction, before the entries of a page are handled."""
+        screened = Screened()
         for key in {one.key for one in entries}:
             bookmark = self._bookmarks[key]
             proof = bookmark.proof
-            recorded = _recorded([one for one in entries if one.key == key])
+            of_shard = [one for one in entries if one.key == key]
+            recorded = _recorded(of_shard)
             traces = self._store.traces(connection, key, proof.events, list(recorded.values()))
             if bookmark.is_suspect or not proof.holds(traces.saved_at, traces.handled):
                 bookmark.is_suspect = True
-                return Screened(ready=0)
+                screened.unsure.update((key, one.id) for one in of_shard)
+                continue
 
             without_row = [one for one, id_ in recorded.items() if not _is_explained(one, id_, traces)]
             if without_row:
-                unjudged = self._unjudged(connection, without_row, bookmark)
-                ready = min([ready, *map(entries.index, unjudged)])
+                screened.unsure.update((key, one.id) for one in self._unjudged(connection, without_row, bookmark))
                 # The worker lists an entry before it moves the timeline. So read them in the other order.
                 traces = self._store.traces(connection, key, (), list(recorded.values()))
-            undone.update((key, one.id) for one, id_ in recorded.items() if _is_listed(one, id_, traces))
-        return Screened(ready, frozenset(undone))
+            screened.undone.update((key, one.id) for one, id_ in recorded.items() if _is_listed(one, id_, traces))
+        return screened
 
     def note(self, received: Received, event_id: uuid.UUID, *, is_new: bool = True) -> None:
         """The transaction adds this event to the inbox, or has found it there."""

@@ -16,9 +16,9 @@ from zzol_relay.base.database.connections.errors import RolledBackError, is_outa
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.handler_calls import keep_thread_alive
 from zzol_relay.consumers.savepoint import Ending
 from zzol_relay.consumers.sessions import Scope
-from zzol_relay.consumers.transaction import keep_thread_alive
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.threads import close, like_a_request
 from zzol_relay.django.transactions import waits_for_commit

@@ -15,23 +15,25 @@ from __future__ import annotations
 import dataclasses
 import time
 import uuid
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import BindParameter, Connection, bindparam, case, delete, func, literal, null, select, union_all
+from sqlalchemy import BindParameter, Connection, bindparam, case, delete, func, null, select, union_all
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.reporting.error_report import MAX_ERROR
 
 _LOCKED = (1205, 3572)
 """The wait for a lock has timed out; MySQL's answer to NOWAIT."""
+_CHECKPOINT_COLUMNS = "consumer, channel, last_sequence, updated_at"
 _BRIEFLY = 2
 """Seconds that a transaction waits for a lane, if it waits at all."""
 
@@ -54,7 +56,7 @@ class LaneProgress:
     ``entered`` is the database's time when the lane was entered. ``mark`` is a time that this transaction has written
     to the checkpoint, if it has.
 
-    Change ``last`` and call ``note`` while you handle events. ``Inbox.enter`` writes both.
+    Change ``last`` and call ``note`` while you handle events. ``Inbox.close`` writes both.
     """
 
     last: int
@@ -82,6 +84,22 @@ class LaneProgress:
         }
 
 
+@dataclasses.dataclass(slots=True)
+class OpenBooks:
+    """What one transaction has locked and read. Its lanes share ``outcomes``, because two may have the same event."""
+
+    lanes: dict[str, LaneProgress] = dataclasses.field(default_factory=dict)
+    outcomes: dict[uuid.UUID, str] = dataclasses.field(default_factory=dict)
+    asked: set[uuid.UUID] = dataclasses.field(default_factory=set)
+    stored_events: set[uuid.UUID] = dataclasses.field(default_factory=set)
+    stored_checkpoints: dict[str, int] = dataclasses.field(default_factory=dict)
+    clock: tuple[datetime, float] = (datetime.min, 0.0)
+    """A time of the database, and ours at that moment."""
+
+    def has(self, lane: str, event_ids: Iterable[uuid.UUID]) -> bool:
+        return lane in self.lanes and self.asked.issuperset(event_ids)
+
+
 class Inbox:
     """The statements of one consumer. With ``blocks``, a dead letter blocks its lane."""
 
@@ -101,95 +119,87 @@ class Inbox:
         new_lane = {"consumer": consumer, "channel": bindparam("lane"), "last_sequence": 0, "updated_at": utc_now()}
         unchanged = {"last_sequence": c.last_sequence}
         self._lock = mysql.insert(self._checkpoint).values(new_lane).on_duplicate_key_update(unchanged)
-        self._lock_at_once = self._make_lock_at_once()
         self._lock_in_sqlite = sqlite.insert(self._checkpoint).values(new_lane).on_conflict_do_nothing()
         self._mark = self._checkpoint.update().where(*of_lane)
         self._marked = select(func.count()).where(*of_lane, c.updated_at == bindparam("mark"))
         self._outcomes = select(i.event_id, i.outcome).where(*of_events)
-        no_event = (null().label("event_id"), null().label("outcome"))
         # In SQLite, Django would convert the bare column to a datetime, where SQLAlchemy expects a text.
         updated_at = func.coalesce(c.updated_at, null()).label("updated_at")
+        of_checkpoint = (c.channel, c.last_sequence, updated_at, utc_now().label("now"))
+        no_event = (null().label("event_id"), null().label("outcome"))
+        of_lanes = (c.consumer == consumer, c.channel.in_(bindparam("lanes", expanding=True)))
         self._progress = union_all(
-            select(c.last_sequence, updated_at, utc_now().label("now"), *no_event).where(*of_lane),
-            select(null(), null(), null(), i.event_id, i.outcome).where(*of_events),
+            select(*of_checkpoint, *no_event).where(*of_lanes),
+            select(null(), null(), null(), null(), i.event_id, i.outcome).where(*of_events),
         )
         self._insert = self._inbox.insert()
         self._advance = self._checkpoint.update().where(*of_lane).values(updated_at=utc_now())
 
-    @contextmanager
-    def enter(
+    def open(
         self,
         connection: Connection,
-        lane: str,
+        books: OpenBooks,
+        lanes: Sequence[str],
         event_ids: Sequence[uuid.UUID],
         *,
         waits: bool = False,
-        checkpoints: dict[str, int] | None = None,
-    ) -> Iterator[LaneProgress]:
-        """Lock the lane until the transaction ends, and read what was done in it. Write what the block adds.
+    ) -> None:
+        """Lock the lanes until the transaction ends, and add to ``books`` what was done in them.
 
-        Raises ``LaneHeldError``: at once, or with ``waits`` after two seconds. If you pass ``checkpoints``, the lane's
-        new one is only added there. Pass them to ``advance`` before you commit.
+        It leaves out the lanes that another transaction holds, and raises ``LaneHeldError`` only if that has ended this
+        one. With ``waits``, it waits two seconds for a lane, and then raises.
         """
-        has_marked = self._take_lock(connection, lane, waits=waits)
+        locked, has_marked = self._lock_all(connection, lanes, waits=waits)
+        if not locked:
+            return
         # Read after the lock, so that the rows of another process are committed.
-        found = connection.execute(self._progress, {"lane": lane, "ids": [id_.bytes for id_ in event_ids]}).all()
-        began = time.monotonic()
-        (checkpoint,) = [row for row in found if row.event_id is None]
-        outcomes = {uuid.UUID(bytes=bytes(row.event_id)): row.outcome for row in found if row.event_id is not None}
-        progress = LaneProgress(
-            last=checkpoint.last_sequence,
-            outcomes=dict(outcomes),
-            blocked_at=self._blocked_at(connection, lane) if self._blocks else None,
-            lane=lane,
-            entered=checkpoint.now,
-            mark=checkpoint.updated_at if has_marked else None,
-        )
+        found = connection.execute(self._progress, {"lanes": locked, "ids": [id_.bytes for id_ in event_ids]}).all()
+        read_at = time.monotonic()
+        blocked_at = self._blocked_at(connection, locked)
+        books.asked.update(event_ids)
+        for lane, last, updated_at, now, event_id, outcome in found:
+            if event_id is not None:
+                id_ = uuid.UUID(bytes=bytes(event_id))
+                books.stored_events.add(id_)
+                books.outcomes.setdefault(id_, outcome)
+            elif lane not in books.lanes:
+                mark = updated_at if has_marked else None
+                books.lanes[lane] = LaneProgress(last, books.outcomes, blocked_at.get(lane), lane, now, mark)
+                books.stored_checkpoints[lane] = last
+                books.clock = now, read_at
+        if missing := set(locked) - books.lanes.keys():
+            raise RelayError(f"the database does not return the name of the channel {min(missing)!r}; use utf8mb4")
 
-        yield progress
-
-        again = [id_.bytes for id_ in progress.rows if id_ in outcomes]
+    def close(self, connection: Connection, books: OpenBooks) -> None:
+        """Write what was noted since ``open``, in one statement for each table."""
+        rows = {id_: row for progress in books.lanes.values() for id_, row in progress.rows.items()}
+        again = [id_.bytes for id_ in rows if id_ in books.stored_events]
         if again:
             i = self._inbox.c
             # Never delete "applied": SQLite has no row locks that would keep two transactions from applying an event.
             # Nor "discarded", which an operator may have written while the handler ran.
             replaced = (i.consumer == self._consumer, i.event_id.in_(again), i.outcome.not_in(("applied", "discarded")))
             connection.execute(delete(self._inbox).where(*replaced))
-        if progress.rows:
+        if rows:
             # The drivers send all rows in one statement only if it calls no function. So we compute the time.
-            now = progress.entered + timedelta(seconds=time.monotonic() - began)
+            of_database, ours = books.clock
+            now = of_database + timedelta(seconds=time.monotonic() - ours)
             processed = {"consumer": self._consumer, "processed_at": now}
-            connection.execute(self._insert, [row | processed for row in progress.rows.values()])
-        if progress.last != checkpoint.last_sequence:
-            if checkpoints is None:
-                self.advance(connection, {lane: progress.last})
-            else:
-                checkpoints[lane] = progress.last
-
-    def advance(self, connection: Connection, checkpoints: Mapping[str, int]) -> None:
-        """Write the last sequences of lanes that this transaction has entered."""
-        if len(checkpoints) <= 1 or connection.dialect.name == "sqlite":
-            for lane, last in checkpoints.items():
-                connection.execute(self._advance, {"lane": lane, "last_sequence": last})
-            return
-        # An UPDATE of several lanes might scan the rows of others.
-        rows = [
-            {"consumer": self._consumer, "channel": lane, "last_sequence": last, "updated_at": utc_now()}
-            for lane, last in checkpoints.items()
-        ]
-        upsert = mysql.insert(self._checkpoint).values(rows)
-        changes = {"last_sequence": upsert.inserted.last_sequence, "updated_at": utc_now()}
-        connection.execute(upsert.on_duplicate_key_update(changes))
+            connection.execute(self._insert, [row | processed for row in rows.values()])
+        moved = {lane: each.last for lane, each in books.lanes.items() if each.last != books.stored_checkpoints[lane]}
+        self._advance_all(connection, moved)
 
     def peek(self, connection: Connection, lanes: Collection[str], ids: Sequence[uuid.UUID]) -> dict[str, LaneProgress]:
         """What was done in these lanes, without a lock."""
+        if not lanes:
+            return {}
         c = self._checkpoint.c
         chosen = select(c.channel, c.last_sequence).where(c.consumer == self._consumer, c.channel.in_(lanes))
         last = {row.channel: row.last_sequence for row in connection.execute(chosen)}
         # After the checkpoints: an event that another process notes in between must not look stale.
         found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in ids]})
         outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
-        blocked = {lane: self._blocked_at(connection, lane) for lane in lanes if self._blocks}
+        blocked = self._blocked_at(connection, lanes)
         return {
             lane: LaneProgress(last.get(lane, 0), outcomes, blocked.get(lane), lane, datetime.min) for lane in lanes
         }
@@ -237,44 +247,88 @@ class Inbox:
         """After the transaction has ended: whether it was committed."""
         return bool(connection.execute(self._marked, {"lane": progress.lane, "mark": progress.mark}).scalar())
 
-    def _make_lock_at_once(self) -> mysql.Insert:
-        """Like ``_lock``, but it fails if the row is locked. MySQL has NOWAIT only for SELECT, so it begins with one.
-
-        It also marks the checkpoint, unless lanes can be blocked. Those are entered again and again, with no change.
-        """
-        c = self._checkpoint.c
-        held = self._checkpoint.alias("held").c
-        # COUNT gives one row, even if the lane is new.
-        name: BindParameter[str] = bindparam("lane")
-        new_lane = select(literal(self._consumer), name, func.count() * 0, utc_now())
-        new_lane = new_lane.where(held.consumer == self._consumer, held.channel == name)
-        columns = (c.consumer, c.channel, c.last_sequence, c.updated_at)
-        insert = mysql.insert(self._checkpoint).from_select(columns, new_lane.with_for_update(nowait=True))
-        return insert.on_duplicate_key_update(updated_at=c.updated_at if self._blocks else utc_now())
-
-    def _take_lock(self, connection: Connection, lane: str, *, waits: bool) -> bool:
-        """Returns whether it has marked the checkpoint too."""
+    def _lock_all(self, connection: Connection, lanes: Sequence[str], *, waits: bool) -> tuple[list[str], bool]:
+        """Returns the lanes that it has locked, and whether it has marked their checkpoints too."""
+        if not lanes:
+            return [], False
         if connection.dialect.name == "sqlite":
-            connection.execute(self._lock_in_sqlite, {"lane": lane})
-            return False
-        try:
-            if waits:
-                with _waiting_briefly(connection):
+            connection.execute(self._lock_in_sqlite, [{"lane": lane} for lane in lanes])
+            return list(lanes), False
+        if waits:
+            for lane in lanes:
+                with _noticing_locks(connection, lane), _waiting_briefly(connection):
                     connection.execute(self._lock, {"lane": lane})
-                return False
-            connection.execute(self._lock_at_once, {"lane": lane})
-        except DBAPIError as error:
-            if error_code(error) not in _LOCKED:
-                raise
-            rolls_back = connection.exec_driver_sql("SELECT @@innodb_rollback_on_timeout").scalar()
-            raise LaneHeldError(lane, ends_transaction=bool(rolls_back)) from error
-        return not self._blocks
+            return list(lanes), False
+        if self._lock_at_once(connection, lanes):
+            locked = list(lanes)
+        else:
+            locked = [lane for lane in lanes if len(lanes) > 1 and self._lock_at_once(connection, [lane])]
+        return locked, not self._blocks
 
-    def _blocked_at(self, connection: Connection, lane: str) -> int | None:
+    def _lock_at_once(self, connection: Connection, lanes: Sequence[str]) -> bool:
+        """Like ``_lock``, but False if a row is locked. MySQL has NOWAIT only for SELECT, so it begins with those.
+
+        Each lane has its own, because a SELECT of several might scan, and so lock, the rows of others. It also marks
+        the checkpoints, unless lanes can be blocked. Those are entered again and again, with no change.
+        """
+        table = connection.dialect.identifier_preparer.format_table(self._checkpoint)
+        # COUNT gives one row, even if the lane is new.
+        of_lane = (
+            f"(SELECT %s, %s, COUNT(*) * 0, UTC_TIMESTAMP(6) FROM {table} AS held"  # noqa: S608
+            " WHERE held.consumer = %s AND held.channel = %s FOR UPDATE NOWAIT)"
+        )
+        mark = f"{table}.updated_at" if self._blocks else "UTC_TIMESTAMP(6)"
+        statement = (
+            f"INSERT INTO {table} ({_CHECKPOINT_COLUMNS}) {' UNION ALL '.join([of_lane] * len(lanes))}"
+            f" ON DUPLICATE KEY UPDATE updated_at = {mark}"
+        )
+        values = tuple(value for lane in sorted(lanes) for value in 2 * (self._consumer, lane))
+        try:
+            with _noticing_locks(connection, lanes[0]):
+                connection.exec_driver_sql(statement, values)
+        except LaneHeldError as error:
+            if error.ends_transaction:
+                raise
+            return False
+        return True
+
+    def _advance_all(self, connection: Connection, checkpoints: Mapping[str, int]) -> None:
+        if len(checkpoints) <= 1 or connection.dialect.name == "sqlite":
+            for lane, last in checkpoints.items():
+                connection.execute(self._advance, {"lane": lane, "last_sequence": last})
+            return
+        # An UPDATE of several lanes might scan the rows of others. SQLAlchemy would compile this upsert each time.
+        table = connection.dialect.identifier_preparer.format_table(self._checkpoint)
+        rows = ", ".join(["(%s, %s, 0, UTC_TIMESTAMP(6))"] * len(checkpoints))
+        cases = " ".join(["WHEN %s THEN %s"] * len(checkpoints))
+        statement = (
+            f"INSERT INTO {table} ({_CHECKPOINT_COLUMNS}) VALUES {rows}"  # noqa: S608
+            f" ON DUPLICATE KEY UPDATE last_sequence = CASE channel {cases} END, updated_at = UTC_TIMESTAMP(6)"
+        )
+        of_rows = [value for lane in checkpoints for value in (self._consumer, lane)]
+        of_cases = [value for pair in checkpoints.items() for value in pair]
+        connection.exec_driver_sql(statement, (*of_rows, *of_cases))
+
+    def _blocked_at(self, connection: Connection, lanes: Collection[str]) -> dict[str, int]:
+        """Has only the lanes that are blocked."""
+        if not self._blocks:
+            return {}
         d = self._dead.c
-        open_letters = (d.consumer == self._consumer, d.channel == lane, d.status.in_(("DEAD_LETTER", "PENDING")))
-        first = select(func.min(func.coalesce(d.sequence, 0))).where(*open_letters)
-        return connection.execute(first).scalar_one_or_none()
+        open_letters = (d.consumer == self._consumer, d.channel.in_(lanes), d.status.in_(("DEAD_LETTER", "PENDING")))
+        first = select(d.channel, func.min(func.coalesce(d.sequence, 0))).where(*open_letters).group_by(d.channel)
+        return {lane: int(sequence) for lane, sequence in connection.execute(first)}
+
+
+@contextmanager
+def _noticing_locks(connection: Connection, lane: str) -> Iterator[None]:
+    """Raises ``LaneHeldError`` if a statement in the block finds its row locked."""
+    try:
+        yield
+    except DBAPIError as error:
+        if error_code(error) not in _LOCKED:
+            raise
+        rolls_back = connection.exec_driver_sql("SELECT @@innodb_rollback_on_timeout").scalar()
+        raise LaneHeldError(lane, ends_transaction=bool(rolls_back)) from error
 
 
 @contextmanager

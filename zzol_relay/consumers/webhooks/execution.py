@@ -15,14 +15,12 @@ the request wait, and a refused input does not wait at all. After 502, 503 or 50
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import functools
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
 from typing import NamedTuple, TypeVar
 
 from sqlalchemy import Connection
@@ -40,6 +38,7 @@ from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.execution import Execution, OutageError
 from zzol_relay.consumers.lanes import Batch, BatchResult, Lanes
+from zzol_relay.consumers.pages import Taken
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneProgress
@@ -64,7 +63,7 @@ class _Part(NamedTuple):
     """A lane's part of a request. ``result`` and ``progress`` count only if the backend accepts ``events``."""
 
     result: BatchResult
-    progress: LaneProgress
+    progress: LaneProgress | None
     events: list[InboundEvent]
     invalid: Exception | None
 
@@ -77,32 +76,19 @@ class _UnsentError(Exception):
         self.event = event
 
 
-class _Steps(Transaction):
-    """The steps of any consumer, without a handler: it only lists the ``events`` that a handler would get.
+class _Request:
+    """Takes the place of a handler: it only lists the ``events`` that one would get."""
 
-    With ``peeked``, it works on that in place of the inbox, and so writes nothing there.
-    """
+    can_go_on = True
 
-    def __init__(self, consumer: Consumer, books: Bookkeeping, connection: Connection) -> None:
-        super().__init__(consumer, books, scope=None, results=None, watch=Watch(), shares=True)  # type: ignore[arg-type]
-        self._connection = connection
+    def __init__(self) -> None:
         self.events: list[InboundEvent] = []
-        self.peeked: Mapping[str, LaneProgress] = {}
 
-    @property
-    def connection(self) -> Connection:
-        return self._connection
-
-    def _enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> AbstractContextManager[LaneProgress]:
-        if self.peeked:
-            return contextlib.nullcontext(self.peeked[lane])
-        return super()._enter(lane, event_ids)
-
-    def _enter_if_free(self, lane: str, event_ids: Sequence[uuid.UUID]) -> AbstractContextManager[LaneProgress]:
-        return self._enter(lane, event_ids)
-
-    def _apply(self, event: InboundEvent, progress: LaneProgress) -> None:
+    def apply(self, event: InboundEvent, progress: LaneProgress) -> None:
         self.events.append(event)
+
+
+_Steps = Transaction[_Request]
 
 
 class WebhookExecution(Execution):
@@ -141,7 +127,9 @@ class WebhookExecution(Execution):
         await super().stop()
         await self._client.close()
 
-    async def run(self, first: Batch) -> list[BatchResult]:
+    async def run(self, taken: Taken) -> list[BatchResult]:
+        # Its pages never grow, because a request has limits of its own.
+        (first,) = taken.page
         batches = self._gather(first)
         try:
             return await self._deliver(batches)
@@ -165,7 +153,10 @@ class WebhookExecution(Execution):
 
     async def _in_transaction(self, work: Callable[[_Steps], T], watch: Watch | None = None) -> T:
         def run(connection: Connection) -> T:
-            return work(_Steps(self._consumer, self._books, connection))
+            steps = Transaction(self._consumer, self._books, connection, _Request())
+            result = work(steps)
+            steps.finish()
+            return result
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, self._database.run, "webhook", run)
 
@@ -212,7 +203,7 @@ class WebhookExecution(Execution):
             if failure is not None:
                 results += await self._after_refusal(sent, failure, began)
                 parts = [part for part in parts if not part.events]
-        done = [part.progress for part in parts if part.result.handled]
+        done = [part.progress for part in parts if part.progress is not None and part.result.handled]
         if done:
             await self._in_transaction(lambda steps: self._books.inbox.write(steps.connection, done))
         for part in parts:
@@ -253,15 +244,16 @@ class WebhookExecution(Execution):
         return [event.event_id for event in events if event is not None and event.event_id is not None]
 
     def _select(self, batches: list[Batch], steps: _Steps) -> list[_Part]:
-        ids = self._event_ids(received for batch in batches for received in batch.entries)
-        steps.peeked = self._books.inbox.peek(steps.connection, [batch.lane for batch in batches], ids)
+        page = steps.decode(batches)
+        peeked = steps.peek(page)
         parts = []
-        for batch in batches:
-            steps.events = []
+        for decoded in page:
+            steps.handlers.events = []
             steps.failure = None
-            result = steps.handle(batch, _RETRY_BLOCKED, lambda: False)
+            progress = peeked.get(decoded.lane)
+            result = steps.follow_plan(decoded, progress, _RETRY_BLOCKED, lambda: False)
             invalid = None if steps.failure is None else steps.failure[1]
-            parts.append(_Part(result, steps.peeked[batch.lane], steps.events, invalid))
+            parts.append(_Part(result, progress, steps.handlers.events, invalid))
         return parts
 
     async def _after_invalid(self, batch: Batch, error: Exception) -> BatchResult:
@@ -312,9 +304,8 @@ class WebhookExecution(Execution):
 
         def record(steps: _Steps) -> list[BatchResult]:
             # Lock the lane and write the inbox once for all of them.
-            with self._books.inbox.enter(steps.connection, batch.lane, self._event_ids(inputs), waits=True) as progress:
-                steps.peeked = {batch.lane: progress}
-                return [steps.dead_letter(Batch(batch.lane, (one,), alone=True), text) for one in inputs]
+            steps.enter(batch.lane, self._event_ids(inputs))
+            return [steps.dead_letter(Batch(batch.lane, (one,), alone=True), text) for one in inputs]
 
         results = await self._in_transaction(record)
         about = {"consumer": self._consumer.name, "channel": batch.lane, "inputs": len(inputs), "error": str(error)}
@@ -333,8 +324,8 @@ class WebhookExecution(Execution):
             steps.replay(dead)
         except InvalidEventError as error:
             self._books.dead_letters.put_back(steps.connection, dead.id, self._notes.text(received_again(dead), error))
-        if steps.events:
-            raise _UnsentError(dead, steps.events[0])
+        if steps.handlers.events:
+            raise _UnsentError(dead, steps.handlers.events[0])
         return True
 
 

@@ -1,0 +1,142 @@
+"""Calls your handler in an open transaction, and knows whether another call may follow."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from zzol_relay.base.errors import ForbiddenTransitionError, RetryLater
+from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.consumers.mistakes import ResultCheck
+from zzol_relay.consumers.sessions import Scope
+from zzol_relay.consumers.sharing import NotUndoneError
+from zzol_relay.consumers.sql.inbox import Inbox, LaneProgress
+from zzol_relay.consumers.watch import Watch
+
+_TURN = 0.5
+"""Seconds. A further handler begins only if the transaction would be no older when it ends, judged by the last one."""
+
+
+class HandlerExitError(Exception):
+    """The handler raised something that would end its thread or task, such as ``SystemExit``."""
+
+
+class OutOfOrderError(Exception):
+    """A state machine refused an event that did not come in order. The event becomes a dead letter, not a rejection:
+    an operator can replay it after the missing events."""
+
+
+@contextlib.contextmanager
+def keep_thread_alive() -> Iterator[None]:
+    """Raise ``HandlerExitError`` instead of an exception that would end the thread or task of the handler."""
+    try:
+        yield
+    except BaseException as error:
+        # A future cannot carry StopIteration.
+        if isinstance(error, Exception) and not isinstance(error, StopIteration):
+            raise
+        task = _current_task()
+        if task is not None:
+            # These are meant for the task itself.
+            cancelled = isinstance(error, asyncio.CancelledError) and task.cancelling()
+            if cancelled or isinstance(error, GeneratorExit | KeyboardInterrupt):
+                raise
+        raise HandlerExitError(repr(error)) from error
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
+
+
+class HandlerCalls:
+    """The calls of one transaction, each in a savepoint of ``scope``.
+
+    ``applied`` counts those that have succeeded, and ``seconds`` is the time of all, without our own statements.
+    ``was_committed``: a handler ran a statement that commits, and so the lanes are no longer locked.
+    ``needs_commit``: no other handler may follow the last one; see ``sharing``.
+    """
+
+    def __init__(self, scope: Scope, inbox: Inbox, results: ResultCheck, watch: Watch, *, shares: bool) -> None:
+        self._scope = scope
+        self._inbox = inbox
+        self._results = results
+        self._watch = watch
+        self._shares = shares
+        self._turn_ends = time.monotonic() + _TURN
+        self._last_seconds = 0.0
+        self.applied = 0
+        self.seconds = 0.0
+        self.was_committed = False
+        self.needs_commit = False
+
+    @property
+    def has_begun(self) -> bool:
+        return self._watch.has_begun
+
+    @property
+    def can_go_on(self) -> bool:
+        if self.was_committed or self.needs_commit:
+            return False
+        has_had_its_turn = self.applied and time.monotonic() + self._last_seconds > self._turn_ends
+        return not has_had_its_turn
+
+    def apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
+        """Run the handler. Returns its error if only its own changes were undone."""
+        connection = self._scope.connection
+        self._inbox.mark(connection, progress)
+        error, self.was_committed = self._scope.run_in_savepoint(
+            lambda: self._call_and_flush(event), lambda: self._inbox.has_mark(connection, progress)
+        )
+        if error is None:
+            self.applied += 1
+            self.needs_commit = not (self._shares and self._scope.prepare_for_next())
+        elif self.applied and not self.was_committed and not self._scope.may_commit_after_failure():
+            raise NotUndoneError from error
+        # What listeners do at the commit is a part of the last handler's work.
+        if not self.needs_commit:
+            self._watch.end(error)
+        return error
+
+    def _call_and_flush(self, event: InboundEvent) -> None:
+        began = time.monotonic()
+        self._watch.begin(event)
+        try:
+            self._call(event)
+            self._scope.flush()
+        finally:
+            self._last_seconds = time.monotonic() - began
+            self.seconds += self._last_seconds
+
+    def _call(self, event: InboundEvent) -> None:
+        try:
+            with keep_thread_alive():
+                result = self._scope.call_handler(event)
+            self._results.judge(result)
+        except ForbiddenTransitionError as error:
+            if event.gap:
+                advice = "events before it are missing: replay them first, then this one"
+            elif event.replayed:
+                advice = "if events before it are missing too, replay them first"
+            else:
+                raise
+            raise OutOfOrderError(f"{error}; {advice}") from error
+        except ExceptionGroup as group:
+            # A TaskGroup wraps what its tasks raise.
+            errors = _errors_in(group)
+            waits = [each for each in errors if isinstance(each, RetryLater)]
+            if len(waits) < len(errors):
+                raise
+            longest = max(waits, key=lambda wait: wait.after)
+            raise longest from longest.__cause__
+
+
+def _errors_in(error: Exception) -> list[Exception]:
+    if isinstance(error, ExceptionGroup):
+        return [each for member in error.exceptions for each in _errors_in(member)]
+    return [error]
