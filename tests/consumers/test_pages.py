@@ -1,0 +1,252 @@
+"""Pages: which channels share their books, and when the shards are read."""
+
+import asyncio
+import threading
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+from sqlalchemy import event as events
+from sqlalchemy import text
+
+from tests.support.consumers import KEY, add_entry, add_numbers, group_is_done, hold, inbox, pending, write
+from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.waiting import PATIENCE, wait_until
+from zzol_relay import RetryLater
+from zzol_relay.consumers import pages
+from zzol_relay.consumers.lanes import Lanes
+from zzol_relay.consumers.pages import Gathering, PageSize, Taken
+from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.transaction import Transaction
+from zzol_relay.core.telemetry import ConsumerFailed
+
+
+def grown(size=None):
+    size = size or PageSize(50, shares=True)
+    for _ in range(5):
+        size.after_page(size.lanes, 0.001, 0.0001, is_cut_short=False)
+    return size
+
+
+def test_a_page_begins_with_one_lane_and_doubles_up_to_16():
+    size, sizes = PageSize(50, shares=True), []
+    for _ in range(6):
+        sizes.append((size.lanes, size.gathers))
+        size.after_page(1, 0.001, 0.0001, is_cut_short=False)
+    assert sizes == [(1, False), (2, True), (4, True), (8, True), (16, True), (16, True)]
+
+
+@pytest.mark.parametrize(
+    ("lanes", "seconds", "per_handler", "is_cut_short", "expected"),
+    [(4, 0.1, 0.001, False, 2), (1, 0.011, 0.011, False, 1), (3, 0.001, 0.0, True, 3), (1, 0.001, 0.0, True, 1)],
+)
+def test_a_page_shrinks_to_what_has_fitted(lanes, seconds, per_handler, is_cut_short, expected):
+    size = grown()
+    size.after_page(lanes, seconds, per_handler, is_cut_short=is_cut_short)
+    assert (size.lanes, size.gathers) == (expected, expected > 1)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The time of ``pages``. ``slept`` has its pauses, which take no time."""
+    clock = SimpleNamespace(now=100.0, slept=[])
+
+    async def sleep(seconds):
+        clock.slept.append(round(seconds, 6))
+        clock.now += seconds
+
+    monkeypatch.setattr(pages, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(pages, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
+    return clock
+
+
+async def test_only_an_entry_soon_after_another_waits(clock):
+    size = grown()
+    gathering = Gathering(size)
+
+    async def read_after(seconds):
+        clock.now += seconds
+        clock.slept.clear()
+        async with gathering.read():
+            return sum(clock.slept)
+
+    assert [await read_after(each) for each in (0.0, 0.005, 0.019, 0.021, 5.0)] == [0, 0.015, 0.001, 0, 0]
+    size.stop_gathering()
+    assert [await read_after(each) for each in (0.001, 299.0, 0.001, 2.0, 0.001)] == [0, 0, 0, 0, 0.019]
+
+
+def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
+    lanes = Lanes(capacity=100, depth=10, batch=10)
+    for number, name in enumerate("ABCDE", 1):
+        lanes.add(name, Received(KEY, f"{number}-0", None))
+    taken = Taken(lanes, lanes.take_page(4, most=10))
+    taken.begin_next()
+    assert [one.id for one in lanes.idle_entries(KEY)] == ["3-0", "4-0", "5-0"]
+    lanes.put_back(taken.ahead)
+    assert [batch.lane for batch in lanes.take_page(16, most=10)] == ["C", "D", "E"]
+
+
+@pytest.fixture
+def locked(monkeypatch, relay_tables):
+    """The channels of each page. No handler counts as slow, and no time ends a transaction."""
+    found = []
+    lock = Transaction.lock
+
+    def note(transaction, page):
+        found.append("".join(decoded.lane.partition(":")[2] for decoded in page))
+        lock(transaction, page)
+
+    monkeypatch.setattr(Transaction, "lock", note)
+    for name in ("lanes.SLOW", "pages.SLOW", "pages.SHARED_TIME", "execution.SHARED_TIME", "handler_calls._TURN"):
+        monkeypatch.setattr(f"zzol_relay.consumers.{name}", 60.0)
+    return found
+
+
+@pytest.fixture
+def handle_all(start_consumer, redis_client):
+    """Handles one event in each channel, with one worker."""
+
+    def run(channels, handler=write, **options):
+        for channel in channels:
+            add_numbers(redis_client, channel, [1])
+        relay = start_consumer(handler, consumer_concurrency=1, **options)
+        wait_until(lambda: group_is_done(redis_client))
+        return relay
+
+    return run
+
+
+@ON_MARIADB_11_TOO
+@ON_MYSQLDB_TOO
+def test_new_channels_share_a_page(locked, handle_all, effects, engine):
+    handle_all("ABCDEFG")
+    assert locked == ["A", "BC", "DEFG"]
+    assert (effects.count(), inbox(engine)) == (7, {"applied": 7})
+
+
+@ON_ONE_DATABASE
+def test_handlers_that_cannot_share_get_pages_of_one(locked, handle_all, effects):
+    handle_all("ABCD", declare={"own_transaction": True})
+    assert locked == list("ABCD")
+
+
+@ON_MARIADB_11_TOO
+def test_a_held_channel_holds_up_no_other_of_its_page(locked, start_consumer, redis_client, effects, engine):
+    with engine.connect().execution_options(isolation_level="READ COMMITTED") as vanished:
+        hold(vanished, "E")
+        for channel in "ABCDEFG":
+            add_numbers(redis_client, channel, [1])
+        relay = start_consumer(consumer_concurrency=1, max_attempts=1)
+        effects.wait_for(6)
+        assert (locked[:3], effects.of("E")) == (["A", "BC", "DEFG"], [])
+    effects.wait_for(7)
+    assert relay.facts.of(ConsumerFailed) == []
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("fault", ["raises", "rolls back"])
+def test_a_failure_costs_the_rest_of_its_page_nothing(fault, locked, handle_all, effects):
+    calls = []
+
+    def handler(session, event):
+        calls.append((event.key, event.deliveries))
+        write(session, event)
+        if event.key == "E" and Counter(calls)["E", 1] == 1 and event.deliveries == 1:
+            if fault == "raises":
+                raise ValueError("once")
+            session.execute(text("ROLLBACK"))
+
+    handle_all("ABCDEFG", handler)
+    assert sorted(effects.all()) == [(channel, 1) for channel in "ABCDEFG"]
+    assert [call for call in calls if call[0] in "FG"] == [("F", 1), ("G", 1)]
+
+
+@ON_ONE_DATABASE
+def test_an_upcast_that_ends_its_thread_is_blamed_on_its_own_event(locked, handle_all, effects):
+    def upcast(event):
+        if event.key == "F":
+            raise SystemExit
+        return event
+
+    relay = handle_all("ABCDEFG", declare={"upcast": upcast, "max_attempts": 1})
+    assert [dead.channel for dead in relay.consumer_dead_letters.list()] == ["orders:F"]
+    assert effects.count() == 6
+
+
+@ON_ONE_DATABASE
+def test_an_event_that_two_channels_of_a_transaction_have_is_applied_once(locked, handle_all, redis_client, effects):
+    for channel in "ABCD":
+        add_entry(redis_client, channel, 1, id="00000000-0000-4000-8000-000000000001")
+    handle_all("")
+    assert (locked, effects.all()) == (["A", "BC", "D"], [("A", 1)])
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("fault", [None, "ROLLBACK"])
+def test_a_rollback_that_repeats_handlers_ends_the_gathering(fault, locked, handle_all, effects):
+    faults = [fault] if fault else []
+
+    def handler(session, event):
+        write(session, event)
+        if event.key == "C" and faults:
+            session.execute(text(faults.pop()))
+
+    relay = handle_all("ABCDEFG", handler)
+    size = relay._process.consumers._running["billing"]._execution.page_size
+    assert grown(size).gathers == (fault is None)
+
+
+@ON_ONE_DATABASE
+def test_a_consumer_that_keeps_up_shares_transactions(
+    locked, handle_all, redis_client, effects, engine, make_engine, monkeypatch
+):
+    """Here the time between two reads lasts until the test ends it."""
+    gathers, may_read = threading.Event(), threading.Event()
+
+    async def sleep(seconds):
+        gathers.set()
+        await asyncio.to_thread(may_read.wait, PATIENCE)
+
+    monkeypatch.setattr(pages, "_READ_EVERY", 3600.0)
+    monkeypatch.setattr(pages, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
+    own, statements = make_engine(engine.url), []
+    events.listen(own, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+    handle_all("ABC", on=own)
+    add_numbers(redis_client, "D", [1])
+    effects.wait_for(4)
+    add_numbers(redis_client, "E", [1])
+    assert gathers.wait(PATIENCE)
+    wait_until(lambda: not pending(redis_client))
+    for channel in "FG":
+        add_numbers(redis_client, channel, [1])
+    may_read.set()
+    effects.wait_for(7)
+    assert locked[-2:] == ["D", "EFG"]
+    assert sum(each.startswith("INSERT INTO zzol_inbox_event") for each in statements) == 3
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_status_names_a_consumer_that_waiting_channels_have_filled(start_consumer, redis_client, effects):
+    is_down = threading.Event()
+    is_down.set()
+
+    def handler(session, event):
+        if is_down.is_set():
+            raise RetryLater("the mail service is down", after=3600)
+        write(session, event)
+
+    for number in range(45):
+        add_numbers(redis_client, f"C{number}", [1])
+    relay = start_consumer(handler, consumer_capacity=2, heartbeat_interval=0.1)
+
+    def finding():
+        return next((each for each in relay.diagnose() if each.name == "full:billing"), None)
+
+    wait_until(finding)
+    assert ("40" in finding().problem, "consumer_capacity" in finding().advice) == (True, True)
+    wait_until(lambda: relay.retries.count() == 40)
+    is_down.clear()
+    relay.retries.retry([each.id for each in relay.retries.list()])
+    effects.wait_for(45)
+    wait_until(lambda: not finding())
