@@ -150,6 +150,7 @@ class Consumers(Part):
             declared=replace(heartbeat.declared, consumers=declared),
             failing=self.failing(),
             held=self.held(),
+            full={runner.name: count for runner in list(self._running.values()) if (count := runner.filled_by())},
         )
 
     async def start(self) -> None:

@@ -241,6 +241,11 @@ class Lanes:
             return max(0, min(self._capacity - self._loaded, self._max_ids - len(self._held)))
 
     @property
+    def filled_by(self) -> int:
+        """The number of lanes, if they have used up the room for ids, and otherwise 0. Only lanes that wait do that."""
+        return len(self._lanes) if len(self._held) >= self._max_ids else 0
+
+    @property
     def is_empty(self) -> bool:
         return not self._lanes
 

@@ -154,6 +154,10 @@ class ConsumerRunner:
         """The channels that have waited for another transaction for some time. Thread-safe."""
         return self._held.report()
 
+    def filled_by(self) -> int:
+        """How many channels wait, if they keep it from reading. Otherwise 0. Thread-safe."""
+        return self._lanes.filled_by
+
     def problem(self) -> str | None:
         """A sentence for operators, if events wait and the consumer makes no progress. Thread-safe."""
         seconds = self._progress.stalled_for()

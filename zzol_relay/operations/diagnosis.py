@@ -668,6 +668,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 link="consumer-dead-letters",
             )  # fmt: skip
     yield from _held_channels(sample, settings)
+    yield from _full_consumers(sample, settings)
     interrupted = _interrupted_again(sample)
     shards = sample.redis.streams if sample.redis is not None else ()
     groups = [group for shard in shards for group in shard.groups]
@@ -733,6 +734,19 @@ def _held_channels(sample: Sample, settings: Settings) -> Iterator[Finding]:
             "Its process may have vanished. Find it with 'SELECT trx_mysql_thread_id, trx_started FROM"
             " information_schema.innodb_trx ORDER BY trx_started'. If it is no handler or backup that still runs, end"
             " it with 'KILL <id>'. The events then go on by themselves.",
+        )  # fmt: skip
+
+
+def _full_consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    running = [each.heartbeat for each in sample.instances if not is_silent(each, settings)]
+    for name in sorted({name for each in running for name in each.full}):
+        count = sum(each.full.get(name, 0) for each in running)
+        yield Finding(
+            f"full:{name}", "warning",
+            f"The consumer {name} has stopped reading, because too many of its channels wait: {format_count(count)}."
+            " So the events of its other channels wait too, in Redis.",
+            "See what they wait for with 'zzol-relay retries list'. The consumer reads on when they go on, or when you"
+            " discard their events. To let more channels wait, raise consumer_capacity.",
         )  # fmt: skip
 
 

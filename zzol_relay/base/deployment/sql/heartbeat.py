@@ -103,6 +103,8 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """By consumer, the event that has failed most often."""
     held: Mapping[str, HeldChannels] = {}
     """By consumer."""
+    full: Mapping[str, int] = {}
+    """By consumer, the number of channels that wait, if they leave no room to read more."""
     misfits: Mapping[str, ReportedMisfits] = {}
     """By projection."""
     suspicions: Sequence[Suspicion] = ()
