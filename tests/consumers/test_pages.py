@@ -70,9 +70,9 @@ async def test_only_an_entry_soon_after_another_waits(clock):
         async with gathering.read():
             return sum(clock.slept)
 
-    assert [await read_after(each) for each in (0.0, 0.005, 0.019, 0.021, 5.0)] == [0, 0.015, 0.001, 0, 0]
+    assert [await read_after(each) for each in (0.0, 0.005, 0.024, 0.026, 5.0)] == [0, 0.02, 0.001, 0, 0]
     size.stop_gathering()
-    assert [await read_after(each) for each in (0.001, 299.0, 0.001, 2.0, 0.001)] == [0, 0, 0, 0, 0.019]
+    assert [await read_after(each) for each in (0.001, 299.0, 0.001, 2.0, 0.001)] == [0, 0, 0, 0, 0.024]
 
 
 def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():

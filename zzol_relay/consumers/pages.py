@@ -3,7 +3,7 @@
 A page costs three statements, however many lanes it has. But its lanes wait for each other. So a page has one lane at
 first, and grows only while the handlers are quick and can share a transaction.
 
-A consumer that keeps up would find one entry at a time. So while pages may grow, the shards are read only every 20 ms,
+A consumer that keeps up would find one entry at a time. So while pages may grow, the shards are read only every 25 ms,
 and what comes meanwhile shares a page. An entry after a quiet time is read at once.
 """
 
@@ -23,7 +23,7 @@ SHARED_TIME = 0.05
 """Seconds after which no further lane of a transaction begins. With more, handlers would keep their rows locked for
 longer. With less, four busy threads that share one interpreter would have few lanes in each transaction."""
 _MOST_LANES = 16
-_READ_EVERY = 0.02
+_READ_EVERY = 0.025
 _LONGEST_READ = 0.005
 """Seconds for which a page waits for the other shards that are being read."""
 _NO_GATHERING = 300.0
