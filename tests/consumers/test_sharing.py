@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 from sqlalchemy import event as events
 from sqlalchemy import select, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, with_loader_criteria
 
@@ -37,7 +38,7 @@ class Row(Base):
 def _rows_and_long_turns(engine, monkeypatch):
     columns = "channel CHAR(1), number INT, kind VARCHAR(20), label VARCHAR(200)"
     execute(engine, f"CREATE TABLE shared_row (id INT PRIMARY KEY AUTO_INCREMENT, {columns})")
-    monkeypatch.setattr("zzol_relay.consumers.transaction._TURN", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TURN", 60.0)
 
 
 def class_with_flush_listeners():
@@ -287,6 +288,65 @@ def test_a_listener_of_the_connection_stays_with_its_handler(transactions):
     assert transactions(handle) == [[1, 2], [3, 4]]
 
 
+LEFT_BEHIND = {
+    "user variable": ("SET @tenant = 'ann'", "SELECT @tenant"),
+    "session variable": ("SET SESSION group_concat_max_len = 77", "SELECT @@group_concat_max_len"),
+    "temporary table": ("CREATE TEMPORARY TABLE scratch (n INT) ENGINE = InnoDB", "SELECT 1 FROM scratch LIMIT 0"),
+    "its rows": ("INSERT INTO scratch VALUES (1)", "SELECT COUNT(*) FROM scratch"),
+    "last id": ("INSERT INTO shared_row (kind) VALUES ('a')", "SELECT LAST_INSERT_ID() > 0"),
+    "prepared statement": ("PREPARE kept FROM 'SELECT 7'", "EXECUTE kept"),
+    "named lock": ("DO GET_LOCK(CONCAT(DATABASE(), CONNECTION_ID()), 0)", "SELECT RELEASE_ALL_LOCKS()"),
+    "savepoint": ("SAVEPOINT mine", "RELEASE SAVEPOINT mine"),
+}
+"""For each state of a connection, the statement that leaves it behind and the one that finds it."""
+
+
+def look(session, statement):
+    try:
+        result = session.execute(text(statement))
+    except DBAPIError as error:
+        return error.orig.args[0]
+    return result.all() if result.returns_rows else "done"
+
+
+@pytest.mark.parametrize("ending", ["returns", "rejects"])
+def test_a_handler_finds_what_it_would_find_on_a_pooled_connection(ending, transactions, engine, make_engine):
+    def make_handler(found):
+        kept = []
+
+        def handle(session, number):
+            found[number] = {name: look(session, finds) for name, (_, finds) in LEFT_BEHIND.items()}
+            found[number]["info"] = session.connection().info.get("tenant")
+            found[number]["objects"] = [row in session for row in kept]
+            found[number]["labels"] = session.scalars(select(Row.label).filter_by(kind="kept")).all()
+            for row in kept:
+                row.label = "changed after its handler"
+            if number == 2:
+                kept.append(Row(kind="kept", label="as saved"))
+                session.add(kept[0])
+                session.flush()
+                session.connection().info["tenant"] = "ann"
+                for leaves, _ in LEFT_BEHIND.values():
+                    session.execute(text(leaves))
+                if ending == "rejects":
+                    raise RejectedError("no")
+
+        return handle
+
+    expected, found = {}, {}
+    handle, pool = make_handler(expected), make_engine(engine.url, pool_size=1, max_overflow=0)
+    for number in (1, 2, 3, 4):
+        with suppress(RejectedError), Session(pool, expire_on_commit=False) as session, session.begin():
+            handle(session, number)
+    assert expected[3]["user variable"] == [("ann",)]
+    execute(engine, "DELETE FROM shared_row")
+
+    handle, pool = make_handler(found), make_engine(engine.url, pool_size=1, max_overflow=0)
+    shared = transactions(lambda session, event: handle(session, event.data), on=pool)
+    assert found == expected
+    assert shared[0] == ([1, 2, 3, 4] if ending == "returns" else [1, 2])
+
+
 def test_a_failed_handler_saves_nothing_on_another_connection(transactions, engine, make_engine, effects):
     other = make_engine(engine.url)
 
@@ -330,7 +390,7 @@ def test_no_handler_begins_that_would_outlast_the_turn(transactions, monkeypatch
             return self.now
 
     clock = Clock()
-    monkeypatch.setattr("zzol_relay.consumers.transaction.time", clock)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls.time", clock)
 
     def take_25_seconds(session, event):
         clock.now += 25
