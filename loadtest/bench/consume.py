@@ -1,7 +1,11 @@
-"""How many events a consumer with an inbox handles in a second, beside a plain loop with the same guarantees."""
+"""How many events a consumer with an inbox handles in a second, beside a plain loop with the same guarantees.
+
+``consume_cpu`` adds what an event costs under several loads.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 import time
 import uuid
@@ -14,6 +18,7 @@ import redis
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
+from loadtest.bench import consume_cpu
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.harness.measuring import interleave, median_ratio, rates_of
 from loadtest.harness.servers import Services, create_tables
@@ -172,10 +177,10 @@ class _BareConsumer:
 
 def _run(services: Services, options: Options) -> Findings:
     """One process handles a backlog, from its start to the last acknowledgement."""
-    rounds = options.rounds or options.choose(1, 7)
+    rounds = options.rounds or options.choose(1, 3)
     engine = services.engine
     tables = create_tables(engine)
-    backlog = _Backlog(engine, tables, services.redis_url, options.events or options.choose(120, 5_000))
+    backlog = _Backlog(engine, tables, services.redis_url, options.events or options.choose(120, 3_000))
     bare = _BareConsumer(engine, tables, services.redis_url)
     settings = Settings.load({}, redis_url=services.redis_url)
 
@@ -223,6 +228,8 @@ def _run(services: Services, options: Options) -> Findings:
     bare.close()
     backlog.close()
     variants = {name: rates_of(each, "event") for name, each in rates.items()}
+    sizes = consume_cpu.Sizes.of(options, rounds)
+    variants |= consume_cpu.measure(services, sizes)
     return Findings(
         settings={
             "rounds": rounds,
@@ -230,6 +237,7 @@ def _run(services: Services, options: Options) -> Findings:
             "channels_in_turn": _CHANNELS,
             "consumer_concurrency": settings.consumer_concurrency,
             "consumer_batch": settings.consumer_batch,
+            "loads": dataclasses.asdict(sizes),
         },
         variants=variants,
         aims={"ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 2.5)},
@@ -239,10 +247,11 @@ def _run(services: Services, options: Options) -> Findings:
 
 BENCHMARK = Benchmark(
     "consume",
-    "how many events a consumer with an inbox handles in a second",
+    "how many events a consumer with an inbox handles in a second, and their CPU time",
     _run,
     {
         "bare": f"a loop: XREADGROUP of {_READ}, a transaction an event (checkpoint, inbox, handler, checkpoint), XACK",
         "relay": "relay.consumer with its defaults",
+        **consume_cpu.VARIANTS,
     },
 )

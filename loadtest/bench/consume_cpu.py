@@ -1,0 +1,286 @@
+"""The CPU time that an event costs a consumer, beside the floor: the simplest consumer that has an inbox."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import os
+import statistics
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import orjson
+import psutil
+import redis
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from loadtest.bench import consume_process
+from loadtest.bench.benchmark import Options
+from loadtest.bench.consume_process import KINDS, key_of
+from loadtest.harness.measuring import median_ratio
+from loadtest.harness.program import ROOT, RunningProgram
+from loadtest.harness.servers import Services
+from zzol_relay import Event, Relay, Stream
+
+__all__ = ["VARIANTS", "Sizes", "measure"]
+
+_PATIENCE = 120.0
+_TABLES = (
+    "bench_handled (id INT AUTO_INCREMENT PRIMARY KEY, consumer VARCHAR(32), room VARCHAR(16), n INT, sent DOUBLE,"
+    " handled DOUBLE)",
+    "bench_inbox (consumer VARCHAR(64) CHARACTER SET ascii, event_id BINARY(16), processed_at DATETIME(6),"
+    " PRIMARY KEY (consumer, event_id), KEY (processed_at))",
+)
+
+_Fields = dict[bytes, bytes]
+
+
+class _Case(NamedTuple):
+    """The consumer with this ``role`` gets the ``load``. It is compared with the floor under ``load_of_floor``."""
+
+    role: str
+    load: str
+    load_of_floor: str
+    what: str
+
+
+_CASES = {
+    "steady": _Case("relay", "steady", "steady", "100 events a second"),
+    "behind": _Case("relay", "behind", "behind", "one event waits in each channel"),
+    "backlog": _Case("relay", "backlog", "backlog", "five events wait in each channel"),
+    # The floor keeps nothing for a channel, so a new one costs it the same.
+    "new_channels": _Case("relay", "new_channels", "behind", "each event is the only one of its channel"),
+    "alone": _Case("alone", "steady", "steady", "own_transaction, 100 events a second"),
+    "recording": _Case("recording", "behind", "behind", "the handler records, one event waits in each channel"),
+}
+VARIANTS = {f"{kind}_{name}": case.what for kind in KINDS for name, case in _CASES.items()}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Sizes:
+    """``warmup`` events come after each start of a consumer, and are not measured."""
+
+    rounds: int
+    channels: int
+    steady_events: int
+    warmup: int
+    steady_per_s: int = 100
+
+    @classmethod
+    def of(cls, options: Options, rounds: int) -> Sizes:
+        return options.choose(
+            cls(rounds, channels=4, steady_events=4, warmup=1),
+            cls(rounds, channels=200, steady_events=200, warmup=40),
+        )
+
+    def events_of(self, load: str) -> int:
+        return {"steady": self.steady_events, "backlog": 5 * self.channels}.get(load, self.channels)
+
+
+class _Turn(NamedTuple):
+    cpu_ms: float
+    delay_ms: float
+    per_s: float
+
+
+class _Recorded(NamedTuple):
+    """Entries of recorded events. Those of ``usual`` channels take turns, and each ``single`` one has its own."""
+
+    usual: list[_Fields]
+    single: list[_Fields]
+
+
+class _Contender:
+    """One consumer, and its stream. All get copies of the same entries."""
+
+    def __init__(
+        self,
+        name: str,
+        process: RunningProgram,
+        services: Services,
+        client: redis.Redis,
+        sizes: Sizes,
+        recorded: _Recorded,
+    ) -> None:
+        self.turns: dict[str, list[_Turn]] = defaultdict(list)
+        self._name = name
+        self._key = key_of(name)
+        self._process = process
+        self._services = services
+        self._client = client
+        self._sizes = sizes
+        self._usual = iter(recorded.usual)
+        self._single = iter(recorded.single)
+        self._sent = 0
+        self._last_id = b""
+        if name.endswith("floor"):
+            client.xgroup_create(self._key, name, "0", mkstream=True)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        self._command(self._name, "started")
+        # The first time, each channel gets its checkpoint.
+        self._send(self._usual, self._sizes.warmup if self._sent else self._sizes.channels)
+        self._wait()
+        yield
+        self._command("stop", "stopped")
+
+    def take_turn(self, load: str) -> None:
+        first = self._sent
+        count = self._sizes.events_of(load)
+        cpu_before = self._cpu_seconds()
+        if load == "steady":
+            began = time.monotonic()
+            for number in range(count):
+                time.sleep(max(0.0, began + number / self._sizes.steady_per_s - time.monotonic()))
+                self._send(self._usual, 1)
+        else:
+            self._send(self._single if load == "new_channels" else self._usual, count)
+        self._wait()
+        cpu = self._cpu_seconds() - cpu_before
+
+        rows = self._rows_from(first)
+        if sorted(rows, key=lambda row: row.room) != sorted(rows, key=lambda row: (row.room, row.n)):
+            raise RuntimeError(f"{self._name} has handled a channel out of order")
+        if sorted(row.n for row in rows) != list(range(first, self._sent)):
+            raise RuntimeError(f"{self._name} has not handled each event once: {len(rows)} rows for {count} events")
+        delay = statistics.median(float(row.handled - row.sent) for row in rows)
+        seconds = float(max(row.handled for row in rows) - min(row.sent for row in rows))
+        self.turns[load].append(_Turn(cpu_ms=1000 * cpu / count, delay_ms=1000 * delay, per_s=count / seconds))
+
+    def _command(self, line: str, answer: str) -> None:
+        earlier = self._process.lines.count(answer)
+        self._process.send(line)
+        self._process.wait_for_line(answer, _PATIENCE, count=earlier + 1)
+
+    def _send(self, entries: Iterator[_Fields], count: int) -> None:
+        """In one transaction, so that all of them wait when the consumer reads."""
+        pipeline = self._client.pipeline(transaction=count > 1)
+        for fields in itertools.islice(entries, count):
+            room = fields[b"subject"].decode().partition(":")[2]
+            data = orjson.dumps({"room": room, "n": self._sent, "sent": time.time(), "winner": "ann"})
+            copy: Any = {**fields, b"subject": f"{self._name}:{room}", b"data": data}
+            pipeline.xadd(self._key, copy)
+            self._sent += 1
+        self._last_id = pipeline.execute()[-1]
+
+    def _wait(self) -> None:
+        """It asks only Redis, where a question costs much less than in the database."""
+
+        def is_done() -> bool:
+            if not self._process.running:
+                raise RuntimeError(f"{self._name} has ended: {self._process.errors[-4000:]}")
+            groups: Any = self._client.xinfo_groups(self._key)
+            return any(each["last-delivered-id"] == self._last_id and not each["pending"] for each in groups)
+
+        _wait_until(f"{self._name} has handled all events", is_done)
+
+    def _rows_from(self, first: int) -> Sequence[Any]:
+        query = text("SELECT room, n, sent, handled FROM bench_handled WHERE consumer = :name AND n >= :n ORDER BY id")
+        with self._services.engine.connect() as connection:
+            return connection.execute(query, {"name": self._name, "n": first}).all()
+
+    def _cpu_seconds(self) -> float:
+        assert self._services.database is not None
+        return sum(map(_cpu_seconds_of, (self._process.pid, self._services.database.pid, self._services.redis.pid)))
+
+
+def measure(services: Services, sizes: Sizes) -> dict[str, dict[str, float]]:
+    """The figures of each of ``VARIANTS``. The relay's tables must exist."""
+    with services.engine.begin() as connection:
+        for table in _TABLES:
+            connection.execute(text(f"CREATE TABLE {table}"))
+    figures: dict[str, dict[str, float]] = {}
+    with ExitStack() as stack:
+        processes = {kind: stack.enter_context(_start(kind, services)) for kind in KINDS}
+        client = stack.enter_context(redis.Redis.from_url(services.redis_url))
+        recorded = _record(services, client, sizes)
+        for kind, process in processes.items():
+            contenders = {
+                role: _Contender(f"{kind}_{role}", process, services, client, sizes, recorded) for role in _loads()
+            }
+            for _ in range(sizes.rounds):
+                _play_round(contenders)
+            process.close()
+            figures |= {f"{kind}_{name}": _figures(case, contenders) for name, case in _CASES.items()}
+    return figures
+
+
+def _loads() -> dict[str, list[str]]:
+    """By role."""
+    loads = {"floor": list(dict.fromkeys(case.load_of_floor for case in _CASES.values()))}
+    for case in _CASES.values():
+        loads.setdefault(case.role, []).append(case.load)
+    return loads
+
+
+def _play_round(contenders: dict[str, _Contender]) -> None:
+    for role, loads in _loads().items():
+        with contenders[role].running():
+            for load in loads:
+                contenders[role].take_turn(load)
+
+
+def _figures(case: _Case, contenders: dict[str, _Contender]) -> dict[str, float]:
+    ours = contenders[case.role].turns[case.load]
+    floor = contenders["floor"].turns[case.load_of_floor]
+    return {
+        "per_s": statistics.median(turn.per_s for turn in ours),
+        "cpu_ms": statistics.median(turn.cpu_ms for turn in ours),
+        "cpu_to_floor": median_ratio([turn.cpu_ms for turn in ours], [turn.cpu_ms for turn in floor]),
+        "delay_ms": statistics.median(turn.delay_ms for turn in ours),
+        "floor_delay_ms": statistics.median(turn.delay_ms for turn in floor),
+    }
+
+
+def _start(kind: str, services: Services) -> RunningProgram:
+    # As a file, it need not import all benchmarks. With -P, their modules cannot hide others of the same name.
+    argv = [sys.executable, "-P", consume_process.__file__, kind, services.database_url, services.redis_url]
+    return RunningProgram(argv, {**os.environ, "PYTHONPATH": str(ROOT)})
+
+
+def _record(services: Services, client: redis.Redis, sizes: Sizes) -> _Recorded:
+    """A consumer looks up each recorded event in the outbox. Entries without a row there would cost less."""
+    in_a_round = sizes.warmup + sum(map(sizes.events_of, ("steady", "behind", "backlog")))
+    usual = [f"r{number % sizes.channels}" for number in range(sizes.channels + sizes.rounds * in_a_round)]
+    single = [f"s{number}" for number in range(sizes.rounds * sizes.channels)]
+    rooms = usual + single
+
+    def is_published() -> bool:
+        with services.engine.connect() as connection:
+            return not connection.scalar(text("SELECT COUNT(*) FROM zzol_outbox_event WHERE status != 'PUBLISHED'"))
+
+    with Relay(services.engine, [Stream(name="seed", groups=True)], redis_url=services.redis_url) as relay:
+        for start in range(0, len(rooms), 200):
+            with Session(services.engine) as session, session.begin():
+                relay.record_all(
+                    session, [Event(f"seed:{room}", "finished", {}) for room in rooms[start : start + 200]]
+                )
+        _wait_until("all events are published", is_published)
+    entries: Any = client.xrange(key_of("seed"))
+    by_room = {(fields[b"subject"].decode(), int(fields[b"sequence"])): fields for _, fields in entries}
+    return _Recorded(
+        usual=[by_room[f"seed:{room}", number // sizes.channels + 1] for number, room in enumerate(usual)],
+        single=[by_room[f"seed:{room}", 1] for room in single],
+    )
+
+
+def _cpu_seconds_of(pid: int) -> float:
+    if sys.platform == "linux":
+        # The id of the process's CPU clock, as clock_getcpuclockid() makes it. psutil counts only in steps of 10 ms.
+        return time.clock_gettime((~pid << 3) | 2)
+    times = psutil.Process(pid).cpu_times()
+    return float(times.user + times.system)
+
+
+def _wait_until(what: str, is_true: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + _PATIENCE
+    while not is_true():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"after {_PATIENCE:g} s, it is still not true that {what}")
+        time.sleep(0.02)

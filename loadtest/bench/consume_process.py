@@ -1,0 +1,205 @@
+"""The process whose CPU time ``bench consume`` measures. It runs one consumer at a time.
+
+Usage: consume_process.py KIND DATABASE_URL REDIS_URL. A line of input names a consumer and starts it, and the next line
+stops it. A consumer's name is also that of its stream, and is the kind and a role, such as ``async_alone``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import orjson
+import redis
+import redis.asyncio
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from zzol_relay import InboundEvent, Relay, Stream
+from zzol_relay.base.redis.keys import stream_key
+
+__all__ = ["KINDS", "key_of"]
+
+KINDS = ("def", "async", "django")
+_ROLES = ("relay", "alone", "recording")
+"""Of the relay's consumers. The role of the simplest consumer is ``floor``."""
+_READ: dict[str, Any] = {"count": 200, "block": 200}
+
+_SAVE = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (:consumer, :room, :n, :sent, :handled)"
+_NOTE = "INSERT IGNORE INTO bench_inbox VALUES (:consumer, :event_id, UTC_TIMESTAMP(6))"
+_SAVE_IN_DJANGO = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (%s, %s, %s, %s, %s)"
+_NOTE_IN_DJANGO = "INSERT IGNORE INTO bench_inbox VALUES (%s, %s, UTC_TIMESTAMP(6))"
+
+_Fields = dict[bytes, bytes]
+
+
+def key_of(name: str) -> str:
+    """The key in Redis of a consumer's stream."""
+    return stream_key("zzol", name, 0)
+
+
+def _row(name: str, data: Any) -> dict[str, Any]:
+    return {"consumer": name, "room": data["room"], "n": data["n"], "sent": data["sent"], "handled": time.time()}
+
+
+def _note(name: str, fields: _Fields) -> dict[str, Any]:
+    return {"consumer": name, "event_id": uuid.UUID(fields[b"id"].decode()).bytes}
+
+
+def _streams(*names: str) -> list[Stream]:
+    return [*(Stream(name=name, groups=True) for name in names), Stream(name="timers")]
+
+
+def _names() -> Iterator[str]:
+    while name := sys.stdin.readline().strip():
+        yield name
+        print("stopped", flush=True)
+
+
+def _wait_for_stop() -> None:
+    print("started", flush=True)
+    sys.stdin.readline()
+
+
+@contextmanager
+def _floor_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields], None]) -> Iterator[None]:
+    """The floor: read some entries, handle each in a transaction that notes it in an inbox, and acknowledge them."""
+    stop = threading.Event()
+    key = key_of(name)
+
+    def run() -> None:
+        with redis.Redis.from_url(redis_url) as client:
+            while not stop.is_set():
+                reply: Any = client.xreadgroup(name, "floor", {key: ">"}, **_READ)
+                for _, entries in reply:
+                    for _, fields in entries:
+                        handle(name, fields)
+                    client.xack(key, name, *(entry_id for entry_id, _ in entries))
+
+    thread = threading.Thread(target=run, name="floor", daemon=True)
+    thread.start()
+    yield
+    stop.set()
+    thread.join()
+
+
+def _serve_def(database_url: str, redis_url: str) -> None:
+    engine = create_engine(database_url)
+    save, note = text(_SAVE), text(_NOTE)
+
+    def handle_once(name: str, fields: _Fields) -> None:
+        with Session(engine) as session, session.begin():
+            noted: Any = session.execute(note, _note(name, fields))
+            if noted.rowcount:
+                session.execute(save, _row(name, orjson.loads(fields[b"data"])))
+
+    def make_relay(name: str) -> Relay:
+        relay = Relay(engine, _streams(name), redis_url=redis_url, worker=False)
+
+        @relay.consumer(name, stream=name, own_transaction=name.endswith("alone"))
+        def handle(session: Session, event: InboundEvent) -> None:
+            session.execute(save, _row(name, event.data))
+            if name.endswith("recording"):
+                relay.record(session, f"timers:{event.key}", "set", event.data["n"])
+
+        return relay
+
+    for name in _names():
+        with _floor_in_thread(name, redis_url, handle_once) if name.endswith("floor") else make_relay(name):
+            _wait_for_stop()
+
+
+async def _serve_async(database_url: str, redis_url: str) -> None:
+    engine = create_async_engine(make_url(database_url).set(drivername="mysql+asyncmy"))
+    save, note = text(_SAVE), text(_NOTE)
+
+    async def handle_once(name: str, fields: _Fields) -> None:
+        async with AsyncSession(engine) as session, session.begin():
+            noted: Any = await session.execute(note, _note(name, fields))
+            if noted.rowcount:
+                await session.execute(save, _row(name, orjson.loads(fields[b"data"])))
+
+    async def run_floor(name: str) -> None:
+        stop = asyncio.create_task(asyncio.to_thread(_wait_for_stop))
+        key = key_of(name)
+        async with redis.asyncio.Redis.from_url(redis_url) as client:
+            while not stop.done():
+                reply: Any = await client.xreadgroup(name, "floor", {key: ">"}, **_READ)
+                for _, entries in reply:
+                    for _, fields in entries:
+                        await handle_once(name, fields)
+                    await client.xack(key, name, *(entry_id for entry_id, _ in entries))
+
+    async def run_relay(name: str) -> None:
+        relay = Relay(engine, _streams(name), redis_url=redis_url, worker=False)
+
+        @relay.consumer(name, stream=name, own_transaction=name.endswith("alone"))
+        async def handle(session: AsyncSession, event: InboundEvent) -> None:
+            await session.execute(save, _row(name, event.data))
+            if name.endswith("recording"):
+                await relay.arecord(session, f"timers:{event.key}", "set", event.data["n"])
+
+        async with relay:
+            await asyncio.to_thread(_wait_for_stop)
+
+    for name in _names():
+        await (run_floor(name) if name.endswith("floor") else run_relay(name))
+    await engine.dispose()
+
+
+def _serve_django(database_url: str, redis_url: str) -> None:
+    # Not at the top: the other kinds do without Django.
+    from django.db import connection, transaction
+
+    from loadtest.harness.django_setup import database_entry, using_django
+    from zzol_relay.django import consumer, record
+    from zzol_relay.django.management.commands.zzol_consumers import Command
+
+    def execute(statement: str, values: dict[str, Any]) -> int:
+        with connection.cursor() as cursor:
+            cursor.execute(statement, list(values.values()))
+            return int(cursor.rowcount)
+
+    def handle_once(name: str, fields: _Fields) -> None:
+        with transaction.atomic():
+            if execute(_NOTE_IN_DJANGO, _note(name, fields)):
+                execute(_SAVE_IN_DJANGO, _row(name, orjson.loads(fields[b"data"])))
+
+    def declare(name: str) -> None:
+        @consumer(name, stream=name, own_transaction=name.endswith("alone"))
+        def handle(event: InboundEvent) -> None:
+            execute(_SAVE_IN_DJANGO, _row(name, event.data))
+            if name.endswith("recording"):
+                record(f"timers:{event.key}", "set", event.data["n"])
+
+    def make_relay(name: str) -> Relay:
+        return Command().make_relays(["default"], {"names": [name]})[0]
+
+    names = [f"django_{role}" for role in _ROLES]
+    outbox = {"streams": _streams(*names), "redis_url": redis_url, "worker": False}
+    with using_django({"default": database_entry(database_url)}, ZZOL_RELAY=outbox):
+        for name in names:
+            declare(name)
+        for name in _names():
+            with _floor_in_thread(name, redis_url, handle_once) if name.endswith("floor") else make_relay(name):
+                _wait_for_stop()
+
+
+def _main(kind: str, database_url: str, redis_url: str) -> None:
+    if kind == "async":
+        asyncio.run(_serve_async(database_url, redis_url))
+    elif kind == "django":
+        _serve_django(database_url, redis_url)
+    else:
+        _serve_def(database_url, redis_url)
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])
