@@ -23,7 +23,7 @@ ROUND_TRIP = 0.002
 def clock(monkeypatch):
     """The time of consumers' transactions. It moves only when the test moves it."""
     clock = SimpleNamespace(now=0.0)
-    for module in ("execution", "handler_calls"):
+    for module in ("execution", "handler_calls", "pages"):
         monkeypatch.setattr(f"zzol_relay.consumers.{module}.time", SimpleNamespace(monotonic=lambda: clock.now))
     return clock
 
@@ -79,7 +79,7 @@ def test_a_lone_event(statements_for):
 
 
 def test_events_in_many_channels(statements_for, engine):
-    assert statements_for([order(f"C{number}", number) for number in range(100)]) <= 800
+    assert statements_for([order(f"C{number}", number) for number in range(100)]) <= 500
     checkpoints = column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel LIKE 'orders:%'")
     assert checkpoints == 100 * [1]
 
