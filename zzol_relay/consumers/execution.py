@@ -30,20 +30,10 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util.concurrency import await_
 
-from zzol_relay.base.database.connections.errors import (
-    is_missing_table,
-    is_read_only,
-    is_retryable,
-)
+from zzol_relay.base.database.connections.errors import is_missing_table, is_read_only, is_retryable
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_for_good, prepare_pool
-from zzol_relay.base.errors import (
-    ConfigurationError,
-    InvalidEventError,
-    PausedError,
-    RejectedError,
-    RetryLater,
-)
+from zzol_relay.base.errors import ConfigurationError, InvalidEventError, PausedError, RejectedError, RetryLater
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import without_data
@@ -65,10 +55,7 @@ from zzol_relay.consumers.sharing import NotUndoneError
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.sql.isolation import read_committed
-from zzol_relay.consumers.transaction import (
-    Transaction,
-    received_again,
-)
+from zzol_relay.consumers.transaction import Transaction, received_again
 from zzol_relay.consumers.watch import SpanOf, Watch
 
 T = TypeVar("T")

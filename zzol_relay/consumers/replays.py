@@ -9,10 +9,9 @@ import uuid
 from collections.abc import Collection
 from typing import NamedTuple
 
-from redis.exceptions import RedisError
 from sqlalchemy.util.concurrency import await_
 
-from zzol_relay.base.errors import BrokerError, RelayError
+from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
@@ -87,13 +86,13 @@ class UnfinishedTries:
     async def end(self, dead: ConsumerDeadLetter) -> None:
         try:
             await self._group.end_replay(_name_of(dead), self._token)
-        except (BrokerError, RedisError) as error:
+        except Exception as error:
             _log.info("could not note the end of a replay", extra={"consumer": dead.consumer, "error": repr(error)})
 
     async def _begin(self, dead: ConsumerDeadLetter) -> int:
         try:
             return await self._group.begin_replay(_name_of(dead), self._token)
-        except (BrokerError, RedisError) as error:
+        except Exception as error:
             _log.info("could not count a replay", extra={"consumer": dead.consumer, "error": repr(error)})
             return 0
 
