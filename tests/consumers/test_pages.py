@@ -197,6 +197,16 @@ def test_a_rollback_that_repeats_handlers_ends_the_gathering(fault, locked, hand
 
 
 @ON_ONE_DATABASE
+@pytest.mark.parametrize("name", ["checkout", "checkin", "reset", "begin"])
+@pytest.mark.usefixtures("effects")
+def test_no_gathering_if_a_listener_may_prepare_each_transaction(name, locked, handle_all, engine, make_engine):
+    own = make_engine(engine.url)
+    events.listen(own, name, lambda *arguments: None)
+    relay = handle_all("ABC", on=own)
+    assert not relay._process.consumers._running["billing"]._execution.page_size.gathers
+
+
+@ON_ONE_DATABASE
 def test_a_consumer_that_keeps_up_shares_transactions(
     locked, handle_all, redis_client, effects, engine, make_engine, monkeypatch
 ):

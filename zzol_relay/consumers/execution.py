@@ -51,7 +51,7 @@ from zzol_relay.consumers.pages import SHARED_TIME, PageSize, Taken
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.replays import WaitingReplays
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
-from zzol_relay.consumers.sharing import NotUndoneError
+from zzol_relay.consumers.sharing import NotUndoneError, has_listeners_for_each_use
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.sql.isolation import read_committed
@@ -156,6 +156,8 @@ class Execution:
         return results
 
     async def _run(self, taken: Taken) -> list[BatchResult]:
+        if has_listeners_for_each_use(self._engine):
+            self.page_size.stop_gathering()
         failures: list[tuple[Received, Exception]] = []
         watch = Watch(self._span_of)
         try:

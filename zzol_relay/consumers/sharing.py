@@ -19,7 +19,7 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Engine
 from sqlalchemy.engine.events import ConnectionEvents
 from sqlalchemy.ext.asyncio import AsyncSession, async_session
 from sqlalchemy.orm import Session, SessionEvents
@@ -112,6 +112,12 @@ class Sharing:
             if not name.startswith("_") and name != "dispatch":
                 found.append((name, id(value)))
         return found
+
+
+def has_listeners_for_each_use(engine: Engine) -> bool:
+    """Whether the application acts when a connection is taken, begins, or is returned. It may reset variables then."""
+    of_pool = engine.pool.dispatch
+    return _has_foreign([of_pool.checkout, of_pool.checkin, of_pool.reset, engine.dispatch.begin])
 
 
 def _is_plain(session: object, base: type) -> bool:
