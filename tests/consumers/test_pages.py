@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import uuid
 from collections import Counter
 from types import SimpleNamespace
 
@@ -10,13 +11,15 @@ from sqlalchemy import event as events
 from sqlalchemy import text
 
 from tests.support.consumers import KEY, add_entry, add_numbers, group_is_done, hold, inbox, pending, write
-from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE, TABLES
+from tests.support.outbox import column, execute
 from tests.support.waiting import PATIENCE, wait_until
-from zzol_relay import RetryLater
+from zzol_relay import InboundEvent, RetryLater
 from zzol_relay.consumers import pages
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.pages import Gathering, PageSize, Taken
 from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
 from zzol_relay.consumers.transaction import Transaction
 from zzol_relay.core.telemetry import ConsumerFailed
 
@@ -82,8 +85,28 @@ def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
     taken = Taken(lanes, lanes.take_page(4, most=10))
     taken.begin_next()
     assert [one.id for one in lanes.idle_entries(KEY)] == ["3-0", "4-0", "5-0"]
-    lanes.put_back(taken.ahead)
+    taken.put_back()
     assert [batch.lane for batch in lanes.take_page(16, most=10)] == ["C", "D", "E"]
+
+
+def test_lanes_that_are_put_back_do_not_overtake_a_retry():
+    lanes = Lanes(capacity=100, depth=10, batch=10)
+    lanes.add("retry", Received(KEY, "1-0", None, deliveries=2))
+    for number, name in enumerate("ABC", 2):
+        lanes.add(name, Received(KEY, f"{number}-0", None))
+    Taken(lanes, lanes.take_page(3, most=10, joining=True)).put_back()
+    assert [lanes.take().lane for _ in range(3)] == ["retry", "B", "C"]
+
+
+def test_pages_stay_small_for_a_minute_after_a_handler_that_held_one_up(clock):
+    size = grown()
+    size.after_handler(0.09)
+    assert grown(size).lanes == 16
+    size.after_handler(0.5)
+    clock.now += 59
+    assert grown(size).lanes == 1
+    clock.now += 2
+    assert grown(size).lanes == 16
 
 
 @pytest.fixture
@@ -97,8 +120,9 @@ def locked(monkeypatch, relay_tables):
         lock(transaction, page)
 
     monkeypatch.setattr(Transaction, "lock", note)
-    for name in ("lanes.SLOW", "pages.SLOW", "pages.SHARED_TIME", "execution.SHARED_TIME", "handler_calls._TURN"):
+    for name in ("pages.SLOW", "pages._HOLDS_UP", "pages.SHARED_TIME", "execution.SHARED_TIME", "handler_calls._TURN"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.lanes.SLOW", 60.0)
     return found
 
 
@@ -128,6 +152,47 @@ def test_new_channels_share_a_page(locked, handle_all, effects, engine):
 def test_handlers_that_cannot_share_get_pages_of_one(locked, handle_all, effects):
     handle_all("ABCD", declare={"own_transaction": True})
     assert locked == list("ABCD")
+
+
+@ON_ONE_DATABASE
+def test_a_slow_upcast_counts_as_a_slow_handler(locked, handle_all, effects, monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr("zzol_relay.consumers.transaction.time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    def upcast(event):
+        clock.now += 100
+        return event
+
+    handle_all("ABCD", declare={"upcast": upcast})
+    assert locked == list("ABCD")
+
+
+@ON_ONE_DATABASE
+def test_an_engine_may_translate_the_schema(locked, handle_all, engine, make_engine):
+    """The relay's own connections use the database of the URL, so that has the tables too."""
+    other = f"{engine.url.database}_other"
+    execute(engine, f"CREATE DATABASE {other}")
+    try:
+        url = engine.url.set(database=other)
+        TABLES.metadata.create_all(make_engine(url))
+        own = make_engine(url, execution_options={"schema_translate_map": {None: engine.url.database}})
+        handle_all("ABC", lambda session, event: None, on=own, max_attempts=1).stop()
+    finally:
+        execute(engine, f"DROP DATABASE {other}")
+    assert inbox(engine) == {"applied": 3}
+    assert column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel LIKE 'orders:%'") == [1] * 3
+
+
+@ON_ONE_DATABASE
+def test_the_last_outcome_of_an_event_in_two_lanes_is_stored(relay_tables, engine):
+    statements, books = Inbox(TABLES, "billing"), OpenBooks()
+    event_id = uuid.uuid4()
+    with engine.begin() as connection:
+        statements.open(connection, books, ["orders:A", "orders:B"], [event_id])
+        for lane, outcome in (("orders:B", "stale"), ("orders:A", "applied")):
+            books.lanes[lane].note(InboundEvent(channel=lane, type="paid", event_id=event_id, entry_id="1-0"), outcome)
+        statements.close(connection, books)
+    assert inbox(engine) == {"applied": 1}
 
 
 @ON_MARIADB_11_TOO

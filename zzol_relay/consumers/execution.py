@@ -166,6 +166,8 @@ class Execution:
             results = [BatchResult(batch) for batch in taken.begun]
         except Exception as error:
             return await self._after_rollback(taken, error, has_begun=watch.has_begun)
+        # What follows a failure can take seconds.
+        taken.put_back()
         for result in results:
             if result.handled:
                 self._deadlocks.pop(result.batch.lane, None)
@@ -380,10 +382,13 @@ class Execution:
             earlier_seconds = handlers.seconds
             result = transaction.handle(decoded, _RETRY_STOPPED, self._must_stop)
             result.seconds = (handlers.seconds - earlier_seconds) / max(1, result.counts["applied"])
+            result.seconds += decoded.seconds_per_upcast
             results.append(result)
         # Ignored events and duplicates say nothing about the handler.
         if handlers.has_begun:
-            per_handler = handlers.seconds / max(1, handlers.applied)
+            per_upcast = sum(decoded.seconds_per_upcast for decoded in page) / len(page)
+            per_handler = handlers.seconds / max(1, handlers.applied) + per_upcast
+            self.page_size.after_handler(handlers.longest + per_upcast)
             is_cut_short = handlers.needs_commit or transaction.failure is not None
             self.page_size.after_page(len(results), time.monotonic() - began, per_handler, is_cut_short=is_cut_short)
         return results

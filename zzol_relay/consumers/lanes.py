@@ -175,6 +175,8 @@ class _Lane:
     taken_at: float = 0.0
     is_ahead: bool = False
     """It is in a page, and its turn has not come yet."""
+    was_passed: bool = False
+    """It cannot join a transaction, and a lane behind it has joined one."""
     queued: bool = False
     delayed: bool = False
     """It waits for its time, or for a place among the retries."""
@@ -322,8 +324,10 @@ class Lanes:
                     redelivered = any(one.needs_counting for one in batch.entries)
                     retry = _retry_of(lane, batch)
                     if joining and (retry or lane.seconds > SLOW or lane.waiting or redelivered):
+                        lane.was_passed = True
                         passed.append(lane)
                         continue
+                    lane.was_passed = False
                     lane.queued = False
                     self._retrying.discard(lane.name)
                     if retry and not self._get_place(lane, retry):
@@ -358,13 +362,17 @@ class Lanes:
         self._lanes[batch.lane].is_ahead = False
 
     def put_back(self, batches: Sequence[Batch]) -> None:
-        """Return lanes whose turn has not come. They are the next to be taken."""
+        """Return lanes whose turn has not come. They go first, but for the lanes that they have passed."""
         with self._lock:
+            passed = []
+            while self._queue and self._queue[0].was_passed:
+                passed.append(self._queue.popleft())
             for batch in reversed(batches):
                 lane = self._lanes[batch.lane]
                 lane.taken = 0
                 lane.is_ahead = False
                 self._settle(lane, goes_first=True)
+            self._queue.extendleft(reversed(passed))
 
     def give_back(self, result: BatchResult) -> None:
         """Return a lane after its batch was handled, or failed."""

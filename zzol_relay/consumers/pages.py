@@ -26,6 +26,9 @@ _MOST_LANES = 16
 _READ_EVERY = 0.025
 _LONGEST_READ = 0.005
 """Seconds for which a page waits for the other shards that are being read."""
+_HOLDS_UP = 0.1
+"""Seconds. A busy machine seldom makes a quick handler take so long."""
+_STAYS_SMALL = 60.0
 _NO_GATHERING = 300.0
 """Seconds after a conflict or a rollback. Shared transactions hold more locks, and a rollback repeats all of them."""
 
@@ -52,6 +55,10 @@ class Taken:
         self._lanes.begin(batch)
         self.begun.append(batch)
 
+    def put_back(self) -> None:
+        self._lanes.put_back(self.ahead)
+        self.ahead.clear()
+
 
 class PageSize:
     """How much the next page of a consumer takes: up to ``lanes`` lanes, and up to ``width`` entries of each.
@@ -64,6 +71,7 @@ class PageSize:
         self.width = batch if shares else 1
         self._batch = batch
         self._gathers_from = 0.0
+        self._grows_from = 0.0
 
     @property
     def gathers(self) -> bool:
@@ -72,13 +80,18 @@ class PageSize:
     def stop_gathering(self) -> None:
         self._gathers_from = time.monotonic() + _NO_GATHERING
 
+    def after_handler(self, seconds: float) -> None:
+        """A handler may be quick for most events, and slow for some. Each of those would hold up a page."""
+        if seconds > _HOLDS_UP:
+            self._grows_from = time.monotonic() + _STAYS_SMALL
+
     def after_page(self, lanes: int, seconds: float, per_handler: float, *, is_cut_short: bool) -> None:
         """So many ``lanes`` have run in ``seconds``. ``is_cut_short``: the last handler has failed, or needs a commit.
 
         If 4 lanes took 10 ms, the next page may have 8. If they took 100 ms, it has 2. If the third has cut the page
         short, it has 3.
         """
-        if per_handler > SLOW:
+        if per_handler > SLOW or time.monotonic() < self._grows_from:
             self.lanes = 1
         elif is_cut_short:
             self.lanes = lanes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import time
 import uuid
@@ -76,10 +77,12 @@ class UnfinishedTries:
 
     def begin(self, dead: ConsumerDeadLetter, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
         """Call it while the dead letter is locked, so that no other try runs. Raises if too many have not finished."""
+        unfinished = 0
         if is_on_loop:
             unfinished = await_(self._begin(dead))
         else:
-            unfinished = asyncio.run_coroutine_threadsafe(self._begin(dead), loop).result(_LONGEST_WAIT)
+            with contextlib.suppress(TimeoutError):
+                unfinished = asyncio.run_coroutine_threadsafe(self._begin(dead), loop).result(_LONGEST_WAIT)
         if unfinished >= _MOST_UNFINISHED:
             raise RelayError(f"begun {unfinished} times and never finished: does its handler end the process?")
 

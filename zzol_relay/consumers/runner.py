@@ -271,7 +271,7 @@ class ConsumerRunner:
                     self._lanes.give_back(BatchResult(batch, retry_in=_PAUSE, alone=True))
                 raise
             finally:
-                self._lanes.put_back(taken.ahead)
+                taken.put_back()
                 self._busy -= 1
                 self._progress.end(has_progressed=any(not result.outage and not result.held for result in results))
                 self._batch_done.set()

@@ -7,6 +7,7 @@ once, even if its entry is delivered again.
 from __future__ import annotations
 
 import dataclasses
+import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -60,6 +61,7 @@ class Decoded:
     result: BatchResult
     arrivals: list[Arrival] = dataclasses.field(default_factory=list)
     invalid: tuple[Received, Exception] | None = None
+    seconds_per_upcast: float = 0.0
 
     @property
     def lane(self) -> str:
@@ -256,6 +258,7 @@ class Transaction(Generic[H]):
     def _decode_batch(self, batch: Batch, screened: Screened) -> Decoded:
         result = BatchResult(batch)
         decoded = Decoded(result)
+        began = time.monotonic()
         for received in batch.entries:
             if (received.key, received.id) in screened.unsure:
                 result.retry_in = _RETRY_UNSURE
@@ -270,6 +273,8 @@ class Transaction(Generic[H]):
             elif (error := self._add_event(decoded, received)) is not None:
                 decoded.invalid = received, error
                 break
+        if self._consumer.upcast is not None and decoded.arrivals:
+            decoded.seconds_per_upcast = (time.monotonic() - began) / len(decoded.arrivals)
         return decoded
 
     def _add_event(self, decoded: Decoded, received: Received) -> Exception | None:

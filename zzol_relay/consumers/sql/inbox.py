@@ -172,7 +172,9 @@ class Inbox:
 
     def close(self, connection: Connection, books: OpenBooks) -> None:
         """Write what was noted since ``open``, in one statement for each table."""
-        rows = {id_: row for progress in books.lanes.values() for id_, row in progress.rows.items()}
+        noted = [pair for progress in books.lanes.values() for pair in progress.rows.items()]
+        # Two lanes may have noted the same event. Its last outcome counts.
+        rows = {id_: row for id_, row in noted if row["outcome"] == books.outcomes[id_]}
         again = [id_.bytes for id_ in rows if id_ in books.stored_events]
         if again:
             i = self._inbox.c
@@ -271,7 +273,7 @@ class Inbox:
         Each lane has its own, because a SELECT of several might scan, and so lock, the rows of others. It also marks
         the checkpoints, unless lanes can be blocked. Those are entered again and again, with no change.
         """
-        table = connection.dialect.identifier_preparer.format_table(self._checkpoint)
+        table = self._checkpoint_on(connection)
         # COUNT gives one row, even if the lane is new.
         of_lane = (
             f"(SELECT %s, %s, COUNT(*) * 0, UTC_TIMESTAMP(6) FROM {table} AS held"  # noqa: S608
@@ -298,7 +300,7 @@ class Inbox:
                 connection.execute(self._advance, {"lane": lane, "last_sequence": last})
             return
         # An UPDATE of several lanes might scan the rows of others. SQLAlchemy would compile this upsert each time.
-        table = connection.dialect.identifier_preparer.format_table(self._checkpoint)
+        table = self._checkpoint_on(connection)
         rows = ", ".join(["(%s, %s, 0, UTC_TIMESTAMP(6))"] * len(checkpoints))
         cases = " ".join(["WHEN %s THEN %s"] * len(checkpoints))
         statement = (
@@ -308,6 +310,13 @@ class Inbox:
         of_rows = [value for lane in checkpoints for value in (self._consumer, lane)]
         of_cases = [value for pair in checkpoints.items() for value in pair]
         connection.exec_driver_sql(statement, (*of_rows, *of_cases))
+
+    def _checkpoint_on(self, connection: Connection) -> str:
+        """The name of the table for a statement in text. The application's engine may translate its schema."""
+        preparer = connection.dialect.identifier_preparer
+        name = preparer.format_table(self._checkpoint, use_schema=False)
+        schema = connection.schema_for_object(self._checkpoint)
+        return f"{preparer.quote_schema(schema)}.{name}" if schema else name
 
     def _blocked_at(self, connection: Connection, lanes: Collection[str]) -> dict[str, int]:
         """Has only the lanes that are blocked."""
