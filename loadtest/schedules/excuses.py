@@ -6,6 +6,7 @@ Each ``Excuse`` has the page and the words. Tests make sure that they are there,
 from __future__ import annotations
 
 import itertools
+import math
 from enum import Enum
 
 from loadtest.schedules.end import End, Row
@@ -31,6 +32,7 @@ class Excuse(Enum):
     SENT_LATE = ("failovers.md", "a frozen process sends it over a minute after the failover")
     UNKNOWN_SERVER = ("failovers.md", "before any process had told Redis of it")
     LOOKS_DELETED = ("failovers.md", "the restore loses only the last five seconds")
+    LOOKS_CLEANED_UP = ("failovers.md", "a cleanup runs before the worker looks, and the event is older than")
     RECORDED_AGAIN = ("failovers.md", "An undone event that is recorded again with its id")
     TRIMMED_AND_SENT_AGAIN = ("guarantees.md", "deleted for its age, can come again behind newer ones")
     GIVEN_UP = ("failovers.md", "If 3 was past its retention, the relay has not waited for it")
@@ -151,6 +153,8 @@ class Excuses:
     def _entry_not_listed(self, entry: Entry, undone_at: float) -> Excuse | None:
         if self._was_gone_before_scan(entry):
             return Excuse.GONE_BEFORE_SCAN
+        if self._looks_cleaned_up(entry):
+            return Excuse.LOOKS_CLEANED_UP
         if entry.added_at > undone_at + _LATE_SEND and not self._is_soon_followed(entry):
             return Excuse.SENT_LATE
         return Excuse.UNKNOWN_SERVER if self._is_of_unknown_server(entry) else None
@@ -160,6 +164,14 @@ class Excuses:
         last_setback = max(self._ledger.setbacks, default=0.0)
         was_looked_at = any(at > last_setback for at in entry.checked_at)
         return (entry.was_lost or entry.is_trimmed) and not was_looked_at
+
+    def _looks_cleaned_up(self, entry: Entry) -> bool:
+        """Between the last setback and the first look, a cleanup ran that would have deleted its row."""
+        last_setback = max(self._ledger.setbacks, default=0.0)
+        first_look = min((at for at in entry.checked_at if at > last_setback), default=math.inf)
+        expired_at = entry.added_at + self._end.schedule.retention_of_rows
+        was_passed = any(max(last_setback, expired_at) <= at <= first_look for at in self._ledger.cleanups)
+        return self._end.event_of(entry).lacks_counter and was_passed
 
     def _has_lost(self, entry: Entry) -> bool:
         """A move to another Redis loses all entries."""

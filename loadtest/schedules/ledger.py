@@ -19,6 +19,8 @@ class Recorded:
     """When the database has lost its commit."""
     looks_deleted: bool = False
     """It was lost by a restore of only seconds, without a restart, and its channel has no counter since."""
+    lacks_counter: bool = False
+    """The database that has lost it had no counter of its channel."""
     due_at: float = 0.0
     recordings_undone_at: list[float] = dataclasses.field(default_factory=list)
     """When the database has lost the row that a worker had written for this scheduled event."""
@@ -42,6 +44,8 @@ class Ledger:
         """When the database has gone back."""
         self.checks: list[float] = []
         """When a worker has checked both servers for losses, undisturbed."""
+        self.cleanups: list[float] = []
+        """When a cleanup has begun."""
         self._in_backup: set[Recorded] = set()
         self._backup_at = 0.0
 
@@ -74,4 +78,5 @@ class Ledger:
         counted = {event.channel for event in self._in_backup if event.has_key}
         for event in set(self.alive()) - self._in_backup:
             event.undone_at = now
-            event.looks_deleted = leaves_no_trace and event.channel not in counted
+            event.lacks_counter = event.channel not in counted
+            event.looks_deleted = leaves_no_trace and event.lacks_counter

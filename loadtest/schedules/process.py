@@ -74,11 +74,12 @@ class SteppedProcess:
             "mark": self._mark,
             "read": self._read,
             "cleanup": self._clean_up,
-            "script's cleanup": lambda: self._process.cleanup.run_once(not_within=0.0),
+            "script's cleanup": self._clean_up_as_script,
         }
         self._marking: list[Any] = []
         self.on_check: Callable[[float], None] = lambda began: None
         """Called when this worker has settled the database's state, with the time at which it began to."""
+        self.on_cleanup: Callable[[float], None] = lambda began: None
         self._watch_checks()
         # All of Relay.start() but the threads, and the check of the tables, which would take a tenth of the time.
         self._process.monitor._schema_fits = True
@@ -186,7 +187,12 @@ class SteppedProcess:
 
     def _clean_up(self) -> None:
         if self.role == "worker":
+            self.on_cleanup(time.time())
             self._process.cleanup._run_job(not_within=0.0)
+
+    def _clean_up_as_script(self) -> None:
+        self.on_cleanup(time.time())
+        self._process.cleanup.run_once(not_within=0.0)
 
 
 class _LateSender:

@@ -195,6 +195,11 @@ class Schedule:
     ends_on: int = 0
     settings: Mapping[str, float] = field(default_factory=dict)
 
+    @property
+    def retention_of_rows(self) -> float:
+        """The setting ``retention``."""
+        return self.settings.get("retention", max(600, 2 * self.retention))
+
     def __str__(self) -> str:
         running = "The worker W, the app A and the reader R" if self.readers else "The worker W and the app A"
         begin = f"{running} use Redis 0. Shards: {self.shards}. Retention: {self.retention} s."

@@ -180,10 +180,11 @@ class World:
     # Processes
 
     def _start(self, name: str, role: Role, redis: int) -> None:
-        retention = max(600, 2 * self.schedule.retention)
+        retention = self.schedule.retention_of_rows
         settings = msgspec.structs.replace(self._settings(redis), **{"retention": retention, **self.schedule.settings})
         process = SteppedProcess(name, role, redis, self.servers, self._stream, settings)
         process.on_check = functools.partial(self._note_check, redis)
+        process.on_cleanup = self.ledger.cleanups.append
         self.processes[name] = process
         if role == "reader":
             self.subscribers.append(Subscriber(began_behind=len(self.ledger.events) - 1))
@@ -198,6 +199,7 @@ class World:
         stream = Stream(name="room", shards=self.schedule.shards, **of_stream)
         settings = msgspec.structs.replace(self._settings(step.redis), **of_settings)
         script = self.processes[_SCRIPT] = SteppedProcess(_SCRIPT, "app", step.redis, self.servers, stream, settings)
+        script.on_cleanup = self.ledger.cleanups.append
         # So that the others see it while it runs.
         awake[-1].run("heartbeat")
         self.play([Record(_SCRIPT, "room:A"), Run(_SCRIPT, "send")])

@@ -117,6 +117,15 @@ def looks_deleted(story, is_fault):
     story.rows.clear()
 
 
+def looks_cleaned_up(story, is_fault):
+    """The fault: a worker has looked before the cleanup."""
+    event = story.event("room")
+    story.entry(event, 1, checked_at=[20, 710] if is_fault else [710])
+    story.ledger.go_back(10, {event.number: "PUBLISHED"}, {}, has_restarted=True)
+    story.ledger.cleanups = [700]
+    story.rows.clear()
+
+
 def recorded_again(story, is_fault):
     """The fault: the failover has not touched this event."""
     event = story.event(is_scheduled=True)
@@ -165,6 +174,19 @@ def test_an_excuse_covers_its_case_and_no_more(excuse, is_fault):
 
 def kinds(story):
     return [finding.kind for finding in story.findings() if finding.excuse is None]
+
+
+@pytest.mark.parametrize(("channel", "cleanup_at"), [("room", 500), ("room:A", 700)])
+def test_a_cleanup_hides_no_young_event_and_none_of_a_known_channel(channel, cleanup_at):
+    story = Story()
+    story.entry(story.event(), 0)
+    story.ledger.back_up(0.5)
+    event = story.event(channel)
+    story.entry(event, 1, checked_at=[710])
+    story.ledger.go_back(10, {event.number: "PUBLISHED"}, {}, has_restarted=True)
+    story.ledger.cleanups = [cleanup_at]
+    del story.rows[event.number]
+    assert kinds(story) == ["undone, but not listed"]
 
 
 def test_a_repaired_event_without_a_key_must_reach_a_subscription_once():
