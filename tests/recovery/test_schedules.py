@@ -249,6 +249,23 @@ def test_a_late_move_back_repeats_nothing(servers):
     assert (outcome.findings, outcome.excused) == ([], [])
 
 
+@pytest.mark.parametrize("readers", [False, True], ids=["no consumer", "consumer"])
+@pytest.mark.parametrize("oldest_entry", ["before the move", "after the move back"])
+def test_a_move_back_sends_the_events_whose_sequences_were_undone_and_trimmed(servers, oldest_entry, readers):
+    """If the stream begins behind the ids that the other Redis has assigned, the events look trimmed."""
+    other_channel = (Record("A", "room:D"), Run("A", "send"), Run("A", "mark"))
+    undone = (Record("A", "room:A", 2), Round(), Round(), Wait(700), Round(), Wait(70), Round(), Failover())
+    # The timeline catches up with the counter in the first Redis, so that counter shows no setback.
+    moved = (Record("W", "room:A", 3), StopAll(), *STRAY_WORKER, *(Wait(1), Round()) * 4)
+    if oldest_entry == "before the move":
+        steps = (*undone, *other_channel, *moved)
+    else:
+        steps = (*undone, *moved, StopAll(), Start("A", "app"), Round(), *other_channel)
+    outcome = play(servers, Schedule(steps, retention=300, readers=readers))
+    assert outcome.findings == [], outcome.state
+    assert {each.excuse for each in outcome.excused} == {Excuse.GONE_BEFORE_SCAN}
+
+
 def test_a_stray_worker_does_not_win_in_an_outage_of_a_redis_with_a_new_address(servers, monkeypatch):
     redis = servers.redises[0]
     start = World._start

@@ -380,7 +380,9 @@ class _Round:
         for key, missing in lost.items():
             shard = shards[key]
             for some in batched(missing, PAGE):
-                self._repair.take(key, some, shard.state, shard.holdings, knows_shard=shard.is_known)
+                self._repair.take(
+                    key, some, shard.state, shard.holdings, knows_shard=shard.is_known, now=self._progress.now
+                )
         _bound_losses(shards, page, {row.id for missing in lost.values() for row, _ in missing})
 
     def _go_on(self, searched: Iterable[_Shard]) -> bool:

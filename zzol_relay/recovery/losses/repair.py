@@ -13,7 +13,7 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.settings import Settings
-from zzol_relay.recovery.failover.sql.store import TimelineStore
+from zzol_relay.recovery.failover.sql.store import DatabaseState, TimelineStore
 from zzol_relay.recovery.losses.budget import ENVELOPE, Budget, LostRows
 from zzol_relay.recovery.losses.redis.verification import AT_ONCE, Memory, Verifier
 from zzol_relay.recovery.losses.shard_state import (
@@ -26,6 +26,7 @@ from zzol_relay.recovery.losses.shard_state import (
     later,
 )
 from zzol_relay.recovery.losses.sql.repair import MissingEvent, RepairStore
+from zzol_relay.recovery.losses.sql.verification import SLOWEST_MARKING
 
 
 @dataclasses.dataclass(slots=True)
@@ -83,10 +84,12 @@ class Repair:
         holdings: Holdings,
         *,
         knows_shard: bool,
+        now: datetime,
     ) -> None:
         """``missing`` are the next rows of a shard, each with what Redis says of its entry.
 
-        ``knows_shard``: the database knows what the shard has to hold. Raises ``BrokerUnavailableError``.
+        ``knows_shard``: the database knows what the shard has to hold. ``now`` is the database's time. Raises
+        ``BrokerUnavailableError``.
         """
         may_be_trimmed = {row.id for row, found in missing if found is EntryState.TRIMMED_OR_LOST}
         events = self._store.describe([row for row, _ in missing])
@@ -94,7 +97,12 @@ class Repair:
         last_setback = self._setbacks.get(logical_stream(key), 0)
         memories = self._verifier.remembered(key, places, self._settings.sequence_ttl, last_setback=last_setback)
         remembered = {event.row.id for event, memory in zip(events, memories, strict=True) if _has_had(memory, event)}
-        may_be_trimmed |= self._had_before(key, [event for event in events if event.row.id in remembered])
+        had_before = self._had_before(key, [event for event in events if event.row.id in remembered])
+        may_be_trimmed |= had_before
+        by_id = {event.row.id for event, memory in zip(events, memories, strict=True) if memory.entry_id}
+        only_by_sequence = remembered - by_id - had_before
+        unproven = [(row, found) for row, found in missing if row.id in only_by_sequence]
+        remembered -= self._sent_to_another_redis(key, unproven, now)
         expired = {event.row.id for event in events if self._has_expired(event, state, holdings)}
         not_lost = (remembered | expired) & may_be_trimmed
         lost = [event for event in events if event.row.id not in not_lost]
@@ -192,10 +200,38 @@ class Repair:
             had |= {id_ for (id_, _), state in zip(some, found.states, strict=True) if state is not EntryState.ABSENT}
         return had
 
+    def _sent_to_another_redis(
+        self, key: str, missing: Sequence[tuple[PublishedEntry, EntryState]], now: datetime
+    ) -> set[int]:
+        """The rows that were published before the last move, and whose entries this Redis cannot have trimmed.
+
+        A channel's last sequence says nothing about them. For example, this Redis has trimmed the undone 4 and 5, and
+        the new 4 and 5 went to another Redis. After the move back, the poller sends them here. Redis refuses their
+        sequences, and the setback detector handles that as it would have without the move.
+        """
+        current = self._database_state.redis.value
+        if current is None or current.moved_at is None:
+            return set()
+        # Right after a move, a process can still mark an event that it has sent to the previous Redis.
+        if now > current.moved_at + SLOWEST_MARKING:
+            missing = [(row, found) for row, found in missing if row.cursor.at <= current.moved_at]
+        if not missing:
+            return set()
+        by_age = self._verifier.states_by_age(key, [Witness(row.entry_id, row.mark) for row, _ in missing])
+        return {
+            row.id
+            for (row, by_position), aged in zip(missing, by_age, strict=True)
+            if EntryState.ABSENT in (by_position, aged)
+        }
+
     @functools.cached_property
+    def _database_state(self) -> DatabaseState:
+        return self._timeline.read()
+
+    @property
     def _setbacks(self) -> Mapping[str, int]:
         """By stream, when the database last went back. A copy of Redis from before still has the undone sequences."""
-        timeline = self._timeline.read().timeline.value
+        timeline = self._database_state.timeline.value
         return timeline.setbacks if timeline else {}
 
     @functools.cached_property

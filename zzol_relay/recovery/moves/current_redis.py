@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import datetime
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.sql.heartbeat import Standing
@@ -126,12 +127,12 @@ class CurrentRedis:
                 key.write(self.id)
             self._stay_visible()
             if named.address != self._address and self._all_use_our_url():
-                self._name(state, retired=named.retired)
+                self._name(state, retired=named.retired, moved_at=named.moved_at)
             return False
         self.id = found or key.offer(self.id or secrets.token_hex(8))
         self.follow(named)
         if named is None:
-            self._name(state, retired=())
+            self._name(state, retired=(), moved_at=None)
             return False
         if self.id == named.id or not self._may_take_over(named):
             return False
@@ -174,14 +175,14 @@ class CurrentRedis:
     def _take_over(self, state: DatabaseState, former: NamedRedis) -> bool:
         self._announce_loss()
         retired = [each for each in (former.id, *former.retired) if each != self.id]
-        has_moved = self._name(state, retired=tuple(retired[:_RETIRED]))
+        has_moved = self._name(state, retired=tuple(retired[:_RETIRED]), moved_at=self._database.now())
         if has_moved:
             _log.warning("the deployment has moved to this Redis; its streams are filled from the outbox")
         return has_moved
 
-    def _name(self, state: DatabaseState, *, retired: tuple[str, ...]) -> bool:
+    def _name(self, state: DatabaseState, *, retired: tuple[str, ...], moved_at: datetime | None) -> bool:
         """Returns False if another process was quicker."""
-        named = NamedRedis(id=self.id, address=self._address, retired=retired)
+        named = NamedRedis(id=self.id, address=self._address, retired=retired, moved_at=moved_at)
         is_saved = self._store.save_redis(state, named)
         if is_saved:
             self.follow(named)

@@ -7,6 +7,7 @@ import math
 import re
 import secrets
 from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -35,11 +36,15 @@ _SERVER_ID = "COALESCE(/*!80000 @@server_uuid, */ @@server_id)"
 
 
 class NamedRedis(msgspec.Struct, frozen=True):
-    """The Redis that is current, and the ids of those before it. Other releases read this too, so only add to it."""
+    """The Redis that is current, and the ids of those before it. Other releases read this too, so only add to it.
+
+    ``moved_at`` is the database's time of the move to this Redis, or None if no move is recorded.
+    """
 
     id: str
     address: str
     retired: tuple[str, ...] = ()
+    moved_at: datetime | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
