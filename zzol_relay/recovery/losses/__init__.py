@@ -40,6 +40,8 @@ next one misses the same witness, and finds nothing left to do but to save.
 - *Every published row is compared with Redis.* Comparing the newest entry ids would be cheaper, but new entries hide a
   gap before them. In the worker's own batches, one entry stands for up to 100: Redis added them in one atomic step, so
   it cannot lose the first and keep the last.
+- *A quiet shard's row is written about once a minute.* ``kept_from`` follows the clock, but the saved value may lag as
+  long as no entry lies between the two.
 - *A repair only makes rows pending again.* So there is one way to send events, and a repair that is interrupted needs
   no state of its own.
 

@@ -81,6 +81,8 @@ class LossCheck:
         """The batches of this process's poller, for the first pass."""
         self.looked_up = KnownMarkings()
         """What the first pass has found in Redis. The saved witnesses stand for it."""
+        self.first_entries: Mapping[str, str] = {}
+        """The oldest entry of each shard in the last completed round. It changes when Redis trims the shard."""
 
     def note_batch(self, batch: DeliveryResult) -> None:
         """This process has just marked all published rows of the batch. Any thread may call this."""
@@ -194,9 +196,11 @@ class _Round:
             return False
         for shard in self._shards.values():
             self._end(shard, caught_up=not more_rows_wait)
+        self._defer_writes()
         new = dataclasses.replace(old, checked=first.cursor, rechecked=second.cursor, shards=self._states)
         if not self._check.store.save(old, new):
             return False
+        self._check.first_entries = {key: shard.holdings.first for key, shard in self._shards.items()}
         sent.forget(first.cursor)
         looked_up.forget(second.cursor)
         if not self._is_in_doubt:
@@ -489,6 +493,25 @@ class _Round:
             in_new_epoch=bool(shard.cause),
             caught_up=caught_up,
         )
+
+    def _defer_writes(self) -> None:
+        """Keep the saved state of each shard whose ``kept_from`` has only followed the clock, and has passed no entry.
+
+        Otherwise each round would write the row of each shard. Rounding ``kept_from`` down is no alternative: the shard
+        would owe entries that Redis has trimmed, and a repair would send them again.
+        """
+        saved = self._progress.shards
+        ranges = {}
+        for key, shard in self._shards.items():
+            may_be_trimmed = shard.holdings.first != self._check.first_entries.get(key)
+            if may_be_trimmed or key not in saved:
+                continue
+            passed = rules.deferrable_range(saved[key], self._states[key])
+            if passed is not None:
+                ranges[key] = passed
+        if ranges:
+            for key in self._verifier.without_entries(ranges):
+                self._states[key] = saved[key]
 
     def _leave_unverified(self, key: str) -> None:
         self._is_in_doubt = True

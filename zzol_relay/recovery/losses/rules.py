@@ -28,6 +28,8 @@ CLOCK_STEP = timedelta(minutes=1)
 """A search begins this much earlier than it has to, in case a clock was corrected."""
 _GRACE = timedelta(minutes=1)
 """Lost events are sent again for this long after their retention, so that live readers get them after an outage."""
+_MAX_SAVE_LAG_MS = 60_000
+"""How far the saved ``kept_from`` may lag, while no entry lies between it and the exact one."""
 
 
 class EntryRange(NamedTuple):
@@ -147,6 +149,18 @@ def after_round(
         oldest_needed = earlier(later(holdings.first, needed), looked_up)
         state = dataclasses.replace(state, kept_from=later(state.kept_from, oldest_needed))
     return state
+
+
+def deferrable_range(saved: ShardState, new: ShardState) -> EntryRange | None:
+    """The ids that ``kept_from`` has passed, if that small advance is the only change. Otherwise None.
+
+    If the shard has never had an entry in this range, both states owe the same entries, and the write can wait. In
+    doubt, Redis cannot show that, because it may have lost the entry.
+    """
+    if new.doubted_at is not None or dataclasses.replace(new, kept_from=saved.kept_from) != saved:
+        return None
+    advance_ms = entry_order(new.kept_from)[0] - entry_order(saved.kept_from)[0]
+    return EntryRange(saved.kept_from, new.kept_from) if 0 < advance_ms < _MAX_SAVE_LAG_MS else None
 
 
 def unverified(saved: ShardState) -> ShardState:

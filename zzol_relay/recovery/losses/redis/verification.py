@@ -123,6 +123,11 @@ class Verifier:
         """Whether the shard has an entry from one id to another. False if Redis does not answer."""
         return bool(self._ask({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
 
+    def without_entries(self, ranges: Mapping[str, tuple[str, str]]) -> list[str]:
+        """The shards that have no entry from the first id of their range to the last."""
+        commands = {key: ("EVAL", _HAS_ANY, "1", key, first, last) for key, (first, last) in ranges.items()}
+        return [key for key, count in self._ask(commands).items() if not count]
+
     def remembered(
         self, stream_key: str, events: Sequence[tuple[str, str]], sequence_ttl: float, *, last_setback: int
     ) -> list[Memory]:
