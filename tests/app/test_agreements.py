@@ -42,6 +42,10 @@ def pass_ten_minutes(engine):
     execute(engine, "UPDATE zzol_relay_instance SET started_at = started_at - INTERVAL 10 MINUTE")
 
 
+def expire_pending_values(engine):
+    execute(engine, "UPDATE zzol_relay_duty SET last_run_at = '2020-01-01' WHERE name = 'pending-settings'")
+
+
 def add_old_entries(client):
     pipeline = client.pipeline()
     for number in range(1, OLD_ENTRIES + 1):
@@ -168,6 +172,8 @@ def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, ret
     if not retention:
         # A plain worker only raises a retention.
         start(PLAIN)
+        assert trimmed_after(redis_client) == "0"
+        expire_pending_values(engine)
     wait_until(lambda: trimmed_after(redis_client) == "3600000")
     assert stored() == {"streams.room.retention": 3600, "streams.room.groups": False}
 
@@ -236,7 +242,8 @@ def test_after_an_outage_a_process_that_looks_silent_still_counts(make_relay, en
     app.beat()
     other = make_relay(engine, [PLAIN], start=False)
     other.run_once()
-    execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 5 MINUTE")
+    execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 15 MINUTE")
+    expire_pending_values(engine)
     other.run_once()
     assert trimmed_after(redis_client) == "0"
     make_relay(engine, [PLAIN], start=False).run_once()
