@@ -7,7 +7,8 @@ The values get to their users in three ways:
 - A shard's hash in Redis has it for all who add entries. A new connection only raises that value, because its process
   may know little of the deployment. Only ``Agreements`` lowers it, right after it has read the database.
 
-Only a process that declares a stream makes its retention shorter, or ends its ``groups``.
+Only a process that declares a stream makes its retention shorter, or ends its ``groups``. A longer retention in
+Redis than in ``relay_stream`` may be a raise that the database has lost in a restore, so it becomes pending.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from zzol_relay.base.agreement import Agreement, Claim, Trimming, Value, key_of, named_by, safest
+from zzol_relay.base.agreement import STORED_AFTER, Agreement, Claim, Pending, Trimming, Value, key_of, named_by, safest
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import log_failure
 from zzol_relay.base.deployment.layouts import KnownLayouts
-from zzol_relay.base.deployment.redis.trimming import set_trimming
+from zzol_relay.base.deployment.redis.trimming import ShardTrimming, TrimChange, set_trimming
 from zzol_relay.base.deployment.sql.agreement import AgreementStore, Reading
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.layouts import LayoutStore, StreamLayout
@@ -37,6 +39,10 @@ _log = get_logger("zzol_relay.settings")
 
 _HEARTBEATS_TO_REDIS = 6
 """Redis is told after so many heartbeats even if nothing has changed: it may be an old copy, or have a new group."""
+_RENEW_SECONDS = 4.0
+"""How often the deployment renews a pending value at most. That is once per default heartbeat."""
+_SLOW_RENEW_SECONDS = 60.0
+"""The same after its first ten minutes, when gaps no longer matter."""
 
 
 class Agreements(Part):
@@ -55,6 +61,7 @@ class Agreements(Part):
         self._database = database
         self._redis = redis
         self._settings = settings
+        self._known_layouts = layouts
         self._declared = layouts.declared
         self._store = AgreementStore(database, settings)
         self._layouts = LayoutStore(database)
@@ -101,6 +108,7 @@ class Agreements(Part):
             reading = self._store.read(self._own)
             self._database.agreement = reading.agreement
             self._read_at = started
+            self._known_layouts.has_read_settings = True
             return reading
 
     def read_if_old(self) -> None:
@@ -115,9 +123,27 @@ class Agreements(Part):
             due = reading.agreement.to_store()
             if due and self._store.store(reading, due):
                 _log.info("the deployment has stored settings", extra={"settings": ", ".join(sorted(due))})
+            self._renew_pending(reading)
             trimmings = self._write_layouts(reading)
         if with_redis:
             self._tell_redis(reading, trimmings)
+
+    def sign_off(self) -> None:
+        """Note that this process has named its raises until now. Errors are only logged."""
+        pending = self._database.agreement.renewed_pending()
+        if not any(self._named.get(each.key) == each.value for each in pending):
+            return
+        try:
+            reading = self.read()
+            self._store.store_pending(reading, reading.agreement.renewed_pending())
+        except Exception as error:
+            log_failure(_log, "could not renew the pending settings", error)
+
+    def _renew_pending(self, reading: Reading) -> None:
+        """If another process writes first, the next heartbeat adds what that one has missed."""
+        renewed = reading.agreement.renewed_pending()
+        if _is_outdated(reading.agreement.pending, renewed):
+            self._store.store_pending(reading, renewed)
 
     def _read_with_hubs(self) -> Reading:
         """Another process may have started a hub since its heartbeat was read. So read it again where that matters."""
@@ -153,19 +179,53 @@ class Agreements(Part):
 
     def _tell_redis(self, reading: Reading, trimmings: Mapping[str, Trimming]) -> None:
         prefix = self._settings.key_prefix
-        trim_ms = {
-            key: trimming.trim_ms
+        changes = {
+            key: TrimChange(trimming.trim_ms, self._shortens_up_to_ms(reading, name))
             for name, trimming in trimmings.items()
             for key in stream_keys(prefix, name, reading.layouts[name].shards)
         }
         # A process that has come or gone may have set its own value.
-        state = (trim_ms, reading.processes)
+        state = (changes, reading.processes)
         if state == self._told and time.monotonic() < self._tell_at:
             return
-        with_groups = {key: trimmings[logical_stream(key)] for key in set_trimming(self._redis, trim_ms)}
-        self.undeclared_groups = {key: each.retention for key, each in with_groups.items() if each.trim_ms}
+        shards = set_trimming(self._redis, changes)
+        self.undeclared_groups = {each.key: each.trim_ms / 1000 for each in shards if each.has_groups and each.trim_ms}
+        self._adopt_retentions([each for each in shards if each.trim_ms != changes[each.key].trim_ms])
         self._told = state
         self._tell_at = time.monotonic() + _HEARTBEATS_TO_REDIS * self._settings.heartbeat_interval
+
+    def _shortens_up_to_ms(self, reading: Reading, stream: str) -> int:
+        """Only an explicit retention overrides a value that the database does not know."""
+        if stream in self._declared and reading.agreement.is_explicit(key_of(stream, "retention")):
+            return 0
+        return reading.layouts[stream].trim_ms
+
+    def _adopt_retentions(self, longer: Sequence[ShardTrimming]) -> None:
+        """Make these retentions pending, so that they end after ten minutes unless a process names them."""
+        found = {(logical_stream(each.key), each.trim_ms / 1000) for each in longer}
+        for stream, seconds in sorted(found):
+            if stream not in self._declared:
+                continue
+            reading = self.read()
+            adopted = Pending(key_of(stream, "retention"), seconds)
+            pending = reading.agreement.renewed_pending()
+            is_new = all((each.key, each.value) != (adopted.key, adopted.value) for each in pending)
+            if is_new and self._store.store_pending(reading, [*pending, adopted]):
+                _log.warning(
+                    "Redis has a longer retention than the database; it holds for ten more minutes",
+                    extra={"stream": stream, "seconds": seconds, "fix": "to keep it, start the program that sets it"},
+                )
+
+
+def _is_outdated(written: Sequence[Pending], renewed: Sequence[Pending]) -> bool:
+    ages = {(each.key, each.value): each.age for each in written}
+    if ages.keys() != {(each.key, each.value) for each in renewed}:
+        return True
+    for each in renewed:
+        interval = _RENEW_SECONDS if each.seconds < STORED_AFTER else _SLOW_RENEW_SECONDS
+        if ages[each.key, each.value] - each.age >= interval:
+            return True
+    return False
 
 
 def _per_user_in(agreement: Agreement, stream: str) -> set[str]:

@@ -10,6 +10,9 @@ its process has run for ten minutes. With ``retention``, whose default is a day:
     1 hour          30 days            -          30 days
     1 hour          -                  30 days    1 hour
 
+A raise that is not stored yet is *pending*. It outlives its last process by ten minutes, unless a running process names
+another value. Processes that follow each other without a gap add up their time, so short-lived ones store it too.
+
 Nothing here does I/O. ``app/agreements.py`` keeps a process up to date.
 """
 
@@ -33,16 +36,44 @@ SETTINGS = (*RETENTIONS, "on_dead_letter")
 STORED_AFTER = 600.0
 """Seconds that a process must have run before its values are stored. A script ends sooner."""
 
+_PENDING_TTL_SECONDS = 600.0
+_MAX_GAP_SECONDS = 10.0
+"""Enough for a supervisor to replace a process, and much less than the minute between two runs of cron."""
 _LONGEST = 1000 * 365 * 24 * 3600.0
 """JSON has no infinity."""
 
 
 class Claim(NamedTuple):
-    """What one process names. It has run for ``seconds``."""
+    """What one process names. It started ``seconds`` ago, and its last heartbeat was ``age`` seconds ago."""
 
     process: str
     values: Values
     seconds: float = 0.0
+    age: float = 0.0
+    is_guess: bool = False
+    """The process does not report its values, so they never become pending."""
+
+
+class Pending(msgspec.Struct, frozen=True):
+    """A raise that processes have named for ``seconds`` without a gap, until ``age`` seconds ago. A stored format."""
+
+    key: str
+    value: Value
+    seconds: float = 0.0
+    age: float = 0.0
+
+    @property
+    def is_expired(self) -> bool:
+        return self.age >= _PENDING_TTL_SECONDS
+
+    def renewed_by(self, claim: Claim) -> Pending:
+        """Add the time of a process that names this value. After a gap, the count begins again."""
+        gap = self.age - claim.seconds
+        began = claim.seconds
+        if gap <= _MAX_GAP_SECONDS:
+            began = max(began, self.age + self.seconds)
+        age = min(self.age, claim.age)
+        return Pending(self.key, self.value, seconds=began - age, age=age)
 
 
 class Trimming(NamedTuple):
@@ -114,11 +145,43 @@ class Agreement:
     missed: Sequence[Claim] = ()
     """Processes that were there a moment ago, and may be back in another. Their values can only protect more."""
     stored: Values = dataclasses.field(default_factory=dict)
+    pending: Sequence[Pending] = ()
 
     def value(self, key: str, own: Any, *, cautious: bool = False) -> Any:
         """What holds in a process that has ``own``. If it names less than is stored, ``cautious`` takes the stored."""
-        stored = self.stored.get(key) if cautious or is_left_out(key, own) else None
-        return safest(key, (own, stored, *_asked(key, self.running), *_asked(key, self.missed)))
+        remembered = (self.stored.get(key), self.pending_value(key)) if cautious or is_left_out(key, own) else ()
+        return safest(key, (own, *remembered, *_asked(key, self.running), *_asked(key, self.missed)))
+
+    def is_explicit(self, key: str) -> bool:
+        """Whether a running process sets it. ``groups=False`` does not count, because it is also the default."""
+        return any(value is not False for value in _asked(key, self.running))
+
+    def pending_value(self, key: str) -> Any:
+        """The pending raise that holds although its processes have stopped, or None."""
+        if not self.pending or self.is_explicit(key):
+            return None
+        return safest(key, (each.value for each in self.pending if each.key == key))
+
+    def is_raise(self, key: str, value: Value) -> bool:
+        """Whether it protects more than the stored value, or else than the default."""
+        if key.endswith(".groups"):
+            # Also if it is stored: any process that declares the stream overrides a stored ``groups``.
+            return value is True
+        baseline = safest(key, [self.stored.get(key)])
+        if baseline is None:
+            baseline = LEFT_OUT.get(key, DEFAULT_STREAM_RETENTION)
+        return bool(value != baseline and safest(key, [baseline, value]) == value)
+
+    def renewed_pending(self) -> list[Pending]:
+        """The pending raises, brought up to date with the running processes."""
+        pending = {(each.key, each.value): each for each in self.pending}
+        reported = [claim for claim in self.running if not claim.is_guess]
+        # Oldest first, because an older process may close the gap before a younger one.
+        for claim in sorted(reported, key=lambda claim: claim.seconds, reverse=True):
+            for key, value in claim.values.items():
+                before = pending.get((key, value), Pending(key, value, age=claim.age))
+                pending[key, value] = before.renewed_by(claim)
+        return [each for each in pending.values() if self.is_raise(each.key, each.value)]
 
     def on_dead_letter(self, settings: Settings) -> Literal["skip", "block"]:
         return "block" if self.value("on_dead_letter", settings.on_dead_letter) == "block" else "skip"
@@ -151,8 +214,8 @@ class Agreement:
         if retention is None or (one_leaves_it_out and not is_confirmed):
             retention = safest(retention_key, [DEFAULT_STREAM_RETENTION, named, stored])
         return Trimming(
-            retention=safest(retention_key, [retention, *_asked(retention_key, self.missed)]),
-            groups=safest(groups_key, [groups, *_asked(groups_key, self.missed)]),
+            retention=safest(retention_key, [retention, *self._of_absent(retention_key)]),
+            groups=safest(groups_key, [groups, *self._of_absent(groups_key)]),
         )
 
     def to_store(self) -> dict[str, Value]:
@@ -161,12 +224,22 @@ class Agreement:
         for claim in self.running:
             if claim.seconds >= STORED_AFTER:
                 due |= {key: value for key, value in claim.values.items() if self._is_due(key, value)}
+        for each in self.renewed_pending():
+            is_named = each.value in _asked(each.key, self.running)
+            if is_named and each.seconds >= STORED_AFTER and self._is_due(each.key, each.value):
+                due[each.key] = each.value
         return due
+
+    def _of_absent(self, key: str) -> list[Value]:
+        """The values of processes that may be restarting."""
+        missed = _asked(key, self.missed)
+        pending = self.pending_value(key)
+        return missed if pending is None else [*missed, pending]
 
     def _is_due(self, key: str, value: Value) -> bool:
         if value == self.stored.get(key):
             return False
-        asked = [*_asked(key, self.running), *_asked(key, self.missed)]
+        asked = [*_asked(key, self.running), *self._of_absent(key)]
         if protection(key, value) is None:
             # Its values have no order, so all processes must have the same.
             return all(each == value for each in asked)

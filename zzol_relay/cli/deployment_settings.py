@@ -98,5 +98,7 @@ def _with_source(agreement: Agreement, key: str, value: Any, *, otherwise: str) 
     """A stored value outlives the processes that name it, so that source comes first."""
     if agreement.stored.get(key) == value:
         return Shown(value, "stored")
+    if agreement.pending_value(key) == value:
+        return Shown(value, "pending")
     processes = [claim.process for claim in agreement.running if claim.values.get(key) == value]
     return Shown(value, f"process {min(processes)}" if processes else otherwise)

@@ -16,6 +16,7 @@ from sqlalchemy.pool import PoolProxiedConnection
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
 from zzol_relay.base.database.dialect import from_now, utc_now
+from zzol_relay.base.deployment.sql.agreement import SETTINGS_ROWS
 from zzol_relay.outbox.scheduled.job import ScheduledEvents
 
 _TRANSACTIONS_WITH_LOCKS = text(
@@ -83,7 +84,7 @@ def move_timers(database: Database, left: Mapping[int, timedelta]) -> None:
 def forget_stored_values(database: Database) -> None:
     """Delete the settings that the deployment has stored, and close the connection that this has needed."""
     duty = database.tables.lease
-    delete = duty.delete().where(duty.c.name == "settings")
+    delete = duty.delete().where(duty.c.name.in_(SETTINGS_ROWS))
     try:
         database.run("testing", lambda connection: connection.execute(delete))
     finally:

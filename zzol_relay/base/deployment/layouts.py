@@ -25,6 +25,8 @@ class KnownLayouts(Mapping[str, Stream]):
         self.declared = declared
         self.durable: frozenset[str] = frozenset()
         """The streams that were durable when the database was last asked."""
+        self.has_read_settings = False
+        """Whether this process has ever read the deployment's retentions from the database."""
         self._prefix = key_prefix
         self._streams = dict(declared)
         self._keys = {name: stream_keys(key_prefix, name, each.shards) for name, each in declared.items()}

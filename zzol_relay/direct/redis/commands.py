@@ -20,14 +20,18 @@ from zzol_relay.base.events.data import JsonText, encode_data
 from zzol_relay.base.events.direct_fields import Fields, sender_fields, stored_form, tag_fields
 from zzol_relay.base.events.event import DataCheck, Event, attribute_fields, entry_fields, validate
 from zzol_relay.base.events.event_defaults import id_and_time
+from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_outage
 from zzol_relay.base.redis.keys import ShardKeys, key_among
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.base.settings import Settings, Stream
+from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, Settings, Stream
 from zzol_relay.outbox.ordering import Mode
 from zzol_relay.outbox.redis.publish_script import PUBLISH, PUBLISH_SHA
 
+_log = get_logger("zzol_relay.direct")
+
 _TRIM = read_script(__package__, "trim.lua")
+_KEEPS_LONGER = -1
 _TRIM_EVERY = 100
 """Entries of a shard after which it is trimmed at the latest. Redis drops whole blocks of as many."""
 
@@ -95,6 +99,7 @@ class DirectCommands:
     ) -> None:
         self._settings = settings
         layouts = streams if isinstance(streams, KnownLayouts) else KnownLayouts(settings.key_prefix, streams)
+        self._layouts = layouts
         self._streams = layouts.declared
         self.keys = layouts.direct
         self._complete = complete
@@ -103,6 +108,7 @@ class DirectCommands:
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         self._trimmed: dict[str, _Trimmed] = {}
         self._horizons: dict[str, str] = {}
+        self._warned_streams: set[str] = set()
 
     def prepare(self, event: Event, once: bool = False, *, forwarded: bool = False) -> tuple[Event, Prepared]:
         """Check the event and complete it. Raises ``EventError`` if it is invalid.
@@ -192,6 +198,26 @@ class DirectCommands:
         if entry and isinstance(reply, Exception) and error_code(reply) == "NOPERM":
             now = int(entry.partition("-")[0])
             self._horizons[prepared.key] = str(max(0, now - prepared.stream.trim_ms))
+        elif reply == _KEEPS_LONGER:
+            self._warn_of_ignored_retention(prepared)
+
+    def _warn_of_ignored_retention(self, prepared: Prepared) -> None:
+        """Only for a process without tables. ``status`` reports the disagreements of the others."""
+        stream = prepared.stream
+        is_left_out = stream.retention is DEFAULT_STREAM_RETENTION
+        if is_left_out or self._layouts.has_read_settings or stream.name in self._warned_streams:
+            return
+        self._warned_streams.add(stream.name)
+        _log.warning(
+            "Redis keeps a longer retention than this process sets, because the process has not read the relay's"
+            " tables and cannot know what other programs need",
+            extra={
+                "stream": stream.name,
+                "retention": stream.retention,
+                "fix": "start the relay with its tables. Or, if no program needs the longer retention, run"
+                f" 'HDEL {ShardKeys(prepared.key).shard} retention_ms' in Redis, and the same for each other shard",
+            },
+        )
 
     def _is_time_to_trim(self, key: str, retention_ms: int) -> bool:
         now = time.monotonic()

@@ -7,8 +7,11 @@
 --
 -- Replies how many. It drops nothing that a consumer group has not handled. If this user may not do what it takes,
 -- and nothing shows that the deployment keeps more, it replies NOPERM, and the process trims with its next XADD.
+-- It replies KEEPS_LONGER instead of a number if the shard has a longer retention than this process, and no group.
 
 -- include count_groups.lua
+
+local KEEPS_LONGER = -1
 
 -- The time of the oldest entry that a group still needs. 0 if this user may not ask.
 local function needed_from()
@@ -33,14 +36,15 @@ local of_shard = own
 if redis.acl_check_cmd('HGET', KEYS[2], 'retention_ms') then
   of_shard = tonumber(redis.pcall('HGET', KEYS[2], 'retention_ms') or own) or 0
 end
-if of_shard == 0 then
-  return 0
-end
 local has_groups = count_groups(KEYS[1]) > 0
+local keeps_longer = not has_groups and (of_shard == 0 or of_shard > own)
+if of_shard == 0 then
+  return keeps_longer and KEEPS_LONGER or 0
+end
 local may_trim = redis.acl_check_cmd('TIME') and redis.acl_check_cmd('XTRIM', KEYS[1], 'MINID', '0')
 if not may_trim then
   if has_groups or of_shard > own then
-    return 0
+    return keeps_longer and KEEPS_LONGER or 0
   end
   return redis.error_reply('NOPERM this user may not run TIME or XTRIM')
 end
@@ -50,4 +54,5 @@ local horizon = now[1] * 1000 + math.floor(now[2] / 1000) - math.max(of_shard, o
 if has_groups then
   horizon = math.min(horizon, needed_from())
 end
-return redis.pcall('XTRIM', KEYS[1], 'MINID', '~', string.format('%.0f', math.max(0, horizon)))
+local dropped = redis.pcall('XTRIM', KEYS[1], 'MINID', '~', string.format('%.0f', math.max(0, horizon)))
+return keeps_longer and KEEPS_LONGER or dropped

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from redis.exceptions import RedisError, ResponseError
 
@@ -15,10 +16,25 @@ from zzol_relay.base.redis.scripts import read_script
 _TRIMMING = read_script(__package__, "trimming.lua")
 
 
-def set_trimming(servers: Servers, trim_ms: Mapping[str, int]) -> set[str]:
-    """``trim_ms`` is by shard. Returns those that have a consumer group. Raises ``BrokerUnavailableError``."""
-    keys = sorted(trim_ms)
-    commands = [("EVAL", _TRIMMING, "2", key, ShardKeys(key).shard, str(trim_ms[key])) for key in keys]
+class TrimChange(NamedTuple):
+    """Sets ``trim_ms``, but does not shorten a retention above ``shortens_up_to_ms``. In both, 0 is for ever."""
+
+    trim_ms: int
+    shortens_up_to_ms: int
+
+
+class ShardTrimming(NamedTuple):
+    """``trim_ms`` holds while the shard has no consumer group."""
+
+    key: str
+    has_groups: bool
+    trim_ms: int
+
+
+def set_trimming(servers: Servers, changes: Mapping[str, TrimChange]) -> list[ShardTrimming]:
+    """``changes`` is by shard. Returns what the shards have now. Raises ``BrokerUnavailableError``."""
+    keys = sorted(changes)
+    commands = [("EVAL", _TRIMMING, "2", key, ShardKeys(key).shard, *map(str, changes[key])) for key in keys]
     try:
         replies = servers.ask_lazily(keys, commands.__getitem__)
     except RedisError as error:
@@ -28,4 +44,8 @@ def set_trimming(servers: Servers, trim_ms: Mapping[str, int]) -> set[str]:
         concerns_one_shard = isinstance(reply, ResponseError) and not is_outage(reply)
         if isinstance(reply, Exception) and not concerns_one_shard:
             raise BrokerUnavailableError(f"cannot set the retention of streams: {describe(reply)}") from reply
-    return {key for key, reply in zip(keys, replies, strict=True) if reply == 1}
+    return [
+        ShardTrimming(key, has_groups=bool(reply[0]), trim_ms=int(reply[1]))
+        for key, reply in zip(keys, replies, strict=True)
+        if not isinstance(reply, Exception)
+    ]

@@ -1,28 +1,35 @@
-"""Reads what the processes name, from their heartbeats. Reads and writes the stored values, a row of ``relay_duty``."""
+"""Reads what the processes name, from their heartbeats. Reads and writes the stored and the pending values.
+
+Each kind has a row of ``relay_duty``. The ages of the pending values count from the ``last_run_at`` of their row.
+"""
 
 from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 import orjson
-from sqlalchemy import CompoundSelect, Connection, Select, func, literal, null, select, union_all, update
+from sqlalchemy import CompoundSelect, Connection, Executable, Select, func, literal, null, select, union_all, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.base.agreement import Agreement, Claim, Value, Values, key_of
+from zzol_relay.base.agreement import Agreement, Claim, Pending, Value, Values, key_of
+from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import seconds_since, utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import longest_silence
 from zzol_relay.base.deployment.sql.layouts import StreamLayout
+from zzol_relay.base.errors import RelayError
 from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, Settings
 
 _ROW = "settings"
+_PENDING_ROW = "pending-settings"
+SETTINGS_ROWS = (_ROW, _PENDING_ROW)
 _LONG_DEAD = 3600.0
 """Seconds. The heartbeats of processes that have been silent for longer are not read."""
 _COLUMNS = ("id", "age", "run", "name", *StreamLayout._fields, "progress")
@@ -35,6 +42,7 @@ class Reading(NamedTuple):
     version: bytes | None
     layouts: Mapping[str, StreamLayout]
     processes: frozenset[bytes]
+    pending_version: bytes | None
 
 
 class _Known(NamedTuple):
@@ -45,6 +53,9 @@ class _Known(NamedTuple):
     interval: float
     is_guess: bool = False
     """It runs an earlier release. Another process may have written the values, so they are never stored."""
+
+    def claim(self, age: float, seconds: float) -> Claim:
+        return Claim(self.name, self.values, 0.0 if self.is_guess else seconds, age, self.is_guess)
 
 
 class AgreementStore:
@@ -80,14 +91,14 @@ class AgreementStore:
         self._learn(connection, times.keys() - self._known.keys(), layouts)
         running = {id_: each for id_, each in self._known.items() if times[id_][0] <= longest_silence(each.interval)}
         self._note_missed(running)
+        pending = next((row for row in rows if row.kind == "pending"), None)
         agreement = Agreement(
-            running=[
-                Claim(each.name, each.values, 0.0 if each.is_guess else times[id_][1]) for id_, each in running.items()
-            ],
+            running=[each.claim(*times[id_]) for id_, each in running.items()],
             missed=[Claim(each.name, each.values) for each, _ in self._missed.values()],
             stored=_decoded(progress),
+            pending=() if pending is None else _decoded_pending(pending.progress, float(pending.age or 0)),
         )
-        return Reading(agreement, version, layouts, frozenset(running))
+        return Reading(agreement, version, layouts, frozenset(running), None if pending is None else pending.id)
 
     def forget(self) -> None:
         """Let the next reading look at all heartbeats again."""
@@ -95,15 +106,46 @@ class AgreementStore:
 
     def store(self, reading: Reading, values: Values) -> bool:
         """Add these values to the stored ones. False if another process has stored some since ``reading``."""
+        return self._write(_ROW, reading.version, {"values": {**reading.agreement.stored, **values}})
+
+    def store_pending(self, reading: Reading, pending: Sequence[Pending]) -> bool:
+        """Replace the pending values. False if another process has done so since ``reading``."""
+        return self._write(_PENDING_ROW, reading.pending_version, {"pending": msgspec.to_builtins(pending)})
+
+    def forget_per_user(self, stream: str, actor: str) -> str | None:
+        """Delete the stored rule, and audit that. Returns its field, or None if the stream has no stored rule."""
+        key = key_of(stream, "per_user")
+
+        def work(connection: Connection) -> str | None:
+            reading = self.read_on(connection)
+            values = dict(reading.agreement.stored)
+            field = values.pop(key, None)
+            if field is None:
+                return None
+            processes = sorted(claim.process for claim in reading.agreement.running if key in claim.values)
+            if processes:
+                raise RelayError(
+                    f"these processes still have the rule per_user for {stream}, and would store it again:"
+                    f" {', '.join(processes)}; restart them without the rule first"
+                )
+            if not connection.execute(self._replacement(_ROW, reading.version, {"values": values})).rowcount:
+                raise RelayError("a process has just changed the stored settings; run the command again")
+            detail = {"stream": stream, "per_user": field}
+            write_audit(connection, self._db.tables, actor=actor, action="forget-per-user", affected=1, detail=detail)
+            return str(field)
+
+        return self._db.run("settings", work)
+
+    def _replacement(self, name: str, version: bytes | None, content: object) -> Executable:
+        """Writes the row only if it still has this version."""
         t = self._db.tables.lease
-        row = {
-            "holder": secrets.token_bytes(16),
-            "progress": orjson.dumps({"values": {**reading.agreement.stored, **values}}),
-            "last_run_at": utc_now(),
-        }
-        statement: Any = update(t).where(t.c.name == _ROW, t.c.holder == reading.version).values(row)
-        if reading.version is None:
-            statement = t.insert().values(name=_ROW, **row)
+        row = {"holder": secrets.token_bytes(16), "progress": orjson.dumps(content), "last_run_at": utc_now()}
+        if version is None:
+            return t.insert().values(name=name, **row)
+        return update(t).where(t.c.name == name, t.c.holder == version).values(row)
+
+    def _write(self, name: str, version: bytes | None, content: object) -> bool:
+        statement = self._replacement(name, version, content)
         try:
             return self._db.run_singly("settings", lambda connection: connection.execute(statement).rowcount == 1)
         except IntegrityError:
@@ -139,11 +181,14 @@ def read_agreement(database: Database, settings: Settings) -> Agreement:
     return AgreementStore(database, settings).read().agreement
 
 
-def read_stored(database: Database) -> Values:
-    """Only the stored values, for a tool that has read the heartbeats itself."""
-    duty = database.tables.lease.c
-    row = select(duty.progress).where(duty.name == _ROW)
-    return _decoded(database.run("settings", lambda connection: connection.execute(row).scalar()))
+def read_stored(database: Database, settings: Settings) -> Values:
+    """The stored values and the pending ones that hold, for a report that has read the heartbeats itself."""
+    agreement = read_agreement(database, settings)
+    values = dict(agreement.stored)
+    for each in agreement.pending:
+        if each.value == agreement.pending_value(each.key) and agreement.is_raise(each.key, each.value):
+            values[each.key] = each.value
+    return values
 
 
 def on_dead_letter_in(connection: Connection, database: Database, settings: Settings) -> Literal["skip", "block"]:
@@ -165,7 +210,8 @@ def _all(tables: Tables) -> CompoundSelect[Any]:
     processes = rows("process", id=process.instance_id, age=age, run=seconds_since(process.started_at))
     streams = rows("stream", **{name: layout[name] for name in ("name", *StreamLayout._fields)})
     stored = rows("stored", id=duty.holder, progress=duty.progress).where(duty.name == _ROW)
-    return union_all(processes.where(age <= _LONG_DEAD), streams, stored)
+    pending = rows("pending", id=duty.holder, age=func.abs(seconds_since(duty.last_run_at)), progress=duty.progress)
+    return union_all(processes.where(age <= _LONG_DEAD), streams, stored, pending.where(duty.name == _PENDING_ROW))
 
 
 def _of_earlier_release(heartbeat: Heartbeat, layouts: Mapping[str, StreamLayout]) -> Values:
@@ -186,6 +232,19 @@ def _decoded(progress: bytes | None) -> dict[str, Any]:
     with suppress(msgspec.MsgspecError):
         return msgspec.json.decode(bytes(progress or b""), type=_Stored).values
     return {}
+
+
+def _decoded_pending(progress: bytes | None, row_age: float) -> tuple[Pending, ...]:
+    """Those that have not expired, with their present ages. A row that cannot be read counts as empty."""
+    with suppress(msgspec.MsgspecError):
+        written = msgspec.json.decode(bytes(progress or b""), type=_PendingRow).pending
+        aged = (msgspec.structs.replace(each, age=each.age + row_age) for each in written)
+        return tuple(each for each in aged if not each.is_expired)
+    return ()
+
+
+class _PendingRow(msgspec.Struct):
+    pending: list[Pending] = []
 
 
 class _Stored(msgspec.Struct):

@@ -1,0 +1,167 @@
+"""Restarts and restores do not trim history. Each relay takes single steps, and time passes in the database."""
+
+import pytest
+
+from tests.app.test_agreements import OLD_ENTRIES, PLAIN, add_old_entries, publish_for_a_while, trimmed_after
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import KEY, column, execute
+from zzol_relay import Settings, Stream
+from zzol_relay.app.entrance import process_of
+from zzol_relay.base.deployment.sql.agreement import read_agreement
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+ENDLESS = Stream(name="room", retention=0)
+GROUPS = Stream(name="room", groups=True)
+
+
+@pytest.fixture
+def start(engine, make_relay):
+    def start(*streams, **settings):
+        relay = make_relay(engine, streams, start=False, **settings)
+        heartbeat(relay)
+        return relay
+
+    return start
+
+
+@pytest.fixture
+def wait(engine):
+    def wait(seconds):
+        earlier = f"- INTERVAL {seconds} SECOND"
+        execute(
+            engine, f"UPDATE zzol_relay_instance SET started_at = started_at {earlier}, beat_at = beat_at {earlier}"
+        )
+        execute(engine, f"UPDATE zzol_relay_duty SET last_run_at = last_run_at {earlier} WHERE name LIKE '%settings'")
+
+    return wait
+
+
+def heartbeat(relay):
+    relay.beat()
+    process_of(relay).deployment.learn()
+    relay.run_once()
+
+
+def stop(relay):
+    process_of(relay)._sign_off()
+
+
+def restore_backup_from_before_the_raise(engine):
+    execute(engine, "DELETE FROM zzol_relay_duty WHERE name LIKE '%settings'")
+    stored = b'{"values": {"streams.room.groups": false}}'
+    execute(engine, f"INSERT INTO zzol_relay_duty (name, holder, progress) VALUES ('settings', 'v', x'{stored.hex()}')")
+    execute(engine, "UPDATE zzol_relay_stream SET retention_ms = 600000, has_groups = 0")
+
+
+@pytest.mark.parametrize(
+    ("stream", "lifetime", "is_killed"),
+    [(ENDLESS, 300, False), (ENDLESS, 300, True), (GROUPS, 300, False), (GROUPS, 3000, False)],
+)
+def test_a_raise_outlives_its_process_by_ten_minutes(start, wait, redis_client, stream, lifetime, is_killed):
+    add_old_entries(redis_client)
+    app = start(stream)
+    wait(lifetime)
+    heartbeat(app)
+    if not is_killed:
+        stop(app)
+    wait(500)
+    serve = start(PLAIN)
+    publish_for_a_while(serve)
+    assert redis_client.xlen(KEY) == OLD_ENTRIES + 110
+    wait(100)
+    heartbeat(serve)
+    assert trimmed_after(redis_client) == "600000"
+
+
+def test_pending_settings_hold_unless_a_process_sets_lower_ones(start, redis_client, database):
+    def holding():
+        settings = read_agreement(database, Settings()).applied(Settings())
+        return settings.retention / 86400, settings.on_dead_letter, trimmed_after(redis_client)
+
+    stop(start(ENDLESS, retention="30d", on_dead_letter="block"))
+    assert holding() == (30, "block", "0")
+    start(Stream(name="room", retention=60), retention="2d", on_dead_letter="skip")
+    assert holding() == (2, "skip", "60000")
+
+
+@pytest.mark.parametrize(("retention", "gap", "stored"), [(0, 0, 0), (0, 20, None), (60, 0, None)])
+def test_only_a_raise_without_gaps_adds_up(start, wait, database, retention, gap, stored):
+    for _ in range(3):
+        app = start(Stream(name="room", retention=retention))
+        wait(310)
+        stop(app)
+        wait(gap)
+    assert read_agreement(database, Settings()).stored.get("streams.room.retention") == stored
+
+
+def test_a_stored_raise_is_not_renewed(start, wait, engine):
+    app = start(ENDLESS)
+    versions = []
+    for _ in range(3):
+        wait(600)
+        heartbeat(app)
+        versions.append(column(engine, "SELECT holder FROM zzol_relay_duty WHERE name LIKE '%settings' ORDER BY name"))
+    assert versions[1] == versions[2]
+
+
+@pytest.mark.parametrize("has_group", [False, True])
+def test_a_plain_worker_trims_nothing_after_a_restore(start, wait, engine, redis_client, has_group):
+    add_old_entries(redis_client)
+    if has_group:
+        redis_client.xgroup_create(KEY, "mail", "$")
+    stop(start(ENDLESS))
+    restore_backup_from_before_the_raise(engine)
+    worker = start()
+    wait(3600)
+    heartbeat(worker)
+    process_of(worker)._trim()
+    assert (trimmed_after(redis_client), redis_client.xlen(KEY)) == ("0", OLD_ENTRIES)
+
+
+def test_after_a_restore_the_application_has_ten_minutes_to_start(start, wait, engine, redis_client, caplog):
+    stop(start(ENDLESS))
+    restore_backup_from_before_the_raise(engine)
+    serve = start(PLAIN)
+    wait(500)
+    heartbeat(serve)
+    assert trimmed_after(redis_client) == "0"
+    wait(100)
+    heartbeat(serve)
+    assert trimmed_after(redis_client) == "600000"
+    assert caplog.text.count("longer retention than the database") == 1
+
+
+def test_a_plain_worker_resumes_trimming_when_the_last_group_is_gone(start, wait, redis_client):
+    redis_client.xgroup_create(KEY, "mail", "0", mkstream=True)
+    app = start(PLAIN)
+    wait(600)
+    heartbeat(app)
+    stop(app)
+    assert trimmed_after(redis_client) == "0"
+    redis_client.xgroup_destroy(KEY, "mail")
+    start()
+    assert trimmed_after(redis_client) == "600000"
+
+
+@pytest.mark.parametrize("longer", [0, 1e10])
+def test_a_program_without_tables_logs_how_to_lower_its_retention(
+    start, make_relay, redis_client, tmp_path, caplog, longer
+):
+    def fixes():
+        return [each.fix for each in caplog.records if "keeps a longer retention" in each.message]
+
+    add_old_entries(redis_client)
+    short = Stream(name="room", retention=5)
+    without_tables = f"sqlite:///{tmp_path}/empty.db"
+    start(Stream(name="room", retention=longer))
+    publish_for_a_while(start(short))
+    publish_for_a_while(make_relay(without_tables, [PLAIN], start=False))
+    assert fixes() == []
+
+    program = make_relay(without_tables, [short], worker=False)
+    publish_for_a_while(program)
+    (fix,) = fixes()
+    redis_client.execute_command(*fix.split("'")[1].split())
+    publish_for_a_while(program)
+    assert redis_client.xrange(KEY, max=f"{OLD_ENTRIES}-0") == []
