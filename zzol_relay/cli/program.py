@@ -20,6 +20,7 @@ from zzol_relay.cli.database_restored import database_restored
 from zzol_relay.cli.dead_letters import app as dead_letters
 from zzol_relay.cli.failures import reported
 from zzol_relay.cli.find import find
+from zzol_relay.cli.forget_per_user import forget_per_user
 from zzol_relay.cli.init import init
 from zzol_relay.cli.loadtest import loadtest
 from zzol_relay.cli.migrate import migrate
@@ -55,7 +56,7 @@ _SECTIONS = {
     "Run": ("worker", "serve", "dashboard", "loadtest"),
     "See and solve problems": ("status", "find", "dead-letters", "retries", "pause", "resume"),
     "After Redis or the database has lost data": ("republish", "dismiss-loss", "undone", "database-restored"),
-    "Maintenance": ("reshard", "recover", "cleanup"),
+    "Maintenance": ("reshard", "recover", "cleanup", "forget-per-user"),
 }
 """The commands as ``--help`` lists them."""
 
@@ -119,6 +120,7 @@ app.command("republish")(republish)
 app.command("dismiss-loss")(dismiss_loss)
 app.command("recover")(recover)
 app.command("cleanup")(cleanup)
+app.command("forget-per-user")(forget_per_user)
 app.command("settings")(settings)
 app.command("schema")(print_schema)
 

@@ -1,0 +1,33 @@
+"""``zzol-relay forget-per-user``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from zzol_relay.app.entrance import process_of
+from zzol_relay.base.deployment.sql.agreement import AgreementStore
+from zzol_relay.cli.context import open_relay, options_of
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.pause import Actor
+from zzol_relay.operations.dead_letters import process_user
+
+
+def forget_per_user(
+    context: typer.Context,
+    stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False)],
+    by: Actor = None,
+) -> None:
+    """Forget a stream's stored rule per_user.
+
+    Run it after you have removed the rule on purpose. Hubs without the rule are then no longer reported. The exit code
+    is 1 if no rule is stored, or if a running process still has it.
+    """
+    with open_relay(options_of(context)) as relay:
+        store = AgreementStore(process_of(relay).database, relay.settings)
+        field = store.forget_per_user(stream, by or process_user())
+    if field is None:
+        print(f"the stream {stream} has no stored rule per_user")
+        raise typer.Exit(Exit.FAILED)
+    print(f'forgot the rule per_user = "{field}" of the stream {stream}')
