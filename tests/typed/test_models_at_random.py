@@ -5,6 +5,7 @@ import itertools
 import json
 import logging
 import random
+import re
 import uuid
 from collections.abc import Sequence
 from datetime import UTC, date, datetime, timedelta
@@ -28,11 +29,14 @@ from pydantic import (
     WrapValidator,
     computed_field,
     create_model,
+    field_serializer,
+    model_serializer,
 )
 from pydantic.alias_generators import to_camel
 from sqlalchemy.orm import Session, registry
 
 from tests.support.outbox import column
+from tests.typed.test_declared_fields import sender
 from zzol_relay.app.entrance import process_of
 from zzol_relay.typed.schema import json_schema
 
@@ -84,29 +88,64 @@ class Table(sqlmodel.SQLModel, registry=registry()):
     pass
 
 
+def unchanged(value):
+    """As a serializer, it makes Pydantic write each subclass whole."""
+    return value
+
+
+def field_unchanged(self, value):
+    return value
+
+
+def model_unchanged(self, handler):
+    return handler(self)
+
+
 class Generated:
     """A model, and the same values in each of the ``FORMS``."""
 
     numbers = itertools.count()
 
-    def __init__(self, chance, is_ordinary, depth=0):
+    def __init__(self, chance, is_ordinary, depth=0, *, with_serializers=True, requires_hidden=False):
         self.chance = chance
+        self.with_serializers = with_serializers
         self.name = f"Model{next(self.numbers)}"
         self.config = self.some_config(is_ordinary)
         self.makers = {"kind": lambda form: self.name}
+        self.row_bypasses = set()
         fields = {"kind": (Literal[self.name], self.name)}
-        for number in range(chance.randint(1, 4)):
-            name = f"field_{number}"
+        methods = self.some_computed_field()
+        # All models share these names, so the secret of one is a public field of another.
+        self.secret, *names = chance.sample([f"field_{number}" for number in range(5)], chance.randint(2, 5))
+        for name in names:
             if depth < 2 and chance.random() < 0.4:
-                fields[name], self.makers[name] = self.some_inner_model(is_ordinary, depth)
+                annotation, self.makers[name] = self.some_inner_model(is_ordinary, depth)
+                if self.wants_serializer():
+                    methods[f"write_{name}"] = field_serializer(name, check_fields=False)(field_unchanged)
+                    self.row_bypasses.add(name)
             else:
-                fields[name], value = chance.choice(ORDINARY if is_ordinary else ORDINARY + CHANGING * 2)
+                annotation, value = chance.choice(ORDINARY if is_ordinary else ORDINARY + CHANGING * 2)
                 self.makers[name] = lambda form, value=value: value
-        if chance.random() < 0.3:
-            fields["hidden"] = (str, Field("", exclude=True))
-        base = type("Base", (BaseModel,), {"model_config": self.config} | self.some_computed_field())
+            fields[name] = (annotation, Field(**self.some_alias(name)))
+            if "alias_generator" in self.config or fields[name][1].alias or "PlainSerializer" in repr(annotation):
+                self.row_bypasses.add(name)
+        if chance.random() < 0.3 or requires_hidden:
+            fields["hidden"] = (str, Field(... if requires_hidden else "", exclude=True, **self.some_alias("hidden")))
+        if self.wants_serializer():
+            methods["write"] = model_serializer(mode="wrap")(model_unchanged)
+            self.row_bypasses.add("*")
+        base = type("Base", (BaseModel,), {"model_config": self.config} | methods)
         self.model = create_model(self.name, __base__=base, **fields)
-        self.subclass = create_model("Sub", __base__=self.model, pin=(str, UNDECLARED))
+        secrets = {self.secret: (str, Field(UNDECLARED, **self.some_alias(self.secret)))}
+        if hidden := self.model.model_fields.get("hidden"):
+            secrets["hidden"] = (str, Field(UNDECLARED, alias=hidden.alias))
+        self.subclass = create_model("Sub", __base__=self.model, pin=(str, UNDECLARED), **secrets)
+
+    def wants_serializer(self):
+        return self.chance.random() < 0.25 and self.with_serializers
+
+    def some_alias(self, name):
+        return {"alias": name.upper()} if self.chance.random() < 0.5 and "serialize_by_alias" in self.config else {}
 
     def as_subclass(self, value, handler):
         has_pin = isinstance(value, dict) and "pin" in value
@@ -115,7 +154,9 @@ class Generated:
     def some_config(self, is_ordinary):
         config = ConfigDict(extra=self.chance.choice(["ignore", "forbid"]), frozen=self.chance.random() < 0.3)
         if self.chance.random() < 0.4:
-            config |= {"alias_generator": to_camel, "serialize_by_alias": True, "validate_by_name": True}
+            config |= {"serialize_by_alias": True, "validate_by_name": True}
+            if self.chance.random() < 0.5:
+                config["alias_generator"] = to_camel
         if self.chance.random() < 0.3:
             config["ser_json_timedelta"] = "float"
         if not is_ordinary and self.chance.random() < 0.5:
@@ -126,13 +167,17 @@ class Generated:
         def some_size(self) -> int:
             return 1
 
-        return {"some_size": computed_field(some_size)} if self.chance.random() < 0.3 else {}
+        field = computed_field(some_size, **self.some_alias("some_size"))
+        return {"some_size": field} if self.chance.random() < 0.3 else {}
 
     def some_inner_model(self, is_ordinary, depth):
-        inner = Generated(self.chance, is_ordinary, depth + 1)
+        inner = Generated(self.chance, is_ordinary, depth + 1, with_serializers=self.with_serializers)
         annotation = inner.model
+        is_validated = True
         if self.chance.random() < 0.4:
-            annotation = Generated(self.chance, is_ordinary, 2).model | annotation
+            annotation = (
+                Generated(self.chance, is_ordinary, 2, with_serializers=self.with_serializers).model | annotation
+            )
             if self.chance.random() < 0.5:
                 annotation = Annotated[annotation, Field(discriminator="kind")]
         elif self.chance.random() < 0.5:
@@ -143,6 +188,12 @@ class Generated:
             # Pydantic cannot make the JSON Schema of this pair by itself.
             as_any = Annotated[SerializeAsAny[SkipValidation[annotation]], WithJsonSchema({"type": "object"})]
             annotation = self.chance.choice([SkipValidation[annotation], as_any])
+            is_validated = False
+        if self.wants_serializer():
+            annotation = Annotated[annotation, PlainSerializer(unchanged)]
+        if self.with_serializers and not is_validated:
+            # Nor can it for SkipValidation with a serializer.
+            annotation = Annotated[annotation, WithJsonSchema({"type": "object"})]
         contain, fill = self.chance.choice(CONTAINERS)
         if self.chance.random() < 0.2:
             root = RootModel[contain(annotation)]
@@ -158,14 +209,21 @@ class Generated:
         if form == "dict":
             return self.make("model").model_dump(mode="json") | {"pin": "sent"}
         # The row's own schema says Any, so it writes each inner subclass whole.
-        columns = dict.fromkeys([*values, "pin", "hidden"], Any)
-        row = create_model("Row", __base__=Table, **columns)
-        return row(**values, pin=UNDECLARED, hidden=UNDECLARED)
+        values |= dict.fromkeys(["pin", "hidden", self.secret], UNDECLARED)
+        return create_model("Row", __base__=Table, **dict.fromkeys(values, Any))(**values)
+
+
+def closed(schema):
+    """The output of ``schema`` as the manual has TypeScript read it: a model has only the keys that it lists."""
+    for definition in schema["$defs"].values():
+        if "properties" in definition:
+            definition["additionalProperties"] = False
+    return jsonschema.Draft7Validator(schema)
 
 
 def declared_values(value):
     if isinstance(value, BaseModel):
-        names = [name for name in type(value).model_fields if name not in ("pin", "hidden")]
+        names = [name for name, each in value if name != "hidden" and each != UNDECLARED]
         return "model", {name: declared_values(getattr(value, name)) for name in names}
     if isinstance(value, dict):
         return {key: declared_values(each) for key, each in value.items()}
@@ -180,10 +238,13 @@ class Sent:
 
 @pytest.mark.parametrize("is_ordinary", [True, False])
 def test_what_is_declared_is_what_is_sent(plain, sqlite_engine, caplog, is_ordinary):
-    generated = {f"type{seed}": Generated(random.Random(seed), is_ordinary) for seed in range(MODELS)}
+    generated = {
+        f"type{seed}": Generated(random.Random(seed), is_ordinary, with_serializers=seed % 3 > 0)
+        for seed in range(MODELS)
+    }
     plain.declare("room", **{f"{name}.{form}": each.model for name, each in generated.items() for form in FORMS})
     types = process_of(plain).event_types
-    schema = jsonschema.Draft7Validator(json_schema(types))
+    schema = closed(json_schema(types))
 
     def send(name, data):
         caplog.clear()
@@ -204,7 +265,24 @@ def test_what_is_declared_is_what_is_sent(plain, sqlite_engine, caplog, is_ordin
             has_warned = any("does not read back" in warning for warning in sent.warnings)
             assert is_same != has_warned, name
             changed += has_warned
+        bypassed = {match[1] for text in sent.warnings if (match := re.search(r"bypass.* field=\w+\.(\S+)", text))}
+        if form == "row":
+            assert bypassed >= each.row_bypasses, name
+            listed = schema.schema["$defs"][each.name].get("properties")
+            assert listed is None or json.loads(sent.text).keys() - listed.keys() <= bypassed, name
+        if form != "row" or not (each.with_serializers or each.row_bypasses):
+            assert not bypassed, name
         if is_ordinary:
             assert declared_values(types.events["room"][name].read(sent.text)) == declared_values(each.make("model"))
-            assert len(sent.warnings) == (0 if form == "model" else 1), (name, sent.warnings)
+            assert len(sent.warnings) - len(bypassed) == (0 if form == "model" else 1), (name, sent.warnings)
     assert bool(changed) != is_ordinary
+
+
+def test_a_required_excluded_field_is_never_sent():
+    for seed in range(MODELS):
+        generated = Generated(random.Random(seed), is_ordinary=True, requires_hidden=True)
+        send = sender(generated.model)
+        for form in ("subclass", "row"):
+            sent = send(generated.make(form))
+            assert UNDECLARED not in sent, (seed, form)
+            assert len(json.loads(sent)) >= len(generated.makers), (seed, form)

@@ -3,7 +3,7 @@
 1. ``declarations``: ``EventTypes`` knows the types of each stream, and the inputs of the hubs.
 2. ``data_type`` reads JSON as a model, and words the errors. ``model_rules`` refuses models that would lose data.
 3. ``writing`` checks an event's data. ``pruning`` removes the keys that are not in the type's ``shapes``, and
-   ``read_back`` finds values that change on the way.
+   ``read_back`` finds values that change on the way. ``objects`` finds the declared class of each object.
 4. ``handlers`` gives the model to a consumer that asks for it.
 5. ``inputs`` reads what clients send, with ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.
 6. ``private_names`` compares the rule ``per_user`` with the ``written_keys`` of the models.
@@ -17,6 +17,8 @@ Design decisions:
 - **The JSON is checked, and not the object.** A model may have been changed after it was made, and it may leave fields
   out. So the check reads the bytes that will be stored, as a consumer would.
 - **Keys are only removed.** Sending the model's own JSON would add defaults, and convert values.
+- **Pruning fails closed.** If a key may be an excluded field, or that of a subclass, it is removed, even if handlers
+  then cannot read the event. Only checks that warn may sample.
 - **Writers are strict, and readers are tolerant.** Declarations are not stored, so each process knows only its own. In
   a rolling deploy, an old process must live with the fields and types of a new one.
 - **Pydantic is imported inside functions,** which run only after the application has passed a model.

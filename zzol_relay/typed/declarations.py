@@ -33,6 +33,13 @@ class EventTypes:
 
     def declare(self, stream: str, models: Mapping[str, Any]) -> None:
         """See ``Relay.declare``."""
+        is_new = stream not in self.events
+        self._declare(stream, models)
+        if is_new:
+            for writer in self._writers[stream].values():
+                writer.warn_of_model()
+
+    def _declare(self, stream: str, models: Mapping[str, Any]) -> None:
         if not models:
             raise ConfigurationError(f"name the types of the stream, as in declare({stream!r}, rolled=Rolled)")
         if stream in self.events:
@@ -48,7 +55,7 @@ class EventTypes:
 
     def adopt(self, stream: str, other: EventTypes) -> None:
         """Declare a stream as ``other`` has it. A warning that one of them has given is not repeated by the other."""
-        self.declare(stream, other.models_of(stream))
+        self._declare(stream, other.models_of(stream))
         self._writers[stream] = other._writers[stream]
 
     def models_of(self, stream: str) -> dict[str, Any]:

@@ -103,13 +103,16 @@ def field_of(owner: Schema, name: str, field: Schema) -> Field:
     )
 
 
-def _names_read(config: Schema, name: str, alias: str | list[Any] | None) -> list[object]:
+def paths_of(alias: str | list[Any]) -> list[list[Any]]:
     """``alias`` is a name, a path such as ``["scores", 0]``, or a list of paths."""
+    path_or_paths: list[Any] = [alias] if isinstance(alias, str) else alias
+    return path_or_paths if isinstance(path_or_paths[0], list) else [path_or_paths]
+
+
+def _names_read(config: Schema, name: str, alias: str | list[Any] | None) -> list[object]:
     if alias is None or config.get("validate_by_alias") is False:
         return [name]
-    path_or_paths: list[Any] = [alias] if isinstance(alias, str) else alias
-    paths = path_or_paths if isinstance(path_or_paths[0], list) else [path_or_paths]
-    names: list[object] = [path[0] for path in paths if len(path) == 1]
+    names: list[object] = [path[0] for path in paths_of(alias) if len(path) == 1]
     if config.get("validate_by_name"):
         names.append(name)
     return names

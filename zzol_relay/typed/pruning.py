@@ -9,11 +9,11 @@ What the data was made of decides. With ``User(name)`` declared:
 
 from __future__ import annotations
 
-import dataclasses
+import functools
 import itertools
 import sys
-from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from types import NoneType
 from typing import Any, NamedTuple
 
@@ -24,13 +24,29 @@ from msgspec import Raw
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.data import JsonText, encode_data
 from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.typed.objects import (
+    COLLECTIONS,
+    Match,
+    classes_in,
+    excluded_keys,
+    field_value,
+    is_object,
+    is_plain,
+    is_root_model,
+    is_written_as,
+    keys_of_objects,
+    matches_in,
+    model_serializers,
+    nearest_base,
+    shares_serializer,
+    stored_value,
+)
 from zzol_relay.typed.shapes import Choice, Entries, Items, Quoted, Record, Reference, Serialized, Shape, Shapes
 
 Key = tuple[str, str]
 """The name of a declared class, and a key in its JSON."""
 
-_COLLECTIONS = (list, tuple, set, frozenset, deque)
-_WRITTEN_BY_HAND = (dict, *_COLLECTIONS, NoneType, Mapping, JsonText, orjson.Fragment, bytes, bytearray, memoryview)
+_WRITTEN_BY_HAND = (dict, *COLLECTIONS, NoneType, Mapping, JsonText, orjson.Fragment, bytes, bytearray, memoryview)
 """The caller has chosen the keys of such data. Those of all other data come from its class, as with a row."""
 _OBJECT = ord("{")
 _ARRAY = ord("[")
@@ -42,6 +58,30 @@ _decode_array = msgspec.json.Decoder(list[Raw]).decode
 _encode = msgspec.json.Encoder().encode
 
 
+class _SerializerInput:
+    """The objects that a serializer was given. It may have reordered them, so their positions are unknown."""
+
+    def __init__(self, matches: list[Match]) -> None:
+        self.matches = matches
+        self.undeclared_keys: set[str] = set()
+        self.extended_classes: set[type] = set()
+        """The declared classes of which it got a subclass with undeclared keys."""
+        for match in matches:
+            keys = match.undeclared_keys()
+            self.undeclared_keys |= keys
+            if keys and match.is_instance:
+                self.extended_classes.add(match.record.cls)
+
+    @functools.cached_property
+    def by_json(self) -> dict[bytes, Any]:
+        found = {}
+        # Of two objects with the same JSON, the one with undeclared keys wins.
+        for match in sorted(self.matches, key=lambda each: len(each.undeclared_keys())):
+            with suppress(InvalidEventError):
+                found[encode_data(match.value, sys.maxsize)] = match.value
+        return found
+
+
 class _Mode(NamedTuple):
     """What holds for a value, because of what it lies in."""
 
@@ -51,6 +91,10 @@ class _Mode(NamedTuple):
     """The declared class has written it, so its serializers have run."""
     foreign: frozenset[str] | None = None
     """A serializer has written it, and may have made keys of its own. Only these are fields of undeclared classes."""
+    given: _SerializerInput | None = None
+    """The input of the outermost such serializer."""
+    in_row: bool = False
+    """The nearest object around it is not an instance of its declared class."""
 
 
 class Pruning:
@@ -64,6 +108,10 @@ class Pruning:
         """The undeclared keys that stay."""
         self.with_objects: set[tuple[Key, bytes]] = set()
         """The undeclared keys whose values may have keys of their own, each with its value."""
+        self.excluded: set[Key] = set()
+        """The undeclared keys that belong to excluded fields."""
+        self.bypassed: dict[Key, None] = {}
+        """The fields that were written without their serializer or alias. ``*`` stands for a model serializer."""
 
     def of(self, data: object, text: bytes) -> bytes:
         """``text`` is the JSON of ``data``."""
@@ -78,9 +126,11 @@ class Pruning:
             return None
         if not mode.removes and not isinstance(original, _WRITTEN_BY_HAND):
             mode = mode._replace(removes=True)
-        if getattr(type(original), "__pydantic_root_model__", False):
-            return self._value(shape, original.root, text, mode._replace(is_own=True))
-        shape = _resolved(shape, original, text, mode.is_own)
+        if is_root_model(original):
+            is_declared = any(is_written_as(original, cls) for cls in self._shapes.root_models)
+            is_own = is_declared or not model_serializers(type(original))
+            return self._value(shape, original.root, text, mode._replace(is_own=is_own, in_row=False))
+        shape = _resolved(shape, original, text, mode)
         match shape:
             case None:
                 return None
@@ -92,7 +142,7 @@ class Pruning:
                 return self._entries(shape, original, text, mode)
             case Serialized() if mode.is_own and not _is_written_unchanged(original, text):
                 # It may have sorted or filtered the values, so they are not compared with the original ones.
-                return self._value(shape.inner, None, text, self._in_serializer(original, mode))
+                return self._value(shape.inner, None, text, self._in_serializer(shape, original, mode))
             case Quoted() if opening == _STRING:
                 return self._quoted(shape, original, text, mode)
             case Serialized() | Quoted():
@@ -101,30 +151,60 @@ class Pruning:
 
     def _record(self, record: Record, original: Any, text: Raw, mode: _Mode) -> Raw | None:
         values = _decode_object(text)
-        is_own = _is_written_as(original, record.cls) if is_object(original) else mode.is_own
-        mode = _Mode(mode.removes or record.extra == "forbid", is_own, mode.foreign)
-        if record.has_serializer and is_own:
-            mode = self._in_serializer(original, mode)
+        mode = self._in_record(record, original, values, mode)
+        excluded = excluded_keys(record, original)
         changes: dict[str, Raw | None] = {}
         for key, value in values.items():
             slot = record.slots.get(key)
-            if slot is not None and key not in record.excluded:
+            if slot and key != slot.written_as and slot.written_as in values and not isinstance(original, Mapping):
+                # The field is present under its own key. This is another field, named like one of its aliases.
+                slot = None
+            is_unknown = slot is None and key not in excluded
+            if slot is not None and key not in excluded:
                 if slot.shape is None:
                     continue
-                pruned = self._value(slot.shape, _part(original, slot.name, key), value, mode)
-            elif slot is None and record.extra == "allow":
-                pruned = self._value(record.extra_values, _part(original, key, key), value, mode)
+                pruned = self._value(slot.shape, field_value(record, original, key), value, mode)
+            elif is_unknown and record.extra == "allow":
+                pruned = self._value(record.extra_values, stored_value(original, key, key), value, mode)
             elif mode.foreign is not None and key not in mode.foreign:
                 pruned = self._in_unknown_form(value, mode)
-            elif slot is None and self._is_added_by_model_dump(key, record, original):
-                pruned = self._in_unknown_form(value, self._in_serializer(original, mode))
+            elif is_unknown and self._is_added_by_model_dump(key, record, original):
+                pruned = self._in_unknown_form(value, self._in_serializer(record, original, mode))
             else:
                 pruned = None
+                if key in excluded:
+                    self.excluded.add((record.cls.__name__, key))
                 if self._removes((record.cls.__name__, key), value, mode):
                     changes[key] = None
             if pruned is not None:
                 changes[key] = pruned
         return self._without_removed(values, changes)
+
+    def _in_record(self, record: Record, original: Any, keys: Collection[str], mode: _Mode) -> _Mode:
+        if is_object(original):
+            is_row = record.cls not in type(original).__mro__
+            if is_row or not mode.is_own:
+                self._note_bypassed(record, type(original), keys)
+            mode = mode._replace(is_own=is_written_as(original, record.cls), in_row=is_row)
+        elif mode.in_row and original is not None:
+            self._note_bypassed(record, type(original), keys)
+        if record.extra == "forbid" and not mode.removes:
+            mode = mode._replace(removes=True)
+        if record.has_serializer and mode.is_own:
+            return self._in_serializer(record, original, mode)
+        return mode
+
+    def _note_bypassed(self, record: Record, cls: type, keys: Collection[str]) -> None:
+        """``keys`` were written by ``cls``, in a position where ``record`` is declared."""
+        if record.has_serializer and model_serializers(cls) != model_serializers(record.cls):
+            self.bypassed[record.cls.__name__, "*"] = None
+        for key in keys:
+            slot = record.slots.get(key)
+            if slot is None or key in record.excluded:
+                continue
+            lacks_serializer = slot.has_serializer and not shares_serializer(cls, record.cls, slot.name)
+            if lacks_serializer or slot.written_as not in keys:
+                self.bypassed[record.cls.__name__, slot.name] = None
 
     def _without_removed(self, values: dict[str, Raw], changes: Mapping[str, Raw | None]) -> Raw | None:
         return _changed(values, changes)
@@ -148,7 +228,7 @@ class Pruning:
     def _items(self, items: Items, original: Any, text: Raw, mode: _Mode) -> Raw | None:
         values = _decode_array(text)
         shapes = itertools.chain(items.shapes, itertools.repeat(items.shapes[-1]))
-        originals = _aligned(original if isinstance(original, _COLLECTIONS) else (), len(values))
+        originals = _aligned(original if isinstance(original, COLLECTIONS) else (), len(values))
         pruned = []
         # A comprehension would take one more frame for each level of the data.
         for shape, its_original, value in zip(shapes, originals, values, strict=False):
@@ -172,10 +252,15 @@ class Pruning:
         pruned = self._value(quoted.inner, original, inside, mode)
         return None if pruned is None else Raw(_encode(bytes(pruned).decode()))
 
-    def _in_serializer(self, original: Any, mode: _Mode) -> _Mode:
+    def _in_serializer(self, shape: Shape, original: Any, mode: _Mode) -> _Mode:
+        if mode.given is not None:
+            # The input of the outer serializer includes this one's.
+            return mode
+        given = _SerializerInput(list(matches_in(shape, original)))
+        # An object in a field of the type Any has no declared class to compare it with.
         declared = {key for record in self._shapes.records for key in record.slots}
-        foreign = set(keys_of_objects(original, self._shapes.classes)) - declared
-        return mode._replace(foreign=frozenset(foreign) | (mode.foreign or frozenset()))
+        declared_nowhere = set(keys_of_objects(original, self._shapes.classes)) - declared
+        return mode._replace(foreign=frozenset(given.undeclared_keys | declared_nowhere), given=given)
 
     def _in_unknown_form(self, text: Raw, mode: _Mode) -> Raw | None:
         """A serializer may have put a subclass anywhere in what it has made."""
@@ -224,35 +309,36 @@ def without_forbidden_keys(shapes: Shapes, text: bytes) -> bytes:
     return _ForReader(shapes).of(None, text)
 
 
-def is_object(value: object) -> bool:
-    """Whether it is a model or a dataclass. A row is one of them."""
-    return is_model(value) or hasattr(type(value), "__dataclass_fields__")
+def is_declared_dict(root: Shape | None, data: object) -> bool:
+    """Whether each record in the data is a dict with only declared keys. False if it takes a ``Pruning`` to tell.
+
+    It checks all values of one shape together, and skips fields without records, so it is cheap for large data.
+    """
+    left: list[tuple[Shape | None, list[Any]]] = [(root, [data])]
+    while left:
+        shape, values = left.pop()
+        values = [each for each in values if each is not None]
+        if shape is None or not values:
+            continue
+        types = set(map(type, values))
+        match shape:
+            case Reference():
+                left.append((shape.target, values))
+            case Record() if types == {dict} and shape.allowed_keys.issuperset(itertools.chain(*values)):
+                for key, inner in shape.nested.items():
+                    left.append((inner, [each.get(key) for each in values]))
+            case Items(shapes=[item]) if types <= {list, tuple}:
+                left.append((item, list(itertools.chain(*values))))
+            case Entries() if types == {dict}:
+                left.append((shape.values, [value for each in values for value in each.values()]))
+            case _:
+                return False
+    return True
 
 
 def values_like(mapping: Mapping[Any, Any], other: Mapping[Any, Any]) -> Collection[Any]:
     """Its values in the order of the other's keys. By position if the keys differ, as a number and its text do."""
     return [mapping[key] for key in other] if mapping.keys() == other.keys() else mapping.values()
-
-
-def _is_written_as(original: Any, cls: type) -> bool:
-    """Whether it is of that class, or of a subclass without a model serializer of its own."""
-    if type(original) is cls:
-        return True
-    return cls in type(original).__mro__ and _model_serializers(type(original)) == _model_serializers(cls)
-
-
-def _model_serializers(cls: type) -> list[object]:
-    decorators = getattr(cls, "__pydantic_decorators__", None)
-    return [] if decorators is None else [each.func for each in decorators.model_serializers.values()]
-
-
-def _part(original: Any, name: str, key: str) -> Any:
-    """It runs no property, and loads nothing from a database."""
-    if isinstance(original, Mapping):
-        return original.get(key)
-    if hasattr(original, "__dict__"):
-        return vars(original).get(name)
-    return getattr(original, name, None) if name in getattr(original, "__dataclass_fields__", ()) else None
 
 
 def _aligned(originals: Any, count: int) -> Iterable[Any]:
@@ -283,22 +369,50 @@ def _records_among(shape: Shape | None, seen: frozenset[int] = frozenset()) -> I
             yield from _records_among(member, seen)
 
 
-def _resolved(shape: Shape | None, original: Any, text: Raw, is_own: bool) -> Shape | None:
+def _resolved(shape: Shape | None, original: Any, text: Raw, mode: _Mode) -> Shape | None:
     """Follows references and unions in a loop, because 200 levels of data must fit into Python's stack."""
     while isinstance(shape, Reference | Choice):
         if isinstance(shape, Reference):
             shape = shape.target
-        elif is_own and is_plain(original) and shape.choose_dict(bytes(text)) is not None:
+        elif mode.is_own and is_plain(original) and shape.choose_dict(bytes(text)) is not None:
             # The model holds it as a dict, although a reader may take it for another member.
             return None
+        elif mode.given is not None and mode.given.extended_classes:
+            shape = _member_in_serializer(shape, mode.given, text)
         else:
-            shape = _member_of_class(shape, original) or _member_for_reader(shape, text)
+            shape = _member_of_class(shape, original) or _member_of_contents(shape, original, text)
     return shape
 
 
-def is_plain(original: Any) -> bool:
-    """Whether it is a collection without a model or a dataclass in it."""
-    return isinstance(original, (Mapping, *_COLLECTIONS)) and not any(keys_of_objects(original, declared=()))
+def _member_in_serializer(choice: Choice, given: _SerializerInput, text: Raw) -> Shape | None:
+    """JSON that may be that of a subclass is pruned as its base class, unless it is exactly that of another object."""
+    if member := _member_of_class(choice, given.by_json.get(bytes(text))):
+        return member
+    for candidate in _fitting_members(choice, text):
+        if not given.extended_classes.isdisjoint(classes_in(candidate)):
+            return candidate
+    return _member_for_reader(choice, text)
+
+
+def _member_of_contents(choice: Choice, original: Any, text: Raw) -> Shape | None:
+    """For ``list[User] | list[Admin]``, where a reader may take subclasses of ``User`` for admins."""
+    member = _member_for_reader(choice, text)
+    if not choice.choose_alone or member is None or all(_are_instances(member, original)):
+        return member
+    for candidate in _fitting_members(choice, text):
+        if set(_are_instances(candidate, original)) == {True}:
+            return candidate
+    return member
+
+
+def _are_instances(shape: Shape | None, original: Any) -> Iterator[bool]:
+    return (each.is_instance for each in matches_in(shape, original) if is_object(each.value))
+
+
+def _fitting_members(choice: Choice, text: Raw) -> Iterator[Shape | None]:
+    for member, choose in zip(choice.members, choice.choose_alone, strict=False):
+        if choose(bytes(text)) is not None:
+            yield member
 
 
 def _is_written_unchanged(original: Any, text: Raw) -> bool:
@@ -316,10 +430,7 @@ def _member_for_reader(choice: Choice, text: Raw) -> Shape | None:
 
 def _member_of_class(choice: Choice, original: Any) -> Record | None:
     """The member that is its class, or its nearest base. Its further fields may make it look like another member."""
-    if not is_object(original):
-        return None
-    by_class = {each.cls: each for each in _records_among(choice)}
-    return next((by_class[cls] for cls in type(original).__mro__ if cls in by_class), None)
+    return nearest_base(_records_among(choice), original)
 
 
 def _closest_member(choice: Choice, text: Raw) -> Shape | None:
@@ -329,30 +440,3 @@ def _closest_member(choice: Choice, text: Raw) -> Shape | None:
         return max(records, key=lambda each: len(keys & each.slots.keys()))
     kind = Items if memoryview(text)[0] == _ARRAY else Entries
     return next((each for each in choice.members if isinstance(each, kind)), None)
-
-
-def keys_of_objects(value: Any, declared: Collection[type]) -> Iterator[str]:
-    """The names and aliases of the fields of all objects in ``value`` whose class is not declared."""
-    left = [value]
-    seen = set()
-    while left:
-        value = left.pop()
-        if id(value) in seen:
-            continue
-        seen.add(id(value))
-        if isinstance(value, (Mapping, *_COLLECTIONS)):
-            left += value.values() if isinstance(value, Mapping) else value
-        elif is_object(value):
-            aliases = _aliases_by_name(value)
-            left += [_part(value, name, name) for name in aliases]
-            if type(value) not in declared:
-                yield from itertools.chain(aliases, filter(None, aliases.values()))
-
-
-def _aliases_by_name(value: Any) -> dict[str, str | None]:
-    if not is_model(value):
-        return {field.name: None for field in dataclasses.fields(value)}
-    cls = type(value)
-    fields = {name: each.serialization_alias for name, each in cls.model_fields.items()}
-    computed = {name: each.alias for name, each in cls.model_computed_fields.items()}
-    return fields | computed | dict.fromkeys(value.model_extra or ())

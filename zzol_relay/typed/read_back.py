@@ -11,11 +11,11 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from zzol_relay.base.events.pydantic_models import is_model
-from zzol_relay.typed.pruning import is_object, values_like
-from zzol_relay.typed.shapes import Shapes
+from zzol_relay.typed.objects import SCALARS, is_object
+from zzol_relay.typed.pruning import values_like
+from zzol_relay.typed.shapes import Shapes, is_base_model
 
 _SEQUENCES = (list, tuple, deque)
-_SCALARS = frozenset({str, int, float, bool, type(None)})
 _MISSING = object()
 
 _FOR_SECRETS = (
@@ -24,6 +24,7 @@ _FOR_SECRETS = (
 )
 _FOR_CLEAR_SECRETS = "It is a secret type, but a dict or a row sends it in clear. Pass the model, or leave the key out"
 _FOR_ROWS = "It has a row of a table, which is sent with every column. Give the field a model, which names the columns"
+_FOR_BASE_MODEL = "A typed handler gets a BaseModel without fields. If it needs them, declare a union of the models"
 _FOR_BYTES = "Give ser_json_bytes and val_json_bytes the same value in the model's config"
 _FOR_UNIONS = "It is read as another member of its union. Give each member a Literal field that tells them apart"
 _FOR_OTHERS = (
@@ -47,7 +48,7 @@ def _changes(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) ->
     """``open_values`` has the ids of what ``recorded`` lies in. A validator may have linked a child to its parent."""
     if id(recorded) in open_values:
         return
-    if is_same_model(recorded, read):
+    if is_base_model(type(read)) or is_same_model(recorded, read):
         return
     open_values.add(id(recorded))
     if is_object(read) and (is_object(recorded) or isinstance(recorded, Mapping)):
@@ -73,7 +74,7 @@ def _in_fields(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) 
     for name in _written_fields(read if is_converted else recorded, type(read)):
         before = _value_of(recorded, name)
         after = _value_of(read, name)
-        if before is _MISSING or (type(before) in _SCALARS and before == after):
+        if before is _MISSING or _is_unchanged(before, after):
             continue
         yield from _changes(before, after, shapes, open_values)
         takes_any_sequence = (type(read), name) in shapes.sequence_fields
@@ -81,8 +82,18 @@ def _in_fields(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) 
             yield Change(type(read).__name__, name, cure)
 
 
+def _is_unchanged(before: Any, after: Any) -> bool:
+    """Compares a whole list or dict at once, which is much cheaper than item by item."""
+    try:
+        return (type(before) in SCALARS or type(before) in (list, dict)) and bool(before == after)
+    except Exception:
+        return False
+
+
 def _cure(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any_sequence: bool) -> str | None:
     """What to do if a value has changed. The fields of objects in it are judged by themselves."""
+    if is_base_model(type(after)):
+        return _FOR_ROWS if hasattr(before, "_sa_instance_state") else _FOR_BASE_MODEL
     if is_object(before) and is_object(after):
         is_other_member = type(before) in shapes.classes and not isinstance(before, type(after))
         return _FOR_UNIONS if is_other_member else None

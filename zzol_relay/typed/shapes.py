@@ -9,11 +9,12 @@ from __future__ import annotations
 import dataclasses
 import functools
 import operator
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from types import UnionType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-from zzol_relay.typed.model_rules import Schema, field_of, fields_part_of
+from zzol_relay.typed.model_rules import Schema, field_of, fields_by_name, fields_part_of, paths_of
 
 _CLASSES = ("model", "dataclass", "typed-dict")
 _NAMED_TUPLES = ("named-tuple", "call")
@@ -22,6 +23,17 @@ _SCALARS = ("none", "bool", "int", "float", "str")
 _INNER = ("json_schema", "lax_schema", "schema")
 """Where a validator, a default and the like have the schema of their value."""
 _NESTED = (*_INNER, "python_schema", "items_schema", "values_schema", "choices", "steps", "fields", "arguments_schema")
+_KNOWN_KINDS = frozenset().union(
+    _CLASSES,
+    _NAMED_TUPLES,
+    _SCALARS,
+    ("any", "bytes", "complex", "decimal", "fraction", "date", "time", "datetime", "timedelta", "literal", "enum"),
+    ("url", "multi-host-url", "uuid", "missing-sentinel", "ellipsis", "is-instance", "is-subclass", "callable"),
+    ("list", "deque", "tuple", "set", "frozenset", "generator", "dict", "frozendict", "ordered-dict", "counter"),
+    ("function-after", "function-before", "function-wrap", "function-plain", "default", "nullable", "custom-error"),
+    ("union", "tagged-union", "chain", "lax-or-strict", "json-or-python", "json", "definitions", "definition-ref"),
+)
+"""The core schema is not a stable API. A node of another kind may contain models that this module does not find."""
 
 
 class Slot(NamedTuple):
@@ -29,6 +41,9 @@ class Slot(NamedTuple):
 
     name: str
     shape: Shape | None
+    written_as: str
+    has_serializer: bool = False
+    """Whether code of the application decides what is written: a serializer, a computed field or ``exclude_if``."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -43,9 +58,22 @@ class Record:
     computed: set[str] = dataclasses.field(default_factory=set)
     """The keys of ``slots`` that it writes, and does not read."""
     excluded: set[str] = dataclasses.field(default_factory=set)
-    """The keys that it reads, and does not write."""
+    """The names and aliases of the fields that it does not write."""
+    required_excluded: list[str] = dataclasses.field(default_factory=list)
+    """The excluded fields without a default. It cannot read its own JSON if it has any."""
+    unused_aliases: list[str] = dataclasses.field(default_factory=list)
+    """The computed fields that it writes by name, although they have an alias."""
     extra_values: Shape | None = None
     has_serializer: bool = False
+
+    @functools.cached_property
+    def allowed_keys(self) -> frozenset[str]:
+        return frozenset(self.slots.keys() - self.excluded)
+
+    @functools.cached_property
+    def nested(self) -> dict[str, Shape]:
+        """The shapes of the keys that may contain further records."""
+        return {key: slot.shape for key, slot in self.slots.items() if slot.shape is not None}
 
 
 @dataclasses.dataclass(eq=False)
@@ -70,6 +98,8 @@ class Choice:
     choose: Callable[[bytes], int | None]
     choose_dict: Callable[[bytes], int | None] = lambda text: None
     """The same among the members that take objects with any keys, as in ``User | dict[str, str]``."""
+    choose_alone: Sequence[Callable[[bytes], int | None]] = ()
+    """The same for each member alone. Empty if the JSON can be of only one member."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -101,6 +131,8 @@ class Shapes:
 
     def __init__(self, core_schema: Any, annotation: Any) -> None:
         self.records: list[Record] = []
+        self.root_models: set[type] = set()
+        self.unknown_kinds: set[str] = set()
         self.has_choices = False
         self.has_serializers = False
         """Whether the application has a serializer for a record, or for a value with records."""
@@ -119,7 +151,8 @@ class Shapes:
         if shape is None:
             return None
         has_serializer = self._note_serializers([part])
-        return Serialized(shape) if has_serializer and part["type"] not in _CLASSES else shape
+        is_record = part["type"] in _CLASSES and not part.get("root_model")
+        return Serialized(shape) if has_serializer and not is_record else shape
 
     def _note_serializers(self, parts: Sequence[Schema]) -> bool:
         """For the parts of a value with records. Returns whether one has a serializer of the application."""
@@ -130,11 +163,14 @@ class Shapes:
 
     def _read_shape(self, part: Schema) -> Shape | None:
         kind = part["type"]
+        if kind not in _KNOWN_KINDS:
+            self.unknown_kinds.add(kind)
         if kind == "definitions":
             self._definitions |= {each["ref"]: each for each in part["definitions"]}
         if kind == "definition-ref":
             return self._reference(part["schema_ref"])
         if part.get("root_model"):
+            self.root_models.add(part["cls"])
             return self._field(part["cls"], "root", part["schema"])
         if kind in _CLASSES:
             return self._record(part)
@@ -184,8 +220,11 @@ class Shapes:
         self.writes_only_declared &= not any(each["type"] == "any" for each in parts)
         return Serialized(shape) if self._note_serializers(parts) else shape
 
-    def _parts(self, schema: Schema, without: Sequence[str]) -> Iterator[Schema]:
-        """A schema and all that is inside it. It leaves out the kinds ``without``, and what is inside those."""
+    def _parts(self, schema: Schema, without: Sequence[str], with_roots: bool = False) -> Iterator[Schema]:
+        """A schema and all that is inside it. It leaves out the kinds ``without``, and what is inside those.
+
+        With ``with_roots``, it does not leave out a ``RootModel``.
+        """
         left: list[Any] = [schema]
         seen = set()
         while left:
@@ -198,7 +237,7 @@ class Shapes:
             elif isinstance(part, dict) and not isinstance(part.get("type"), str):
                 # Fields by their names, or the members of a union by their tags.
                 left += part.values()
-            elif isinstance(part, dict) and part["type"] not in without:
+            elif isinstance(part, dict) and (part["type"] not in without or (with_roots and part.get("root_model"))):
                 yield part
                 left += [part.get(key) for key in _NESTED]
                 left += [self._definitions.get(part.get("schema_ref", "")), part.get("serialization", {}).get("schema")]
@@ -212,32 +251,56 @@ class Shapes:
         items = _items([self._field(cls, each["name"], each["schema"]) for each in fields])
         if items is None:
             return None
-        slots = {each["name"]: Slot(each["name"], shape) for each, shape in zip(fields, items.shapes, strict=True)}
+        names = [each["name"] for each in fields]
+        slots = {name: Slot(name, shape, name) for name, shape in zip(names, items.shapes, strict=True)}
         return Choice([items, Record(tuple, "allow", slots)], choose=lambda text: int(text.startswith(b"{")))
 
     def _record(self, part: Schema) -> Record | None:
         fields_part = fields_part_of(part)
+        if is_base_model(part.get("cls")):
+            return None
         if fields_part is None:
+            self.unknown_kinds.add(part.get("schema", part)["type"])
             return None
         extra = fields_part.get("extra_behavior") or part.get("config", {}).get("extra_fields_behavior") or "ignore"
         record = Record(part.get("cls", dict), extra, has_serializer=_has_serializer(part))
         self.records.append(record)
-        fields = fields_part["fields"]
-        by_name = fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
-        for name, each in by_name.items():
-            field = field_of(part, name, each)
-            keys = {field.alias, *map(str, field.names_read)}
-            record.slots |= dict.fromkeys(keys, Slot(name, self._field(record.cls, name, each["schema"])))
-            if field.excluded:
-                record.excluded |= keys
+        for name, each in fields_by_name(part).items():
+            self._add_field(record, part, name, each)
         for each in fields_part.get("computed_fields", ()):
-            name = each["property_name"]
-            keys = {name, each.get("alias") or name}
-            record.slots |= dict.fromkeys(keys, Slot(name, self._shape(each["return_schema"])))
-            record.computed |= keys
+            self._add_computed_field(record, part, each)
+        for name, each in fields_by_name(part).items():
+            if each.get("serialization_exclude"):
+                other_keys = {name, *(path[0] for path in paths_of(each.get("validation_alias", name)))}
+                record.excluded |= other_keys - record.slots.keys()
+        if record.excluded and extra == "allow":
+            # Under another key, Pydantic takes an excluded field for an extra one, and writes it.
+            self.writes_only_declared = False
         if "extras_schema" in fields_part:
             record.extra_values = self._shape(fields_part["extras_schema"])
         return record
+
+    def _add_field(self, record: Record, owner: Schema, name: str, schema: Schema) -> None:
+        field = field_of(owner, name, schema)
+        keys = {field.alias, *map(str, field.names_read)}
+        shape = self._field(record.cls, name, schema["schema"])
+        parts = self._parts(schema["schema"], without=_CLASSES, with_roots=True)
+        has_serializer = "serialization_exclude_if" in schema or any(map(_is_serializer, parts))
+        record.slots |= dict.fromkeys(keys, Slot(name, shape, field.alias, has_serializer))
+        if field.excluded:
+            record.excluded |= keys
+            if _is_required(schema):
+                record.required_excluded.append(name)
+
+    def _add_computed_field(self, record: Record, owner: Schema, schema: Schema) -> None:
+        name = schema["property_name"]
+        alias = schema.get("alias") or name
+        written_as = alias if owner.get("config", {}).get("serialize_by_alias") else name
+        slot = Slot(name, self._shape(schema["return_schema"]), written_as, has_serializer=True)
+        record.slots |= {name: slot, alias: slot}
+        record.computed |= {name, alias}
+        if written_as != alias:
+            record.unused_aliases.append(name)
 
     def _choice(self, union: Schema) -> Choice | None:
         choices = union["choices"]
@@ -257,6 +320,10 @@ class Shapes:
         dicts = [part for part in without_records if self._has_dict(part)]
         definitions = list(self._definitions.values())
         choice = Choice(members, _Chooser(union, parts, definitions))
+        if union["type"] == "union":
+            choice.choose_alone = [
+                _Chooser({"type": "union", "choices": [each]}, [each], definitions) for each in parts
+            ]
         if dicts:
             choice.choose_dict = _Chooser({"type": "union", "choices": dicts}, dicts, definitions)
         return choice
@@ -293,6 +360,16 @@ class _Chooser:
         union = {key: value for key, value in self._union.items() if key not in ("ref", "serialization")}
         union["choices"] = dict(zip(choices, numbered, strict=True)) if isinstance(choices, dict) else numbered
         return SchemaValidator(core_schema.definitions_schema(union, self._definitions))
+
+
+def is_base_model(cls: object) -> bool:
+    """``BaseModel`` itself names no fields. As a field's type it stands for any model, and is treated like ``Any``."""
+    return cls is sys.modules["pydantic.main"].BaseModel
+
+
+def _is_required(field: Schema) -> bool:
+    has_default = field["schema"]["type"] == "default"
+    return not has_default and field.get("required") is not False and field.get("init") is not False
 
 
 def _number(number: int, value: object) -> int:
@@ -348,12 +425,16 @@ def _bare(annotation: Any, open_aliases: tuple[object, ...] = ()) -> Any:
     return origin[arguments] if arguments else annotation
 
 
-def _has_serializer(part: Schema) -> bool:
+def _is_serializer(part: Schema) -> bool:
     """Pydantic's own serializers, such as that of a ``Sequence``, keep the form."""
+    function = part.get("serialization", {}).get("function")
+    module = getattr(getattr(function, "func", function), "__module__", None) or ""
+    return function is not None and not module.startswith("pydantic.")
+
+
+def _has_serializer(part: Schema) -> bool:
     while True:
-        function = part.get("serialization", {}).get("function")
-        module = getattr(getattr(function, "func", function), "__module__", None) or ""
-        if function is not None and not module.startswith("pydantic."):
+        if _is_serializer(part):
             return True
         # The serializer of a class may stand on a validator inside it.
         is_class_or_validator = part["type"] in ("model", "dataclass") or part["type"].startswith("function-")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
+from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
@@ -11,7 +13,8 @@ from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.data import EncodedData, encode_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.pruning import Doubling, Key, Pruning, is_plain, keys_of_objects
+from zzol_relay.typed.objects import is_plain, keys_of_objects, matches_in
+from zzol_relay.typed.pruning import Doubling, Key, Pruning, is_declared_dict
 from zzol_relay.typed.read_back import changes_in, is_same_model
 
 _log = get_logger("zzol_relay.typed")
@@ -20,6 +23,14 @@ _MAX_NAMES = 20
 _MAX_WARNED_KEYS = 50
 _MAX_NAME_LENGTH = 80
 _UNREADABLE = object()
+
+_LARGE_EVENT_BYTES = 500
+_UNSAMPLED_EVENTS = 10
+_SAMPLE_INTERVAL = 101
+"""Of a type's large events, the first ten and then one in 101 are compared with what a handler reads.
+
+It is a prime, so that events that alternate are all sampled.
+"""
 
 
 class TypeWriter:
@@ -30,6 +41,29 @@ class TypeWriter:
         self._data_type = data_type
         self._shapes = data_type.shapes
         self._warned: dict[object, object] = {}
+        self._large_events = itertools.count()
+
+    def warn_of_model(self) -> None:
+        """Log the problems that are known before the first event."""
+        for kind in sorted(self._shapes.unknown_kinds):
+            _log.warning(
+                "a declared model has a kind of Pydantic schema that the relay does not know, so undeclared keys inside"
+                " it may be sent. Upgrade zzol-relay, or pass neither rows nor subclasses as the data",
+                extra=self._where | {"kind": kind},
+            )
+        for cls, record in {each.cls: each for each in self._shapes.records}.items():
+            for name in record.required_excluded:
+                _log.warning(
+                    "a declared model requires an excluded field. The field is removed from rows and subclasses, so"
+                    " typed handlers cannot read these events. Give it a default, or remove it from the model",
+                    extra=self._where | {"field": f"{cls.__name__}.{name}"},
+                )
+            for name in record.unused_aliases:
+                _log.warning(
+                    "a computed field is sent under its name, but the JSON Schema has its alias. Set"
+                    " serialize_by_alias=True in the model's config, or remove the alias",
+                    extra=self._where | {"field": f"{cls.__name__}.{name}"},
+                )
 
     def write(self, data: object, text: bytes) -> bytes:
         """The JSON to send for ``data``, whose own is ``text``. Raises ``InvalidEventError`` if that does not fit."""
@@ -37,7 +71,7 @@ class TypeWriter:
             data = data.made_of
         read = self._data_type.read(text)
         if self._has_only_declared_keys(data, text, read):
-            self._warn_of_changes(data, read)
+            self._warn_of_changes(data, read, text)
             return text
         pruning = Pruning(self._shapes)
         pruned = pruning.of(data, text)
@@ -52,27 +86,37 @@ class TypeWriter:
                 pruning, pruned = self._readable(data, text, read, pruning)
             elif rewritten := self._with_lost_values(data, text, read, read_as_sent, pruning.removed):
                 pruned = rewritten
+                pruning.bypassed.clear()
             else:
                 read = read_as_sent
-        self._warn_of_changes(data, read)
+        self._warn_of_changes(data, read, text)
         self._warn_of_keys(pruning)
+        self._warn_of_bypassed(pruning)
         return pruned
 
     def _has_only_declared_keys(self, data: object, text: bytes, read: Any) -> bool:
         """The quick way for most events: what the declared model itself writes has no undeclared keys."""
         shapes = self._shapes
+        if type(data) is dict and is_declared_dict(shapes.root, data):
+            return True
         if not shapes.writes_only_declared:
             return False
         # With User | Admin, a subclass of User may have been read as an Admin.
         if shapes.has_choices and not is_same_model(data, read):
             return False
         # A validator may have built the subclass again, and a serializer may write it whole.
-        if shapes.has_serializers and any(keys_of_objects(data, shapes.classes)):
+        if shapes.has_serializers and self._has_undeclared_objects(data):
             return False
         try:
             return self._data_type.adapter.serializer.to_json(read, warnings="error") == text
         except Exception:
             return False
+
+    def _has_undeclared_objects(self, data: object) -> bool:
+        return any(keys_of_objects(data, self._shapes.classes)) or bool(self._undeclared_keys(data))
+
+    def _undeclared_keys(self, data: object) -> set[str]:
+        return {key for match in matches_in(self._shapes.root, data) for key in match.undeclared_keys()}
 
     def _keys_added_by_model(self, text: bytes, of_dict: Pruning) -> set[Key]:
         """The keys that serializers add to the fields. ``text`` has only fields, so they cannot repeat another key."""
@@ -90,9 +134,11 @@ class TypeWriter:
         """A validator needs keys that are no fields: it makes ``name`` of ``first`` and ``last``, for example.
 
         Without them, the event would be lost to its handlers. So the model's own JSON is sent. If the model cannot read
-        that either, the keys that it needs count as declared, unless they are the fields of a subclass that it builds.
+        that either, the keys that it needs count as declared, unless they are excluded, or the fields of a subclass.
         """
-        if rewritten := self._own_json(read):
+        is_misread = self._is_read_as_other_member(data, read)
+        if not is_misread and (rewritten := self._own_json(read)):
+            pruning.bypassed.clear()
             return pruning, rewritten
         needed = set(pruning.removed)
         groups = [list(pruning.removed)]
@@ -103,12 +149,29 @@ class TypeWriter:
                 needed.difference_update(group)
             elif half := len(group) // 2:
                 groups += [group[:half], group[half:]]
-        built = set(keys_of_objects(read, self._shapes.classes))
-        if of_subclass := [(owner, key) for owner, key in pruning.removed if (owner, key) in needed and key in built]:
+        built = {*keys_of_objects(read, self._shapes.classes), *self._undeclared_keys(read)}
+        # A validator may fill a required excluded field from any key.
+        requires_excluded = any(each.record.required_excluded for each in matches_in(self._shapes.root, read))
+        # A key without an owner was removed from a serializer's output, as the field of a subclass.
+        is_private = any(not owner for owner, _ in needed) or not needed.isdisjoint(pruning.excluded)
+        if requires_excluded or is_private or is_misread:
+            self._warn_of_withheld(sorted(needed))
+            needed.clear()
+        elif of_subclass := [(owner, key) for owner, key in pruning.removed if (owner, key) in needed and key in built]:
             self._warn_of_unreadable(of_subclass)
             needed.clear()
         pruning = Pruning(self._shapes, needed)
         return pruning, pruning.of(data, text)
+
+    def _is_read_as_other_member(self, data: object, read: Any) -> bool:
+        """With ``User | Admin``, a subclass of User may be read as an Admin, whose JSON has its further fields."""
+        if not self._shapes.has_choices:
+            return False
+        root = self._shapes.root
+        instances = [each for each in matches_in(root, data) if each.is_instance]
+        given = Counter(each.record.cls for each in instances)
+        missing = given - Counter(each.record.cls for each in matches_in(root, read))
+        return any(each.record.cls in missing and each.undeclared_keys() for each in instances)
 
     def _with_lost_values(
         self, data: object, text: bytes, read: Any, read_as_sent: Any, removed: Collection[Key]
@@ -117,7 +180,7 @@ class TypeWriter:
         if is_same_model(read, read_as_sent):
             return None
         # With User | Admin, it was the further fields of a subclass of User that made it an Admin.
-        if self._shapes.has_choices and any(keys_of_objects(data, self._shapes.classes)):
+        if self._shapes.has_choices and self._has_undeclared_objects(data):
             return None
         given = self._given_values(read)
         if given == self._given_values(read_as_sent):
@@ -128,7 +191,7 @@ class TypeWriter:
         # It is read again, because a field that is an Iterable can be written only once.
         rewritten = self._own_json(self._read_or_not(text)) or b""
         # It may also copy keys that it knows into a dict. They must not leave that way.
-        declared = {key for record in self._shapes.records for key in record.slots}
+        declared = {key for record in self._shapes.records for key in record.slots.keys() - record.excluded}
         has_removed_key = any(encode_data(key, sys.maxsize) in rewritten for _, key in removed if key not in declared)
         return None if has_removed_key else rewritten or None
 
@@ -165,7 +228,11 @@ class TypeWriter:
             # A validator may raise KeyError for a key that it misses.
             return _UNREADABLE
 
-    def _warn_of_changes(self, data: object, read: Any) -> None:
+    def _warn_of_changes(self, data: object, read: Any, text: bytes) -> None:
+        if len(text) > _LARGE_EVENT_BYTES:
+            number = next(self._large_events)
+            if number >= _UNSAMPLED_EVENTS and number % _SAMPLE_INTERVAL:
+                return
         for change in changes_in(data, read, self._shapes):
             if self._is_first((change.model, change.field)):
                 _log.warning(
@@ -180,6 +247,23 @@ class TypeWriter:
                 ' were removed. To send them, declare that class, or give the declared model extra="allow"',
                 extra=self._where | {"keys": _listed(keys)},
             )
+
+    def _warn_of_withheld(self, keys: Collection[Key]) -> None:
+        if self._is_first("withheld"):
+            _log.warning(
+                "typed handlers cannot read an event: its model needs fields that were removed, because they are"
+                " excluded or belong to a subclass. Give these fields a default",
+                extra=self._where | {"keys": _listed(keys)},
+            )
+
+    def _warn_of_bypassed(self, pruning: Pruning) -> None:
+        for model, field in pruning.bypassed:
+            if self._is_first(("bypassed", model, field)):
+                _log.warning(
+                    "a row bypassed the serializer or the alias of a declared field, so every reader gets the field as"
+                    " the row has it. Pass Model.model_validate(row, from_attributes=True) as the data",
+                    extra=self._where | {"field": f"{model}.{field}"},
+                )
 
     def _warn_of_keys(self, pruning: Pruning) -> None:
         if pruning.removed and self._is_first("removed"):
