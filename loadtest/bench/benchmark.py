@@ -78,7 +78,7 @@ class Findings:
 class Benchmark:
     """A benchmark, with a ``summary`` for the list and a description of each variant.
 
-    ``database_options`` go to its database server.
+    ``database_options`` go to its database server. The variants in ``second_table`` are printed apart.
     """
 
     name: str
@@ -86,6 +86,7 @@ class Benchmark:
     run: Callable[[Services, Options], Findings]
     variants: Mapping[str, str]
     database_options: tuple[str, ...] = ()
+    second_table: tuple[str, ...] = ()
 
     def measure(self, services: Services, options: Options) -> Report:
         """Run it on these services."""
@@ -120,9 +121,22 @@ class Report:
             "versions": self.versions,
         }
 
-    def as_table(self) -> Table:
+    def as_tables(self) -> list[Table]:
         """The figures of each variant, and the aims below them."""
-        variants = self.findings.variants
+        first = dict(self.findings.variants)
+        second = {name: first.pop(name) for name in self.benchmark.second_table}
+        tables = [self._table_of(first)]
+        if second:
+            tables.append(self._table_of(second))
+        names = [f"{name} = {value}" for name, value in self.findings.names.items()]
+        aims = [
+            f"{name} = {aim.value:.2f}, {aim.kind} {aim.bound:g}: {aim.verdict(self.quick)}"
+            for name, aim in self.findings.aims.items()
+        ]
+        tables[-1].caption = "\n".join(names + aims)
+        return tables
+
+    def _table_of(self, variants: Mapping[str, Mapping[str, float]]) -> Table:
         columns = list(dict.fromkeys(key for figures in variants.values() for key in figures))
         table = Table(title=f"{self.benchmark.name}, {self.versions['database']}, {self.settings['processor']}")
         cells = {
@@ -133,15 +147,11 @@ class Report:
         if is_turned := len(columns) > _MOST_COLUMNS:
             rows = [list(each) for each in zip(["figure", *columns], *rows[1:], strict=True)]
         for number, heading in enumerate(rows[0]):
-            table.add_column(heading, justify="right" if number else "left", no_wrap=is_turned and not number)
+            table.add_column(
+                heading, justify="right" if number else "left", no_wrap=is_turned and not number, overflow="fold"
+            )
         for row in rows[1:]:
             table.add_row(*row)
-        names = [f"{name} = {value}" for name, value in self.findings.names.items()]
-        aims = [
-            f"{name} = {aim.value:.2f}, {aim.kind} {aim.bound:g}: {aim.verdict(self.quick)}"
-            for name, aim in self.findings.aims.items()
-        ]
-        table.caption = "\n".join(names + aims)
         return table
 
 

@@ -60,7 +60,7 @@ def bench(
     if name:
         report = measure(name)
         if not as_json:
-            Console().print(report.as_table())
+            Console().print(*report.as_tables())
         typer.echo(orjson.dumps(report.as_json()).decode())
         return
     console, reports = Console(stderr=as_json), []

@@ -254,4 +254,5 @@ BENCHMARK = Benchmark(
         "relay": "relay.consumer with its defaults",
         **consume_cpu.VARIANTS,
     },
+    second_table=tuple(consume_cpu.VARIANTS),
 )

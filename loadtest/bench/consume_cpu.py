@@ -9,19 +9,19 @@ import statistics
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 import orjson
-import psutil
 import redis
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from loadtest.bench import consume_process
 from loadtest.bench.benchmark import Options
-from loadtest.bench.consume_process import KINDS, key_of
+from loadtest.bench.consume_process import KINDS, LINGER, key_of, timers_key_of
+from loadtest.bench.probes import TIMEOUT, cpu_seconds_of, wait_until
 from loadtest.harness.measuring import median_ratio
 from loadtest.harness.program import ROOT, RunningProgram
 from loadtest.harness.servers import Services
@@ -29,34 +29,44 @@ from zzol_relay import Event, Relay, Stream
 
 __all__ = ["VARIANTS", "Sizes", "measure"]
 
-_PATIENCE = 120.0
+_POLL_INTERVAL = 0.02
+_UNPUBLISHED = text(
+    "SELECT (SELECT COUNT(*) FROM zzol_outbox_event WHERE status IN ('PENDING', 'IN_PROGRESS'))"
+    " + (SELECT COUNT(*) FROM bench_outbox WHERE sent = 0)"
+)
 _TABLES = (
     "bench_handled (id INT AUTO_INCREMENT PRIMARY KEY, consumer VARCHAR(32), room VARCHAR(16), n INT, sent DOUBLE,"
     " handled DOUBLE)",
     "bench_inbox (consumer VARCHAR(64) CHARACTER SET ascii, event_id BINARY(16), processed_at DATETIME(6),"
     " PRIMARY KEY (consumer, event_id), KEY (processed_at))",
+    "bench_outbox (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16), channel VARCHAR(64), data BLOB,"
+    " sent BOOL, created_at DATETIME(6), KEY (sent, created_at))",
 )
 
 _Fields = dict[bytes, bytes]
 
 
 class _Case(NamedTuple):
-    """The consumer with this ``role`` gets the ``load``. It is compared with the floor under ``load_of_floor``."""
+    """The consumer with this ``role`` gets the ``load``. It is compared with ``floor`` under ``load_of_floor``."""
 
     role: str
     load: str
     load_of_floor: str
     what: str
+    floor: str = "floor"
 
 
 _CASES = {
     "steady": _Case("relay", "steady", "steady", "100 events a second"),
+    "linger": _Case("linger", "steady", "steady", f"linger={LINGER}, 100 events a second"),
     "behind": _Case("relay", "behind", "behind", "one event waits in each channel"),
     "backlog": _Case("relay", "backlog", "backlog", "five events wait in each channel"),
     # The floor keeps nothing for a channel, so a new one costs it the same.
     "new_channels": _Case("relay", "new_channels", "behind", "each event is the only one of its channel"),
     "alone": _Case("alone", "steady", "steady", "own_transaction, 100 events a second"),
-    "recording": _Case("recording", "behind", "behind", "the handler records, one event waits in each channel"),
+    "recording": _Case(
+        "recording", "behind", "behind", "the handler records, one event waits in each channel", floor="recording_floor"
+    ),
 }
 VARIANTS = {f"{kind}_{name}": case.what for kind in KINDS for name, case in _CASES.items()}
 
@@ -110,6 +120,7 @@ class _Contender:
         self.turns: dict[str, list[_Turn]] = defaultdict(list)
         self._name = name
         self._key = key_of(name)
+        self._records = "recording" in name
         self._process = process
         self._services = services
         self._client = client
@@ -133,6 +144,7 @@ class _Contender:
     def take_turn(self, load: str) -> None:
         first = self._sent
         count = self._sizes.events_of(load)
+        timers_before = self._timers_published()
         cpu_before = self._cpu_seconds()
         if load == "steady":
             began = time.monotonic()
@@ -149,6 +161,9 @@ class _Contender:
             raise RuntimeError(f"{self._name} has handled a channel out of order")
         if sorted(row.n for row in rows) != list(range(first, self._sent)):
             raise RuntimeError(f"{self._name} has not handled each event once: {len(rows)} rows for {count} events")
+        timers = self._timers_published() - timers_before
+        if self._records and timers != count:
+            raise RuntimeError(f"{self._name} has published {timers} recorded events instead of {count}")
         delay = statistics.median(float(row.handled - row.sent) for row in rows)
         seconds = float(max(row.handled for row in rows) - min(row.sent for row in rows))
         self.turns[load].append(_Turn(cpu_ms=1000 * cpu / count, delay_ms=1000 * delay, per_s=count / seconds))
@@ -156,7 +171,7 @@ class _Contender:
     def _command(self, line: str, answer: str) -> None:
         earlier = self._process.lines.count(answer)
         self._process.send(line)
-        self._process.wait_for_line(answer, _PATIENCE, count=earlier + 1)
+        self._process.wait_for_line(answer, TIMEOUT, count=earlier + 1)
 
     def _send(self, entries: Iterator[_Fields], count: int) -> None:
         """In one transaction, so that all of them wait when the consumer reads."""
@@ -170,7 +185,7 @@ class _Contender:
         self._last_id = pipeline.execute()[-1]
 
     def _wait(self) -> None:
-        """It asks only Redis, where a question costs much less than in the database."""
+        """While the handlers run, it asks only Redis, where a question costs much less than in the database."""
 
         def is_done() -> bool:
             if not self._process.running:
@@ -178,7 +193,17 @@ class _Contender:
             groups: Any = self._client.xinfo_groups(self._key)
             return any(each["last-delivered-id"] == self._last_id and not each["pending"] for each in groups)
 
-        _wait_until(f"{self._name} has handled all events", is_done)
+        wait_until(f"{self._name} has handled all events", is_done, _POLL_INTERVAL)
+        if self._records:
+            # The relay marks rows in the background, and that work must count too.
+            _wait_until_published(self._services)
+
+    def _timers_published(self) -> int:
+        key = timers_key_of(self._name)
+        if not self._client.exists(key):
+            return 0
+        stream: Any = self._client.xinfo_stream(key)
+        return int(stream["entries-added"])
 
     def _rows_from(self, first: int) -> Sequence[Any]:
         query = text("SELECT room, n, sent, handled FROM bench_handled WHERE consumer = :name AND n >= :n ORDER BY id")
@@ -187,7 +212,7 @@ class _Contender:
 
     def _cpu_seconds(self) -> float:
         assert self._services.database is not None
-        return sum(map(_cpu_seconds_of, (self._process.pid, self._services.database.pid, self._services.redis.pid)))
+        return sum(map(cpu_seconds_of, (self._process.pid, self._services.database.pid, self._services.redis.pid)))
 
 
 def measure(services: Services, sizes: Sizes) -> dict[str, dict[str, float]]:
@@ -213,9 +238,11 @@ def measure(services: Services, sizes: Sizes) -> dict[str, dict[str, float]]:
 
 def _loads() -> dict[str, list[str]]:
     """By role."""
-    loads = {"floor": list(dict.fromkeys(case.load_of_floor for case in _CASES.values()))}
+    loads: dict[str, list[str]] = defaultdict(list)
     for case in _CASES.values():
-        loads.setdefault(case.role, []).append(case.load)
+        if case.load_of_floor not in loads[case.floor]:
+            loads[case.floor].append(case.load_of_floor)
+        loads[case.role].append(case.load)
     return loads
 
 
@@ -228,12 +255,13 @@ def _play_round(contenders: dict[str, _Contender]) -> None:
 
 def _figures(case: _Case, contenders: dict[str, _Contender]) -> dict[str, float]:
     ours = contenders[case.role].turns[case.load]
-    floor = contenders["floor"].turns[case.load_of_floor]
+    floor = contenders[case.floor].turns[case.load_of_floor]
     return {
         "per_s": statistics.median(turn.per_s for turn in ours),
         "cpu_ms": statistics.median(turn.cpu_ms for turn in ours),
         "cpu_to_floor": median_ratio([turn.cpu_ms for turn in ours], [turn.cpu_ms for turn in floor]),
         "delay_ms": statistics.median(turn.delay_ms for turn in ours),
+        "delay_to_floor": median_ratio([turn.delay_ms for turn in ours], [turn.delay_ms for turn in floor]),
         "floor_delay_ms": statistics.median(turn.delay_ms for turn in floor),
     }
 
@@ -251,17 +279,13 @@ def _record(services: Services, client: redis.Redis, sizes: Sizes) -> _SampleEnt
     single = [f"s{number}" for number in range(sizes.rounds * sizes.channels)]
     rooms = usual + single
 
-    def is_published() -> bool:
-        with services.engine.connect() as connection:
-            return not connection.scalar(text("SELECT COUNT(*) FROM zzol_outbox_event WHERE status != 'PUBLISHED'"))
-
     with Relay(services.engine, [Stream(name="seed", groups=True)], redis_url=services.redis_url) as relay:
         for start in range(0, len(rooms), 200):
             with Session(services.engine) as session, session.begin():
                 relay.record_all(
                     session, [Event(f"seed:{room}", "finished", {}) for room in rooms[start : start + 200]]
                 )
-        _wait_until("all events are published", is_published)
+        _wait_until_published(services)
     entries: Any = client.xrange(key_of("seed"))
     by_room = {(fields[b"subject"].decode(), int(fields[b"sequence"])): fields for _, fields in entries}
     return _SampleEntries(
@@ -270,17 +294,9 @@ def _record(services: Services, client: redis.Redis, sizes: Sizes) -> _SampleEnt
     )
 
 
-def _cpu_seconds_of(pid: int) -> float:
-    if sys.platform == "linux":
-        # The id of the process's CPU clock, as clock_getcpuclockid() makes it. psutil counts only in steps of 10 ms.
-        return time.clock_gettime((~pid << 3) | 2)
-    times = psutil.Process(pid).cpu_times()
-    return float(times.user + times.system)
+def _wait_until_published(services: Services) -> None:
+    def is_published() -> bool:
+        with services.engine.connect() as connection:
+            return not connection.scalar(_UNPUBLISHED)
 
-
-def _wait_until(what: str, is_true: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _PATIENCE
-    while not is_true():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"after {_PATIENCE:g} s, it is still not true that {what}")
-        time.sleep(0.02)
+    wait_until("all events are published", is_published)

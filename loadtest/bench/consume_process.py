@@ -25,17 +25,22 @@ from sqlalchemy.orm import Session
 from zzol_relay import InboundEvent, Relay, Stream
 from zzol_relay.base.redis.keys import stream_key
 
-__all__ = ["KINDS", "key_of"]
+__all__ = ["KINDS", "LINGER", "key_of", "timers_key_of"]
 
 KINDS = ("def", "async", "django")
-_ROLES = ("relay", "alone", "recording")
-"""Of the relay's consumers. The role of the simplest consumer is ``floor``."""
+LINGER = 0.025
+_ROLES = ("relay", "linger", "alone", "recording")
+"""Of the relay's consumers. The simplest consumer has the roles ``floor`` and ``recording_floor``."""
 _READ: dict[str, Any] = {"count": 200, "block": 200}
 
 _SAVE = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (:consumer, :room, :n, :sent, :handled)"
 _NOTE = "INSERT IGNORE INTO bench_inbox VALUES (:consumer, :event_id, UTC_TIMESTAMP(6))"
 _SAVE_IN_DJANGO = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (%s, %s, %s, %s, %s)"
 _NOTE_IN_DJANGO = "INSERT IGNORE INTO bench_inbox VALUES (%s, %s, UTC_TIMESTAMP(6))"
+_RECORD = "INSERT INTO bench_outbox VALUES (NULL, :id, :subject, :data, 0, UTC_TIMESTAMP(6))"
+_MARK = "UPDATE bench_outbox SET sent = 1 WHERE id = :id"
+_RECORD_IN_DJANGO = "INSERT INTO bench_outbox VALUES (NULL, %s, %s, %s, 0, UTC_TIMESTAMP(6))"
+_MARK_IN_DJANGO = "UPDATE bench_outbox SET sent = 1 WHERE id = %s"
 
 _Fields = dict[bytes, bytes]
 
@@ -43,6 +48,20 @@ _Fields = dict[bytes, bytes]
 def key_of(name: str) -> str:
     """The key in Redis of a consumer's stream."""
     return stream_key("zzol", name, 0)
+
+
+def timers_key_of(name: str) -> str:
+    """The key in Redis of the events that a consumer's handler records."""
+    return key_of("floor_timers" if name.endswith("floor") else "timers")
+
+
+def _timer(data: Any) -> dict[Any, Any]:
+    """The event that the floor records: the values of its outbox row, and the fields of its entry."""
+    return {"id": uuid.uuid4().bytes, "subject": f"timers:{data['room']}", "data": orjson.dumps(data["n"])}
+
+
+def _options(name: str) -> dict[str, Any]:
+    return {"own_transaction": name.endswith("alone"), "linger": LINGER if name.endswith("linger") else 0.0}
 
 
 def _row(name: str, data: Any) -> dict[str, Any]:
@@ -92,18 +111,29 @@ def _floor_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields],
 
 def _serve_def(database_url: str, redis_url: str) -> None:
     engine = create_engine(database_url)
+    client = redis.Redis.from_url(redis_url)
     save, note = text(_SAVE), text(_NOTE)
+    record, mark = text(_RECORD), text(_MARK)
 
     def handle_once(name: str, fields: _Fields) -> None:
+        data = orjson.loads(fields[b"data"])
         with Session(engine) as session, session.begin():
             noted: Any = session.execute(note, _note(name, fields))
-            if noted.rowcount:
-                session.execute(save, _row(name, orjson.loads(fields[b"data"])))
+            if not noted.rowcount:
+                return
+            session.execute(save, _row(name, data))
+            if "recording" not in name:
+                return
+            timer = _timer(data)
+            recorded: Any = session.execute(record, timer)
+        client.xadd(timers_key_of(name), timer)
+        with engine.begin() as connection:
+            connection.execute(mark, {"id": recorded.lastrowid})
 
     def make_relay(name: str) -> Relay:
         relay = Relay(engine, _streams(name), redis_url=redis_url, worker=False)
 
-        @relay.consumer(name, stream=name, own_transaction=name.endswith("alone"))
+        @relay.consumer(name, stream=name, **_options(name))
         def handle(session: Session, event: InboundEvent) -> None:
             session.execute(save, _row(name, event.data))
             if name.endswith("recording"):
@@ -119,12 +149,22 @@ def _serve_def(database_url: str, redis_url: str) -> None:
 async def _serve_async(database_url: str, redis_url: str) -> None:
     engine = create_async_engine(make_url(database_url).set(drivername="mysql+asyncmy"))
     save, note = text(_SAVE), text(_NOTE)
+    record, mark = text(_RECORD), text(_MARK)
 
-    async def handle_once(name: str, fields: _Fields) -> None:
+    async def handle_once(client: redis.asyncio.Redis, name: str, fields: _Fields) -> None:
+        data = orjson.loads(fields[b"data"])
         async with AsyncSession(engine) as session, session.begin():
             noted: Any = await session.execute(note, _note(name, fields))
-            if noted.rowcount:
-                await session.execute(save, _row(name, orjson.loads(fields[b"data"])))
+            if not noted.rowcount:
+                return
+            await session.execute(save, _row(name, data))
+            if "recording" not in name:
+                return
+            timer = _timer(data)
+            recorded: Any = await session.execute(record, timer)
+        await client.xadd(timers_key_of(name), timer)
+        async with engine.begin() as connection:
+            await connection.execute(mark, {"id": recorded.lastrowid})
 
     async def run_floor(name: str) -> None:
         stop = asyncio.create_task(asyncio.to_thread(_wait_for_stop))
@@ -134,13 +174,13 @@ async def _serve_async(database_url: str, redis_url: str) -> None:
                 reply: Any = await client.xreadgroup(name, "floor", {key: ">"}, **_READ)
                 for _, entries in reply:
                     for _, fields in entries:
-                        await handle_once(name, fields)
+                        await handle_once(client, name, fields)
                     await client.xack(key, name, *(entry_id for entry_id, _ in entries))
 
     async def run_relay(name: str) -> None:
         relay = Relay(engine, _streams(name), redis_url=redis_url, worker=False)
 
-        @relay.consumer(name, stream=name, own_transaction=name.endswith("alone"))
+        @relay.consumer(name, stream=name, **_options(name))
         async def handle(session: AsyncSession, event: InboundEvent) -> None:
             await session.execute(save, _row(name, event.data))
             if name.endswith("recording"):
@@ -162,18 +202,30 @@ def _serve_django(database_url: str, redis_url: str) -> None:
     from zzol_relay.django import consumer, record
     from zzol_relay.django.management.commands.zzol_consumers import Command
 
+    client = redis.Redis.from_url(redis_url)
+
     def execute(statement: str, values: dict[str, Any]) -> int:
         with connection.cursor() as cursor:
             cursor.execute(statement, list(values.values()))
             return int(cursor.rowcount)
 
     def handle_once(name: str, fields: _Fields) -> None:
+        data = orjson.loads(fields[b"data"])
         with transaction.atomic():
-            if execute(_NOTE_IN_DJANGO, _note(name, fields)):
-                execute(_SAVE_IN_DJANGO, _row(name, orjson.loads(fields[b"data"])))
+            if not execute(_NOTE_IN_DJANGO, _note(name, fields)):
+                return
+            execute(_SAVE_IN_DJANGO, _row(name, data))
+            if "recording" not in name:
+                return
+            timer = _timer(data)
+            with connection.cursor() as cursor:
+                cursor.execute(_RECORD_IN_DJANGO, list(timer.values()))
+                row_id = cursor.lastrowid
+        client.xadd(timers_key_of(name), timer)
+        execute(_MARK_IN_DJANGO, {"id": row_id})
 
     def declare(name: str) -> None:
-        @consumer(name, stream=name, own_transaction=name.endswith("alone"))
+        @consumer(name, stream=name, **_options(name))
         def handle(event: InboundEvent) -> None:
             execute(_SAVE_IN_DJANGO, _row(name, event.data))
             if name.endswith("recording"):

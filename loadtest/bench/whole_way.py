@@ -3,6 +3,8 @@
 1. ``whole_way_processes``: the applications, the consumer and the worker.
 2. ``whole_way_deployment``: runs them together with a hub and its clients, and watches the backlog of each stage.
 3. ``whole_way_rule``: decides whether a rate holds, and which one to try next.
+4. ``whole_way_floor``: the baseline, a minimal system with the same stages.
+5. ``whole_way_comparison``: compares latency and CPU time with that baseline, with and without a consumer.
 
 Rows expire after seconds, and the cleanup runs every second, with its default batch and share of the time. It keeps up
 with a rate if a daily cleanup would delete a day's rows within a day. But a daily cleanup works in one stretch, and
@@ -11,7 +13,7 @@ then disturbs the others more. The variant ``night`` measures that.
 
 from __future__ import annotations
 
-from loadtest.bench import binary_log
+from loadtest.bench import binary_log, whole_way_comparison
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.whole_way_deployment import WARM_UP, Deployment
 from loadtest.bench.whole_way_processes import APPLICATIONS, DATA_BYTES, RETENTION, ROOMS, THREADS
@@ -31,6 +33,7 @@ _INBOX = "zzol_inbox_event"
 def _run(services: Services, options: Options) -> Findings:
     seconds = options.seconds or options.choose(0.5, 8.0)
     warm_up = options.choose(0.0, WARM_UP)
+    comparison = whole_way_comparison.measure(services, options, seconds / 2)
     with Deployment(services) as deployment:
         plain = _plain(services, deployment, seconds / 3)
         guess = deployment.guess_rate(seconds / 3)
@@ -52,7 +55,7 @@ def _run(services: Services, options: Options) -> Findings:
         events = deployment.events - events_before
 
         night = deployment.night(half_rate, round(limit.held.rate * _NIGHT))
-        lost_or_doubled = deployment.lost_or_doubled()
+        lost_or_doubled = deployment.lost_or_doubled() + comparison.figures["lost_or_doubled"]
 
     # The application and the handler each write one row of their own, which is no cost of the event.
     outbox_bytes = logged[_OUTBOX] / events - plain["binlog_bytes"]
@@ -62,6 +65,7 @@ def _run(services: Services, options: Options) -> Findings:
         "night_cleanup_ratio": Aim(night["cleaned_events_per_s"] / limit.held.rate, "at least", 2.0),
         "binlog_bytes": Aim(outbox_bytes + consumer_bytes, "at most", 5600),
         "lost_or_doubled": Aim(lost_or_doubled, "at most", 0),
+        **comparison.aims,
     }
     names = {}
     if not options.quick:
@@ -78,6 +82,7 @@ def _run(services: Services, options: Options) -> Findings:
             "tolerance": TOLERANCE,
             "cleanup_batch": settings.cleanup_batch,
             "cleanup_share": settings.cleanup_share,
+            "comparison": comparison.settings,
         },
         variants={
             "plain": plain,
@@ -85,6 +90,7 @@ def _run(services: Services, options: Options) -> Findings:
             "too_high": _figures(limit.failed),
             "half": _figures(half) | {"binlog_outbox_bytes": outbox_bytes, "binlog_consumer_bytes": consumer_bytes},
             "night": night,
+            **comparison.variants,
         },
         aims=aims,
         figures={"per_s": highest},
@@ -114,6 +120,8 @@ BENCHMARK = Benchmark(
         "too_high": "a backlog grows",
         "half": "half the highest rate",
         "night": "the same beside a long cleanup",
+        **whole_way_comparison.VARIANTS,
     },
     database_options=("log-bin=binlog", "sync-binlog=1", "binlog-format=ROW"),
+    second_table=tuple(whole_way_comparison.VARIANTS),
 )

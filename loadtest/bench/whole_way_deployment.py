@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Self
 
-import psutil
 import redis
-from sqlalchemy import text
+from sqlalchemy import inspect, text
 
 from loadtest.bench.outbox_rows import Rows, add_rows
+from loadtest.bench.probes import TIMEOUT, cpu_seconds_of, wait_until
 from loadtest.bench.whole_way_processes import (
     APPLICATIONS,
     CLEANUP_EVERY,
+    RELAY,
     RETENTION,
     ROOMS,
     STREAM,
     Load,
-    application,
-    consumer,
-    worker,
+    System,
 )
 from loadtest.bench.whole_way_rule import Sample, Trial, growth_of
-from loadtest.harness.hub_processes import KEY, Received, clients, hub_server
-from loadtest.harness.servers import Services, create_tables
+from loadtest.harness.hub_processes import KEY, Received, clients
+from loadtest.harness.servers import Services
 from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["WARM_UP", "Deployment"]
@@ -38,7 +38,6 @@ _ROWS_PER_EVENT = 2
 """One in the outbox, and one in the inbox."""
 _SAMPLE_EVERY = 0.17
 """No divisor of ``CLEANUP_EVERY``, so that samples meet the cleanup in all its phases."""
-_PATIENCE = 120.0
 _DAY = 86_400.0
 
 _WAITING_ROWS = text(
@@ -56,16 +55,24 @@ _HANDLED_LONG_AGO = text(
 
 
 class Deployment:
-    """Applications, a hub with a client in each room, a consumer and a worker. Each is a process of its own."""
+    """Applications, a hub with a client in each room, a consumer and a worker. Each is a process of its own.
 
-    def __init__(self, services: Services) -> None:
+    It empties the database and Redis first. Continuous cleanup, ``try_rate`` and ``night`` need the relay's system.
+    """
+
+    def __init__(self, services: Services, system: System = RELAY, *, continuous_cleanup: bool = True) -> None:
         self._services = services
+        self._system = system
+        self._continuous_cleanup = continuous_cleanup
         self._engine = services.engine
         self._redis = redis.Redis.from_url(services.redis_url)
         self._applications = Processes()
         self._hub = Processes()
         self._worker = Processes()
-        self._readers = {"client": Processes(), "consumer": Processes()}
+        self._consumer = Processes()
+        self._readers = {"client": Processes()}
+        if system.consumer:
+            self._readers["consumer"] = self._consumer
         self._taken = dict.fromkeys(self._readers, 0)
         """The events that each reader had counted when it last handed over its delays."""
         self._exits = ExitStack()
@@ -73,10 +80,13 @@ class Deployment:
         """How many were committed by the loads that have ended."""
 
     def __enter__(self) -> Self:
-        self._tables = create_tables(self._engine)
+        self._redis.flushdb()
         with self._engine.begin() as connection:
+            for name in inspect(connection).get_table_names():
+                connection.execute(text(f"DROP TABLE {name}"))
             for name in ("bench_order", "bench_result"):
                 connection.execute(text(f"CREATE TABLE {name} (id INT AUTO_INCREMENT PRIMARY KEY, room CHAR(8))"))
+        self._system.create_tables(self._engine)
         with ExitStack() as exits:
             exits.enter_context(self._redis)
             for each in (self._worker, self._hub, *self._readers.values(), self._applications):
@@ -90,16 +100,18 @@ class Deployment:
 
     def _start(self) -> None:
         urls = (self._services.database_url, self._services.redis_url)
-        self._worker.start(1, worker, *urls)
-        self._worker.receive(_PATIENCE)
-        self._applications.start(APPLICATIONS, application, *urls)
-        self._readers["consumer"].start(1, consumer, *urls)
-        self._hub.start(1, hub_server, *urls, 0, STREAM)
-        (port,) = self._hub.receive(_PATIENCE)
-        self._readers["client"].start(1, clients, port, ROOMS, ROOMS, 0)
+        self._worker.start(1, self._system.worker, *urls)
+        self._worker.receive(TIMEOUT)
+        self._applications.start(APPLICATIONS, self._system.application, *urls)
+        if self._system.consumer:
+            self._consumer.start(1, self._system.consumer, *urls)
+        self._hub.start(1, self._system.hub, *urls)
+        (port,) = self._hub.receive(TIMEOUT)
+        self._readers["client"].start(1, clients, port, ROOMS, ROOMS, 0, self._system.dialect)
         for each in (self._applications, *self._readers.values()):
-            each.receive(_PATIENCE)
-        self._worker.send("often")
+            each.receive(TIMEOUT)
+        if self._continuous_cleanup:
+            self._worker.send("often")
 
     def commit_plainly(self, seconds: float) -> tuple[int, float]:
         """Commit without events, as fast as possible. Returns how often, and in how many seconds."""
@@ -128,14 +140,43 @@ class Deployment:
                     samples.append(self._sample(load))
         return Trial(rate, growth_of(samples, rate), figures)
 
+    def run_steadily(self, rate: float, seconds: float, warm_up: float) -> dict[str, float]:
+        """Commit at this rate, and measure latency and CPU time. It samples no backlogs, which would cost CPU time."""
+        with self._load(rate):
+            time.sleep(warm_up)
+            with self._measuring() as figures:
+                time.sleep(seconds)
+                wait_until("each reader has an event to measure", self._has_latencies)
+        return figures
+
+    def finish_with_cleanup(self) -> float:
+        """Expire all rows, and return the CPU seconds of one cleanup that deletes them. No load may follow."""
+        self._wait_for_readers()
+        unpublished = text(self._system.count_unpublished)
+        wait_until("all rows are marked as published", lambda: self._row(unpublished)[0] == 0)
+        # A running consumer would conclude that the database has lost its newest inbox rows.
+        self._consumer.__exit__()
+        self._consumer = Processes()
+        expired = 0
+        with self._engine.begin() as connection:
+            for table, column in self._system.expiry_columns.items():
+                expired += connection.execute(text(f"UPDATE {table} SET {column} = {column} - INTERVAL 1 DAY")).rowcount
+        before = self._cpu_seconds()
+        ((deleted, _),) = self._worker.ask("once", TIMEOUT)
+        after = self._cpu_seconds()
+        if deleted < expired:
+            raise RuntimeError(f"the cleanup has deleted {deleted} rows of {expired}")
+        return sum(after[name] - before[name] for name in ("worker", "database"))
+
     def night(self, rate: float, old_events: int) -> dict[str, float]:
         """Commit at this rate, while one cleanup deletes the rows of so many events, as the daily cleanup does."""
-        self._worker.ask("pause", _PATIENCE)
-        add_rows(self._engine, self._tables, Rows(old_events, Status.PUBLISHED, age=_DAY, shards=STREAM.shards))
+        self._worker.ask("pause", TIMEOUT)
+        old_rows = Rows(old_events, Status.PUBLISHED, age=_DAY, shards=STREAM.shards)
+        add_rows(self._engine, Tables("zzol_", None), old_rows)
         with self._engine.begin() as connection:
             connection.execute(_HANDLED_LONG_AGO)
         with self._load(rate), self._measuring() as figures:
-            ((rows, seconds),) = self._worker.ask("once", _PATIENCE)
+            ((rows, seconds),) = self._worker.ask("once", TIMEOUT)
         self._worker.send("often")
         if rows < old_events * _ROWS_PER_EVENT:
             raise RuntimeError(f"the cleanup has deleted {rows} rows of {old_events * _ROWS_PER_EVENT}")
@@ -144,13 +185,14 @@ class Deployment:
     def wait_until_empty(self) -> None:
         """Wait until all events have gone their whole way, and the cleanup has deleted their rows."""
         self._wait_for_readers()
-        _wait_until("the outbox and the inbox are empty", lambda: self._row(_ALL_ROWS)[0] == 0)
+        wait_until("the outbox and the inbox are empty", lambda: self._row(_ALL_ROWS)[0] == 0)
 
     def lost_or_doubled(self) -> int:
         """By how much the clients' messages and the handler's rows differ from the committed events."""
         self._wait_for_readers()
         (results,) = self._row(text("SELECT COUNT(*) FROM bench_result"))
-        return abs(self._read_by("client") - self.events) + abs(int(results) - self.events)
+        expected_results = self.events if self._system.consumer else 0
+        return abs(self._read_by("client") - self.events) + abs(int(results) - expected_results)
 
     @contextmanager
     def _load(self, rate: float) -> Iterator[Load]:
@@ -163,17 +205,20 @@ class Deployment:
         def have_all() -> bool:
             return all(self._read_by(name) >= self.events for name in self._readers)
 
-        _wait_until("the clients and the consumer have all events", have_all)
+        wait_until("the clients and the consumer have all events", have_all)
+
+    def _has_latencies(self) -> bool:
+        return all(self._read_by(name) > taken for name, taken in self._taken.items())
 
     def _stop_load(self) -> int:
-        return sum(self._applications.ask("stop", _PATIENCE))
+        return sum(self._applications.ask("stop", TIMEOUT))
 
     def _committed(self) -> int:
         """By the present load."""
-        return sum(self._applications.ask("count", _PATIENCE))
+        return sum(self._applications.ask("count", TIMEOUT))
 
     def _read_by(self, name: str) -> int:
-        since_then: int = self._readers[name].ask("count", _PATIENCE)[0]
+        since_then: int = self._readers[name].ask("count", TIMEOUT)[0]
         return self._taken[name] + since_then
 
     def _sample(self, load: Load) -> Sample:
@@ -213,7 +258,7 @@ class Deployment:
             figures[f"cpu_ms_per_event.{name}"] = 1000 * used / max(1, events)
 
     def _take_delays(self, name: str) -> Received:
-        received: Received = self._readers[name].ask("take", _PATIENCE)[0]
+        received: Received = self._readers[name].ask("take", TIMEOUT)[0]
         self._taken[name] += received.count
         return received
 
@@ -224,24 +269,11 @@ class Deployment:
             "database": [self._services.database.pid],
             "redis": [self._services.redis.pid],
             "hub": self._hub.pids,
-            "consumer": self._readers["consumer"].pids,
+            "consumer": self._consumer.pids,
             "worker": self._worker.pids,
         }
-        return {name: sum(_cpu_seconds_of(pid) for pid in each) for name, each in pids.items()}
+        return {name: sum(cpu_seconds_of(pid) for pid in each) for name, each in pids.items()}
 
     def _row(self, statement: Any) -> Any:
         with self._engine.connect() as connection:
             return connection.execute(statement).one()
-
-
-def _cpu_seconds_of(pid: int | None) -> float:
-    times = psutil.Process(pid).cpu_times()
-    return float(times.user + times.system)
-
-
-def _wait_until(what: str, is_true: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _PATIENCE
-    while not is_true():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"after {_PATIENCE:g} s, it is still not true that {what}")
-        time.sleep(0.1)

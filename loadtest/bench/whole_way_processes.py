@@ -5,15 +5,18 @@ from __future__ import annotations
 import itertools
 import threading
 import time
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
 
-from loadtest.harness.hub_processes import Received
+from loadtest.harness.hub_processes import JSON, Dialect, Received, hub_server
+from loadtest.harness.servers import create_tables
 from zzol_relay import InboundEvent, Relay, Stream, TelemetryEvent
 from zzol_relay.core.telemetry import ConsumerHandled
 
@@ -21,14 +24,17 @@ __all__ = [
     "APPLICATIONS",
     "CLEANUP_EVERY",
     "DATA_BYTES",
+    "ORDER",
+    "RELAY",
     "RETENTION",
     "ROOMS",
     "STREAM",
     "THREADS",
+    "Application",
+    "Handler",
     "Load",
-    "application",
+    "System",
     "consumer",
-    "worker",
 ]
 
 STREAM = Stream(name="room", groups=True, retention=30)
@@ -53,7 +59,7 @@ _BOOKMARK_EVERY = 1.0
 """A consumer saves its bookmark with each heartbeat. If the cleanup deleted newer inbox rows before that, the consumer
 would conclude that the database has lost them."""
 _PAD = "x" * (DATA_BYTES - len(f'{{"t":{time.time_ns()},"pad":""}}'))
-_ORDER = text("INSERT INTO bench_order (room) VALUES (:room)")
+ORDER = text("INSERT INTO bench_order (room) VALUES (:room)")
 _RESULT = text("INSERT INTO bench_result (room) VALUES (:room)")
 
 
@@ -65,17 +71,39 @@ class Load(NamedTuple):
     with_event: bool = True
 
 
-class _Application:
+class System(NamedTuple):
+    """The tables and the processes of a deployment: those of the relay, or those of its baseline."""
+
+    create_tables: Callable[[Engine], object]
+    application: Callable[..., None]
+    hub: Callable[..., None]
+    dialect: Dialect
+    consumer: Callable[..., None] | None
+    worker: Callable[..., None]
+    count_unpublished: str
+    """An SQL query."""
+    expiry_columns: Mapping[str, str]
+    """By table, the timestamp from which the retention counts."""
+
+
+class Application:
     """Each transaction inserts one row of its own, and records one event."""
 
-    def __init__(self, relay: Relay, engine: Engine, number: int) -> None:
-        self._relay = relay
+    def __init__(self, commit_event: Callable[[str, Any], None], engine: Engine, number: int) -> None:
+        self._commit_event = commit_event
         self._engine = engine
         self._first_turns = range(number, APPLICATIONS * THREADS, APPLICATIONS)
         self._committed = dict.fromkeys(self._first_turns, 0)
         self._stopping = threading.Event()
 
-    def run(self, load: Load, pipe: Connection) -> None:
+    def serve(self, pipe: Connection) -> None:
+        """Run each ``Load`` that arrives, until the pipe closes."""
+        with suppress(EOFError):
+            pipe.send("ready")
+            while True:
+                self._run(pipe.recv(), pipe)
+
+    def _run(self, load: Load, pipe: Connection) -> None:
         """Commit until "stop" comes. Answers this, and each message before it, with the number of commits."""
         self._committed = dict.fromkeys(self._first_turns, 0)
         self._stopping.clear()
@@ -97,63 +125,80 @@ class _Application:
                 return
             room = f"r{turn % ROOMS}"
             if load.with_event:
-                with self._relay.begin(self._engine) as connection:
-                    connection.execute(_ORDER, {"room": room})
-                    # Delays count from the planned time, so they include the wait of a commit that is late.
-                    self._relay.record(connection, f"room:{room}", "ordered", {"t": int(due * 1e9), "pad": _PAD})
+                # Delays count from the planned time, so they include the wait of a commit that is late.
+                self._commit_event(room, {"t": int(due * 1e9), "pad": _PAD})
             else:
                 with self._engine.begin() as connection:
-                    connection.execute(_ORDER, {"room": room})
+                    connection.execute(ORDER, {"room": room})
             self._committed[first] += 1
+
+
+class Handler:
+    """Inserts a row for each event.
+
+    An event counts when its transaction is committed. Its latency ends when the handler has inserted the row.
+    """
+
+    def __init__(self) -> None:
+        self._handled = Received(0, [])
+        self._lock = threading.Lock()
+
+    def save(self, session: Session, room: str | None, data: Any) -> None:
+        """Handle one event."""
+        session.execute(_RESULT, {"room": room})
+        with self._lock:
+            self._handled.latencies.append((time.time_ns() - data["t"]) / 1e6)
+
+    def count_committed(self, events: int) -> None:
+        """Call this after each commit."""
+        with self._lock:
+            self._handled.count += events
+
+    def serve(self, pipe: Connection) -> None:
+        """Like the clients, answer "count", and "take" with the ``Received``, until the pipe closes."""
+        with suppress(EOFError):
+            pipe.send("ready")
+            while True:
+                question = pipe.recv()
+                with self._lock:
+                    pipe.send(self._handled.count if question == "count" else self._handled)
+                    if question == "take":
+                        self._handled = Received(0, [])
 
 
 def application(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
     """Runs each ``Load`` that it is sent."""
     engine = create_engine(database_url, pool_size=THREADS)
-    with Relay(engine, [STREAM], redis_url=redis_url, worker=False) as relay, suppress(EOFError):
-        commits = _Application(relay, engine, number)
-        pipe.send("ready")
-        while True:
-            commits.run(pipe.recv(), pipe)
+    relay = Relay(engine, [STREAM], redis_url=redis_url, worker=False)
+
+    def commit_event(room: str, data: Any) -> None:
+        with relay.begin(engine) as connection:
+            connection.execute(ORDER, {"room": room})
+            relay.record(connection, f"room:{room}", "ordered", data)
+
+    with relay:
+        Application(commit_event, engine, number).serve(pipe)
 
 
-def consumer(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
-    """Inserts a row for each event. Like the clients, it answers "count", and "take" with the ``Received``.
-
-    An event counts when its transaction is committed. Its delay ends when the handler has inserted the row.
-    """
-    handled = Received(0, [])
-    lock = threading.Lock()
+def consumer(
+    pipe: Connection, number: int, database_url: str, redis_url: str, linger: float = 0.0, **settings: Any
+) -> None:
+    """Runs the ``Handler`` in a relay with these settings."""
+    handler = Handler()
 
     def observe(event: TelemetryEvent) -> None:
         if isinstance(event, ConsumerHandled):
-            with lock:
-                handled.count += event.applied
+            handler.count_committed(event.applied)
 
-    relay = Relay(
-        create_engine(database_url),
-        [STREAM],
-        redis_url=redis_url,
-        worker=False,
-        observers=[observe],
-        heartbeat_interval=_BOOKMARK_EVERY,
-        **_SHORT_LIVED,
-    )
+    engine = create_engine(database_url)
+    relay = Relay(engine, [STREAM], redis_url=redis_url, worker=False, observers=[observe], **_SHORT_LIVED, **settings)
 
-    @relay.consumer("results", stream=STREAM.name)
+    @relay.consumer("results", stream=STREAM.name, linger=linger)
     def save(session: Session, event: InboundEvent) -> None:
-        session.execute(_RESULT, {"room": event.key})
-        with lock:
-            handled.latencies.append((time.time_ns() - event.data["t"]) / 1e6)
+        handler.save(session, event.key, event.data)
 
-    with relay, suppress(EOFError):
-        pipe.send("ready")
-        while True:
-            question = pipe.recv()
-            with lock:
-                pipe.send(handled.count if question == "count" else handled)
-                if question == "take":
-                    handled = Received(0, [])
+    with relay:
+        handler.serve(pipe)
 
 
 def worker(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
@@ -177,3 +222,15 @@ def worker(pipe: Connection, number: int, database_url: str, redis_url: str) -> 
                     _, seconds = clean_up()
             else:
                 pipe.send(clean_up() if command == "once" else "paused")
+
+
+RELAY = System(
+    create_tables=create_tables,
+    application=application,
+    hub=partial(hub_server, stream=STREAM),
+    dialect=JSON,
+    consumer=partial(consumer, heartbeat_interval=_BOOKMARK_EVERY),
+    worker=worker,
+    count_unpublished="SELECT COUNT(*) FROM zzol_outbox_event WHERE status != 'PUBLISHED'",
+    expiry_columns={"zzol_outbox_event": "due_at", "zzol_inbox_event": "processed_at"},
+)

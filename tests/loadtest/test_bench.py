@@ -14,6 +14,23 @@ from loadtest.cli import app
 from loadtest.harness.servers import Services
 
 CHECK_A_PROMISE = ("repair", "taps", "whole_way")
+RATIOS = {
+    "consume": [
+        (f"{kind}_{load}.delay_to_floor", f"{kind}_{load}.delay_ms", f"{kind}_{load}.floor_delay_ms")
+        for kind in ("def", "async", "django")
+        for load in ("linger", "recording")
+    ],
+    "whole_way": [
+        (
+            "relay_no_consumer.cpu_to_floor",
+            "relay_no_consumer.cpu_ms_per_event.all",
+            "floor_no_consumer.cpu_ms_per_event.all",
+        ),
+        ("relay.client_p50_to_floor", "relay.client_p50_ms", "floor.client_p50_ms"),
+        ("linger.consumer_p50_to_floor", "linger.consumer_p50_ms", "floor.consumer_p50_ms"),
+    ],
+}
+"""A ratio, its figure and its baseline. A quick run has one round, so the ratio is the quotient of the two."""
 
 
 def bench(*arguments: str) -> list[str]:
@@ -48,6 +65,9 @@ def test_benchmark_reports_in_json(name):
         # Such as lost events. Other aims mean nothing in a quick run.
         assert aim["met"] or aim["bound"] > 0, key
     assert set(report["variants"]) == set(BENCHMARKS[name].variants)
+    for keys in RATIOS.get(name, ()):
+        ratio, figure, floor = (at(report["variants"], key) for key in keys)
+        assert ratio == pytest.approx(figure / floor, rel=0.01, abs=0.001), keys
     for figures in report["variants"].values():
         assert figures.pop("what")
         assert figures

@@ -1,0 +1,89 @@
+"""Compares the relay's end-to-end latency and CPU time with those of the floor, at one steady rate.
+
+Each measurement starts a new deployment on empty tables, so that no variant pays for another's background work.
+"""
+
+from __future__ import annotations
+
+import statistics
+from functools import partial
+from typing import NamedTuple
+
+from loadtest.bench.benchmark import Aim, Findings, Options
+from loadtest.bench.consume_process import LINGER
+from loadtest.bench.whole_way_deployment import Deployment
+from loadtest.bench.whole_way_floor import FLOOR
+from loadtest.bench.whole_way_processes import RELAY, ROOMS, System, consumer
+from loadtest.harness.measuring import interleave, median_ratio
+from loadtest.harness.servers import Services
+
+__all__ = ["VARIANTS", "measure"]
+
+_RATE = 85.0
+_WARM_UP = ROOMS / _RATE + 0.5
+"""The first event of a channel creates its sequence and its checkpoint, so it is not measured."""
+_RATIOS = {
+    "cpu_to_floor": "cpu_ms_per_event.all",
+    "client_p50_to_floor": "client_p50_ms",
+    "consumer_p50_to_floor": "consumer_p50_ms",
+}
+
+_Figures = dict[str, float]
+
+
+class _Variant(NamedTuple):
+    system: System
+    baseline: str
+    what: str
+
+
+_VARIANTS = {
+    "floor_no_consumer": _Variant(FLOOR._replace(consumer=None), "floor_no_consumer", "a minimal outbox"),
+    "relay_no_consumer": _Variant(RELAY._replace(consumer=None), "floor_no_consumer", "only clients read"),
+    "floor": _Variant(FLOOR, "floor", "a minimal outbox and inbox"),
+    "relay": _Variant(RELAY._replace(consumer=consumer), "floor", "a default consumer"),
+    "linger": _Variant(RELAY._replace(consumer=partial(consumer, linger=LINGER)), "floor", f"linger={LINGER}"),
+}
+VARIANTS = {name: variant.what for name, variant in _VARIANTS.items()}
+
+
+def measure(services: Services, options: Options, seconds: float) -> Findings:
+    """Measure each of ``VARIANTS`` for so many seconds in each round."""
+    rounds = options.rounds or options.choose(1, 3)
+    warm_up = options.choose(0.0, _WARM_UP)
+    lost_or_doubled = 0
+
+    def run(system: System) -> _Figures:
+        nonlocal lost_or_doubled
+        with Deployment(services, system, continuous_cleanup=False) as deployment:
+            figures = deployment.run_steadily(_RATE, seconds, warm_up)
+            lost_or_doubled += deployment.lost_or_doubled()
+            cleanup_ms = 1000 * deployment.finish_with_cleanup() / deployment.events
+        figures["cpu_ms_per_event.cleanup"] = cleanup_ms
+        figures["cpu_ms_per_event.all"] += cleanup_ms
+        return figures
+
+    results = interleave({name: partial(run, each.system) for name, each in _VARIANTS.items()}, rounds=rounds, warmup=0)
+    variants = {name: _summarize(results[name], results[each.baseline]) for name, each in _VARIANTS.items()}
+    slowest = max(each.get("consumer_p50_ms", each["client_p50_ms"]) for each in variants.values())
+    return Findings(
+        settings={"rounds": rounds, "seconds": seconds, "per_s": _RATE, "linger": LINGER},
+        variants=variants,
+        aims={
+            "cpu_to_floor": Aim(variants["relay"]["cpu_to_floor"], "at most", 2.7),
+            "linger_cpu_to_floor": Aim(variants["linger"]["cpu_to_floor"], "at most", 2.0),
+            # A variant that falls behind leaves work unmeasured, so its CPU time looks too low.
+            "slowest_p50_ms": Aim(slowest, "at most", 100),
+        },
+        figures={"lost_or_doubled": lost_or_doubled},
+    )
+
+
+def _summarize(rounds: list[_Figures], baseline: list[_Figures]) -> _Figures:
+    medians = {name: statistics.median(each[name] for each in rounds) for name in sorted(rounds[0])}
+    ratios = {
+        ratio: median_ratio([each[name] for each in rounds], [each[name] for each in baseline])
+        for ratio, name in _RATIOS.items()
+        if name in medians
+    }
+    return ratios | medians
