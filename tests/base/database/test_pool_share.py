@@ -2,7 +2,7 @@
 
 import asyncio
 import contextvars
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 from sqlalchemy import QueuePool
@@ -79,3 +79,38 @@ async def test_tasks(size, consumers, most):
     await give_back()
     assert (await take_all(), await take_all(for_snapshot=True)) == (consumers, most)
     await give_back()
+
+
+def test_the_first_snapshot_does_not_wait_for_handlers_on_threads():
+    share = share_of(15)
+
+    def enter(**kind):
+        context, place = contextvars.Context(), share.place(**kind)
+        context.run(place.__enter__)
+        held.callback(context.run, place.__exit__, None, None, None)
+
+    with ExitStack() as held:
+        for _ in range(12):
+            enter()
+        share.expect_snapshots()
+        enter(for_snapshot=True)
+        with pytest.raises(PoolTimeoutError):
+            enter(for_snapshot=True)
+
+
+async def test_the_first_snapshot_does_not_wait_for_handlers_in_tasks():
+    share = share_of(15)
+    all_running = asyncio.Barrier(13)
+
+    async def handler():
+        async with share.async_place():
+            await all_running.wait()
+            await all_running.wait()
+
+    async with asyncio.TaskGroup() as tasks:
+        handlers = [tasks.create_task(handler()) for _ in range(12)]
+        await all_running.wait()
+        share.expect_snapshots()
+        async with share.async_place(for_snapshot=True):
+            assert not any(each.done() for each in handlers)
+        await all_running.wait()

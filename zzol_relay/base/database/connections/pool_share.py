@@ -22,22 +22,28 @@ _has_place: ContextVar[bool] = ContextVar("zzol_relay_has_place", default=False)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Places(Generic[S]):
-    """Two semaphores. A consumer needs both, and waits for its own one first."""
+    """A consumer needs ``of_consumers`` and then ``of_all``. A snapshot needs ``of_all``, or else ``overflow``."""
 
     of_consumers: S
     of_all: S
+    overflow: S
+    consumers: list[None] = dataclasses.field(default_factory=list)
+    """One item for each holder of ``of_consumers``. A list, because ``append`` and ``pop`` are thread-safe."""
     given_up: threading.Lock = dataclasses.field(default_factory=threading.Lock)
     """Locked for good once ``of_consumers`` has lost the place that is kept for snapshots."""
 
-    def needed(self, for_snapshot: bool) -> tuple[S, ...]:
-        return (self.of_all,) if for_snapshot else (self.of_consumers, self.of_all)
+    def count(self, acquired: S, taken: ExitStack) -> None:
+        if acquired is self.of_consumers:
+            self.consumers.append(None)
+            taken.callback(self.consumers.pop)
 
 
 class PoolShare:
     """Leaves the application a fifth of ``pool``, and at least one connection: we use 12 of 15, and 1 of 2.
 
     After ``expect_snapshots``, one of at least two places is only for snapshots, so that slow handlers keep no client
-    from joining. Then consumers use 11 of the 12, and snapshots use any that are free.
+    from joining. Then consumers use 11 of the 12, and snapshots use any that are free. If consumers already hold
+    all 12 at that call, snapshots use a 13th connection until the first handler ends.
 
     Take a place before you connect. The wait ends as that for the pool does: after ``pool_timeout``, with SQLAlchemy's
     ``TimeoutError``. Without a pool, or with one that has no limit, nobody waits.
@@ -76,8 +82,9 @@ class PoolShare:
                 raise self._all_in_use(for_snapshot)
 
         with ExitStack() as taken:
-            for semaphore in self._for_threads.needed(for_snapshot):
+            for semaphore in self._needed(self._for_threads, for_snapshot):
                 acquire(semaphore)
+                self._for_threads.count(semaphore, taken)
                 if self._must_give_up(semaphore, self._for_threads):
                     acquire(semaphore)
                 taken.callback(semaphore.release)
@@ -97,8 +104,9 @@ class PoolShare:
             try:
                 async with asyncio.timeout(self._timeout):
                     places = self._of_running_loop()
-                    for semaphore in places.needed(for_snapshot):
+                    for semaphore in self._needed(places, for_snapshot):
                         await semaphore.acquire()
+                        places.count(semaphore, taken)
                         if self._must_give_up(semaphore, places):
                             await semaphore.acquire()
                         taken.callback(semaphore.release)
@@ -111,7 +119,13 @@ class PoolShare:
                 _has_place.reset(token)
 
     def _places(self, semaphore: Callable[[int], S]) -> _Places[S]:
-        return _Places(of_consumers=semaphore(self.most), of_all=semaphore(self.most))
+        return _Places(of_consumers=semaphore(self.most), of_all=semaphore(self.most), overflow=semaphore(1))
+
+    def _needed(self, places: _Places[S], for_snapshot: bool) -> tuple[S, ...]:
+        if not for_snapshot:
+            return (places.of_consumers, places.of_all)
+        consumers_hold_all = len(places.consumers) >= self.most and not places.given_up.locked()
+        return (places.overflow,) if self._keeps_one and consumers_hold_all else (places.of_all,)
 
     def _must_give_up(self, acquired: S, places: _Places[S]) -> bool:
         """True only once. A semaphore cannot shrink, so one consumer never releases it, and acquires it again."""
