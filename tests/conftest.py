@@ -34,7 +34,7 @@ from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
 from tests.support import caches, disturbance, durations, evidence, leftovers, patience, ports, selection
 from tests.support.consumers import FAST as FAST_CONSUMERS
-from tests.support.consumers import ORDERS, effects, start_consumer  # noqa: F401 - fixtures
+from tests.support.consumers import ORDERS, after_a_burst, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
 from tests.support.databases import TABLES, Databases, NotInstalledError
 from tests.support.direct import publisher  # noqa: F401 - a fixture

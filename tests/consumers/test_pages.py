@@ -29,7 +29,7 @@ from zzol_relay import InboundEvent, RetryLater, Stream
 from zzol_relay.consumers import pages
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.lanes import Lanes
-from zzol_relay.consumers.pages import Gathering, PageSize, Taken
+from zzol_relay.consumers.pages import Linger, PageSize, Taken
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
 from zzol_relay.consumers.transaction import Transaction
@@ -43,22 +43,22 @@ def grown(size=None):
     return size
 
 
-def test_a_page_begins_with_one_lane_and_doubles_up_to_16():
+def test_a_page_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
     size, sizes = PageSize(50, shares=True), []
     for _ in range(6):
-        sizes.append((size.lanes, size.gathers))
+        sizes.append(size.lanes)
         size.after_page(1, 0.001, 0.0001, is_cut_short=False)
-    assert sizes == [(1, False), (2, True), (4, True), (8, True), (16, True), (16, True)]
+    assert sizes == [1, 2, 4, 8, 16, 16]
 
 
 @pytest.mark.parametrize(
     ("lanes", "seconds", "per_handler", "is_cut_short", "expected"),
     [(4, 0.1, 0.001, False, 2), (1, 0.011, 0.011, False, 1), (3, 0.001, 0.0, True, 3), (1, 0.001, 0.0, True, 1)],
 )
-def test_a_page_shrinks_to_what_has_fitted(lanes, seconds, per_handler, is_cut_short, expected):
+def test_a_page_shrinks_to_what_has_fitted(lanes, seconds, per_handler, is_cut_short, expected, after_a_burst):
     size = grown()
     size.after_page(lanes, seconds, per_handler, is_cut_short=is_cut_short)
-    assert (size.lanes, size.gathers) == (expected, expected > 1)
+    assert size.lanes == expected
 
 
 @pytest.fixture
@@ -77,17 +77,17 @@ def clock(monkeypatch):
 
 async def test_only_an_entry_soon_after_another_waits(clock):
     size = grown()
-    gathering = Gathering(size)
+    size.after_page(80, 0.001, 0.0001, is_cut_short=False)
+    linger = Linger(0.025, size)
 
     async def read_after(seconds):
         clock.now += seconds
         clock.slept.clear()
-        async with gathering.read():
+        async with linger.read():
             return sum(clock.slept)
 
     assert [await read_after(each) for each in (0.0, 0.005, 0.024, 0.026, 5.0)] == [0, 0.02, 0.001, 0, 0]
-    size.stop_gathering()
-    assert [await read_after(each) for each in (0.001, 299.0, 0.001, 2.0, 0.001)] == [0, 0, 0, 0, 0.024]
+    assert await read_after(0.001) == 0, "the load is light again"
 
 
 @pytest.mark.product_defaults
@@ -102,13 +102,13 @@ def test_pages_grow_only_while_the_load_is_heavy(clock):
 
     assert [lanes_after(60, rate=19), lanes_after(1, rate=50), lanes_after(60, rate=50)] == [1, 1, 16]
     clock.now += 2.1
-    assert (size.lanes, size.gathers) == (1, False)
+    assert size.lanes == 1
 
 
 @ON_ONE_DATABASE
 @pytest.mark.product_defaults
 def test_with_little_traffic_a_handler_can_wait_for_that_of_another_channel(
-    locked, start_consumer, redis_client, effects
+    batches, start_consumer, redis_client, effects
 ):
     has_run = threading.Event()
 
@@ -127,7 +127,7 @@ def test_with_little_traffic_a_handler_can_wait_for_that_of_another_channel(
             add_entry(together, channel, 1)
         together.execute()
     effects.wait_for(3)
-    assert sorted(locked) == ["A", "B", "W"]
+    assert sorted(batches) == ["A", "B", "W"]
 
 
 def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
@@ -143,26 +143,27 @@ def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
 
 def test_lanes_that_are_put_back_do_not_overtake_a_retry():
     lanes = Lanes(capacity=100, depth=10, batch=10)
-    lanes.add("retry", Received(KEY, "1-0", None, deliveries=2))
-    for number, name in enumerate("ABC", 2):
-        lanes.add(name, Received(KEY, f"{number}-0", None))
-    Taken(lanes, lanes.take_page(3, most=10, joining=True)).put_back()
+    for number, name in enumerate(["A", "retry", "B", "C"], 1):
+        lanes.add(name, Received(KEY, f"{number}-0", None, deliveries=2 if name == "retry" else 1))
+    Taken(lanes, lanes.take_page(3, most=10)).put_back()
     assert [lanes.take().lane for _ in range(3)] == ["retry", "B", "C"]
 
 
-def test_pages_stay_small_for_a_minute_after_a_handler_that_held_one_up(clock):
+def test_batches_grow_again_right_after_a_slow_handler(after_a_burst):
     size = grown()
-    size.after_handler(0.09)
-    assert grown(size).lanes == 16
-    size.after_handler(0.5)
-    clock.now += 59
-    assert grown(size).lanes == 1
-    clock.now += 2
+    size.after_page(1, 0.5, 0.5, is_cut_short=False)
+    assert size.lanes == 1
     assert grown(size).lanes == 16
 
 
 @pytest.fixture
-def locked(monkeypatch, relay_tables):
+def locked(batches, after_a_burst):
+    """The channels of each batch of a consumer under load."""
+    return batches
+
+
+@pytest.fixture
+def batches(monkeypatch, relay_tables):
     """The channels of each page. No handler counts as slow, and no time ends a transaction."""
     found = []
     lock = Transaction.lock
@@ -172,7 +173,7 @@ def locked(monkeypatch, relay_tables):
         lock(transaction, page)
 
     monkeypatch.setattr(Transaction, "lock", note)
-    for name in ("pages.SLOW", "pages._HOLDS_UP", "pages.SHARED_TIME", "execution.SHARED_TIME"):
+    for name in ("pages.SLOW", "pages.SHARED_TIME", "execution.SHARED_TIME"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 60.0)
     monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 60.0)
     monkeypatch.setattr("zzol_relay.consumers.lanes.SLOW", 60.0)
@@ -300,32 +301,7 @@ def test_an_event_that_two_channels_of_a_transaction_have_is_applied_once(locked
 
 
 @ON_ONE_DATABASE
-@pytest.mark.parametrize("fault", [None, "ROLLBACK"])
-def test_a_rollback_that_repeats_handlers_ends_the_gathering(fault, locked, handle_all, effects):
-    faults = [fault] if fault else []
-
-    def handler(session, event):
-        write(session, event)
-        if event.key == "C" and faults:
-            session.execute(text(faults.pop()))
-
-    relay = handle_all("ABCDEFG", handler)
-    size = relay._process.consumers._running["billing"]._execution.page_size
-    assert grown(size).gathers == (fault is None)
-
-
-@ON_ONE_DATABASE
-@pytest.mark.parametrize("name", ["checkout", "checkin", "reset", "begin"])
-@pytest.mark.usefixtures("effects")
-def test_no_gathering_if_a_listener_may_prepare_each_transaction(name, locked, handle_all, engine, make_engine):
-    own = make_engine(engine.url)
-    events.listen(own, name, lambda *arguments: None)
-    relay = handle_all("ABC", on=own)
-    assert not relay._process.consumers._running["billing"]._execution.page_size.gathers
-
-
-@ON_ONE_DATABASE
-def test_a_consumer_that_keeps_up_shares_transactions(
+def test_with_linger_a_consumer_that_keeps_up_shares_transactions(
     locked, handle_all, redis_client, effects, engine, make_engine, monkeypatch
 ):
     """Here the time between two reads lasts until the test ends it."""
@@ -335,11 +311,10 @@ def test_a_consumer_that_keeps_up_shares_transactions(
         gathers.set()
         await asyncio.to_thread(may_read.wait, PATIENCE)
 
-    monkeypatch.setattr(pages, "_READ_EVERY", 3600.0)
     monkeypatch.setattr(pages, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
     own, statements = make_engine(engine.url), []
     events.listen(own, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
-    handle_all("ABC", on=own)
+    handle_all("ABC", on=own, declare={"linger": 0.025})
     add_numbers(redis_client, "D", [1])
     effects.wait_for(4)
     add_numbers(redis_client, "E", [1])
@@ -349,8 +324,8 @@ def test_a_consumer_that_keeps_up_shares_transactions(
         add_numbers(redis_client, channel, [1])
     may_read.set()
     effects.wait_for(7)
-    assert locked[-2:] == ["D", "EFG"]
-    assert sum(each.startswith("INSERT INTO zzol_inbox_event") for each in statements) == 3
+    assert locked == ["A", "BC", "D", "EFG"]
+    assert sum(each.startswith("INSERT INTO zzol_inbox_event") for each in statements) == len(locked)
 
 
 @ON_ONE_DATABASE
@@ -380,18 +355,6 @@ def test_status_names_a_consumer_that_waiting_channels_have_filled(start_consume
     wait_until(lambda: not finding())
 
 
-def test_a_page_that_joins_has_only_the_lanes_that_would_begin_in_time(clock):
-    lanes = Lanes(capacity=100, depth=10, batch=10)
-    for number in range(1, 9):
-        lanes.add(str(number), Received(KEY, f"{number}-0", None))
-    taken = Taken(lanes, lanes.take_page(8, most=10))
-    while taken.ahead:
-        taken.begin_next()
-    clock.now += 0.04
-    taken.ends = clock.now + 0.011
-    assert taken.room() == 2
-
-
 @ON_ONE_DATABASE
 def test_a_page_does_not_push_other_commits_out_of_the_proof(locked, handle_all, effects, monkeypatch):
     """A commit that was reported earlier may be the database's last, and so the only one that a failover loses."""
@@ -403,8 +366,8 @@ def test_a_page_does_not_push_other_commits_out_of_the_proof(locked, handle_all,
         sizes.append(len(bookmark.proof.committed))
 
     monkeypatch.setattr(Bookmark, "committed", note)
-    handle_all("ABCDEFGHIJKLMNOP")
-    assert sizes == [1]
+    handle_all("ABCDEFGHIJKLMNO")
+    assert (locked[-1], sizes) == ("HIJKLMNO", [1, 2, 3, 4])
 
 
 @ON_ONE_DATABASE

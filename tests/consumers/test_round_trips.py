@@ -89,9 +89,9 @@ def test_events_in_one_channel(statements_for):
 
 
 @ON_ONE_DATABASE
-@pytest.mark.parametrize(("handler_takes", "shared"), [(0.0, [2, 2]), (0.011, [2, 1, 1])])
+@pytest.mark.parametrize(("handler_takes", "shared"), [(0.0, [1, 2, 1]), (0.011, [1, 1, 1, 1])])
 def test_only_the_time_of_a_handler_keeps_channels_apart(
-    handler_takes, shared, distant, clock, start_consumer, redis_client, effects
+    handler_takes, shared, after_a_burst, distant, clock, start_consumer, redis_client, effects
 ):
     """Each lane takes more than 10 ms, with our own round trips."""
     sessions = []

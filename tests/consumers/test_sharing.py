@@ -18,7 +18,7 @@ from tests.support.waiting import until, wait_until
 from zzol_relay import RejectedError, RetryLater, Stream
 from zzol_relay.consumers.lanes import Lanes
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+pytestmark = [pytest.mark.usefixtures("relay_tables", "after_a_burst"), ON_ONE_DATABASE]
 
 
 class Base(DeclarativeBase):
@@ -316,7 +316,6 @@ def test_a_handler_finds_what_it_would_find_on_a_pooled_connection(ending, trans
 
         def handle(session, number):
             found[number] = {name: look(session, finds) for name, (_, finds) in LEFT_BEHIND.items()}
-            found[number]["info"] = session.connection().info.get("tenant")
             found[number]["objects"] = [row in session for row in kept]
             found[number]["labels"] = session.scalars(select(Row.label).filter_by(kind="kept")).all()
             for row in kept:
@@ -325,7 +324,6 @@ def test_a_handler_finds_what_it_would_find_on_a_pooled_connection(ending, trans
                 kept.append(Row(kind="kept", label="as saved"))
                 session.add(kept[0])
                 session.flush()
-                session.connection().info["tenant"] = "ann"
                 for leaves, _ in LEFT_BEHIND.values():
                     session.execute(text(leaves))
                 if ending == "rejects":

@@ -107,19 +107,23 @@ async def test_a_cancelled_statement_closes_its_connection(engine):
 
 
 @ON_ONE_DATABASE
-def test_quick_channels_share_a_transaction_for_50_ms(start_consumer, redis_client, effects, monkeypatch):
-    """By this clock each handler takes 9 ms. The sixth ends after 54 ms."""
+def test_quick_channels_share_a_transaction_for_50_ms(
+    after_a_burst, start_consumer, redis_client, effects, monkeypatch
+):
+    """By this clock each handler takes 9 ms from the fourth batch on. Its sixth ends after 54 ms."""
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr("zzol_relay.consumers.execution.time", SimpleNamespace(monotonic=lambda: clock.now))
+    for module in ("execution", "handler_calls"):
+        monkeypatch.setattr(f"zzol_relay.consumers.{module}.time", SimpleNamespace(monotonic=lambda: clock.now))
     sessions = []
 
     def handler(session, event):
-        clock.now += 0.009
+        if event.key >= "H":
+            clock.now += 0.009
         sessions.append(session)
         write(session, event)
 
-    for channel in "ABCDEFGH":
+    for channel in "ABCDEFGHIJKLMNO":
         add_numbers(redis_client, channel, [1])
     start_consumer(handler, consumer_concurrency=1)
-    effects.wait_for(8)
-    assert list(Counter(sessions).values()) == [6, 2]
+    effects.wait_for(15)
+    assert list(Counter(sessions).values()) == [1, 2, 4, 6, 2]

@@ -157,10 +157,11 @@ def test_only_the_event_that_failed_runs_again(error, engine, handle_all, effect
 
 
 @ON_ONE_DATABASE
-def test_an_entry_that_is_no_event_repeats_no_handler(start_consumer, redis_client, monkeypatch):
+def test_an_entry_that_is_no_event_repeats_no_handler(after_a_burst, start_consumer, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.execution.SHARED_TIME", 60.0)
     calls = []
-    add_numbers(redis_client, "A", [1, 2])
+    add_numbers(redis_client, "first", [1])
+    add_numbers(redis_client, "A", [2])
     add_numbers(redis_client, "B", [3])
     add_entry(redis_client, "B", b"{")
     start_consumer(lambda session, event: calls.append(event.data), consumer_concurrency=1)

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 from zzol_relay import Settings
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Lanes
-from zzol_relay.consumers.pages import Gathering, PageSize
+from zzol_relay.consumers.pages import Linger, PageSize
 from zzol_relay.consumers.redis.group import Group, Received
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.core.telemetry import ConsumerBehind
@@ -95,8 +95,8 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
         await asyncio.sleep(0.01)
 
     bookmark = mock.AsyncMock(is_suspect=False)
-    gathering = Gathering(PageSize(1, shares=False))
-    shard = ShardReader(consumer, ours, 0, "us", lanes, gathering, room, lambda: False, settings, facts, None, bookmark)
+    linger = Linger(0.0, PageSize(1, shares=False))
+    shard = ShardReader(consumer, ours, 0, "us", lanes, linger, room, lambda: False, settings, facts, None, bookmark)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

@@ -329,3 +329,10 @@ def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_ur
     consumer("billing", stream="orders")(lambda event: None)
     with pytest.raises(ConfigurationError, match="twice"):
         consumer("billing", stream="orders")(lambda event: None)
+
+
+@ON_ONE_DATABASE
+def test_linger_reaches_the_consumer(project):
+    project(**OUTBOX)
+    relay = start(lambda event: None, linger=0.025)
+    assert relay._process.consumers.declared["billing"].linger == 0.025

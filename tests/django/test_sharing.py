@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import RejectedError, RetryLater
 from zzol_relay.django import record, record_at_commit
 
-pytestmark = ON_ONE_DATABASE
+pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("after_a_burst")]
 
 ACTIONS = ["record", "record at commit", "on_commit", "signal", "savepoint", "undone savepoint"]
 

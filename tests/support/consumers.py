@@ -3,6 +3,7 @@
 import dataclasses
 import uuid
 from collections.abc import Callable, Iterable, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from sqlalchemy.orm import Session
 from tests.support.databases import TABLES
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Stream
+from zzol_relay.consumers import pages
 from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
 
 ORDERS = Stream(name="orders", groups=True)
@@ -83,6 +85,19 @@ def sees_later_commits(connection: Any, engine: Engine) -> bool:
 @pytest.fixture
 def effects(engine: Engine, relay_tables: None) -> Effects:
     return Effects(engine)
+
+
+@pytest.fixture
+def after_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests of batches with several channels: consumers start as if they had just handled 100 channels."""
+
+    class Loaded(pages._Load):
+        def __init__(self):
+            super().__init__()
+            self.add(100)
+
+    monkeypatch.setattr(pages, "_Load", Loaded)
+    monkeypatch.setattr(pages, "time", SimpleNamespace(monotonic=lambda: 0.0))
 
 
 @pytest.fixture

@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 
 from zzol_relay.base.settings import ENV_PREFIX, Settings
-from zzol_relay.consumers import pages
 
 __all__ = ["LIMITS", "SETTINGS", "SHORT", "patient_settings", "settings_with"]
 
@@ -59,6 +58,5 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     if keeps_defaults or item.nodeid.removeprefix("tests/").startswith(_AS_USERS_RUN_THEM):
         return (yield)
     variables = {ENV_PREFIX + name.upper(): str(value) for name, value in SETTINGS.items()}
-    # Few tests have enough events for a heavy load, so their consumers would never work in pages.
-    with mock.patch.dict(os.environ, variables), mock.patch.object(pages, "_BURST", 0):
+    with mock.patch.dict(os.environ, variables):
         return (yield)

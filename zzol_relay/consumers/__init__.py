@@ -10,7 +10,7 @@ An entry's way from Redis to the commit of your handler, file by file:
 3. ``lanes``: queues the entries. The entries of a channel stay in order in one lane. ``batches`` has what a worker
    takes and gives back, and ``retry_places`` keeps retries from taking all workers.
 4. ``runner``: takes a page of lanes, has it handled, and acknowledges its entries after the commit. ``pages`` decides
-   how many lanes a page has, and when the shards are read. ``single_file`` decides whether pages run side by side.
+   how many lanes a page has, and when the shards are read. ``crash_isolation`` runs crash suspects one at a time.
 5. ``execution``: runs the transaction, and decides what happens to entries that fail.
 6. ``transaction``: locks and reads the books of the page, follows the plan, and writes the books.
 7. ``plan``: decides which events are applied, ignored, or wait for an earlier one. ``sequence_check`` has its rules.

@@ -16,6 +16,7 @@ class Batch:
 
     ``alone``: no other lane may share their transaction. ``waited``: ids of entries that have waited long enough for
     earlier ones. ``limit`` is that of the lane's last result. ``backlog``: how many entries the lane has.
+    ``is_suspect``: its only entry may have crashed a process; see ``crash_isolation``.
     """
 
     lane: str
@@ -24,6 +25,7 @@ class Batch:
     waited: frozenset[str] = frozenset()
     limit: int | None = None
     backlog: int = 0
+    is_suspect: bool = False
 
 
 class Trouble(Enum):

@@ -6,8 +6,9 @@ import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
+from msgspec import Meta
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -15,6 +16,7 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.settings import Stream
+from zzol_relay.base.spellings.values import read
 from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.consumers.sessions import Scope, SessionClass
 
@@ -28,6 +30,9 @@ Handler = Callable[[Any, InboundEvent], Any]
 UnknownPolicy = Literal["ack", "leave"]
 """What to do with an event type or schema version that the consumer does not know. ``ack``: acknowledge and count it.
 ``leave``: keep it for a process of a newer release; its channel waits until then."""
+
+_LingerSeconds = Annotated[float, Meta(ge=0, le=1, extra={"unit": "s"})]
+"""The upper bound catches a value in milliseconds, as Kafka's ``linger.ms`` has it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +55,7 @@ class Consumer:
     session_class: SessionClass | None = None
     max_attempts: int | None = None
     own_transaction: bool = False
+    linger: float = 0.0
     begin: Callable[[], AbstractContextManager[Scope]] | None = None
     """If it is set, it begins each transaction, in place of a session: the handler uses another ORM."""
 
@@ -70,6 +76,13 @@ class Consumer:
             raise ConfigurationError(
                 f"consumer {self.name!r}: max_attempts={self.max_attempts!r} must be a whole number, 1 or more;"
                 " to wait without a limit, raise RetryLater in the handler"
+            )
+        linger = read(f"consumer {self.name!r}: linger, in seconds", self.linger, _LingerSeconds)
+        object.__setattr__(self, "linger", linger)
+        if self.linger and self.own_transaction:
+            raise ConfigurationError(
+                f"consumer {self.name!r}: linger waits for events to share a transaction, and own_transaction=True"
+                " forbids that; remove one of them"
             )
         base = AsyncSession if self.is_async else Session
         chosen = self.session_class

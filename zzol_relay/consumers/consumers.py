@@ -32,6 +32,7 @@ from zzol_relay.base.telemetry import ConsumerBehind, Observer
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.crash_isolation import CrashIsolation
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.mistakes import warn_of_impossible_types
@@ -87,6 +88,7 @@ class Consumers(Part):
         self._used = used
         self._redis_id = redis_id
         self._share = share
+        self._isolation = CrashIsolation()
         self._following: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
         self._deadline = 0.0
@@ -205,6 +207,7 @@ class Consumers(Part):
         finally:
             await self.stop(time.monotonic() + self._settings.shutdown_timeout)
             self._stopping = asyncio.Event()
+            self._isolation = CrashIsolation()
             self._started = False
 
     def start_thread(self) -> None:
@@ -284,7 +287,8 @@ class Consumers(Part):
         memory = max(settings.inbox_retention, settings.retention)
         keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
         groups = [Group(settings, key, consumer.name) for key in keys]
-        saved = BookmarkStore(self._database, consumer.name)
+        schemas = None if consumer.webhook else engine.get_execution_options().get("schema_translate_map")
+        saved = BookmarkStore(self._database, consumer.name, schemas)
         bookmarks = {group.key: Bookmark(as_declared, group, saved, settings, self._redis_id) for group in groups}
         books = Bookkeeping(
             inbox=Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block"),
@@ -322,6 +326,7 @@ class Consumers(Part):
             bookmarks=bookmarks,
             lanes=lanes,
             execution=execution,
+            isolation=self._isolation,
             failures=failures,
             store=store,
             pauses=self._pauses,

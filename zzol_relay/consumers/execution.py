@@ -1,7 +1,7 @@
 """Runs a consumer's transactions, and decides what happens to entries that fail.
 
-``def`` handlers run on threads, ``async def`` handlers on the event loop; the code around them is the same. Pages share
-a transaction as long as they are fast. If a handler fails, the entries before it are committed. If the whole
+``def`` handlers run on threads, ``async def`` handlers on the event loop; the code around them is the same. Each batch
+has one transaction. If a handler fails, the entries before it are committed. If the whole
 transaction fails, each entry is tried in one of its own, so that only the entry that is to blame is charged.
 
 | An entry's handler | Costs an attempt | Stands in ``retries`` |
@@ -52,8 +52,7 @@ from zzol_relay.consumers.pages import SHARED_TIME, PageSize, Taken
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.replays import WaitingReplays
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
-from zzol_relay.consumers.sharing import NotUndoneError, has_listeners_for_each_use
-from zzol_relay.consumers.single_file import Effort, SingleFile
+from zzol_relay.consumers.sharing import NotUndoneError
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.sql.isolation import read_committed
@@ -132,7 +131,6 @@ class Execution:
         self._shares = not consumer.own_transaction
         self.waiting_replays = WaitingReplays()
         self.page_size = PageSize(settings.consumer_batch, shares=self._shares)
-        self.single_file = SingleFile(self.page_size)
         self._warned_of_commit = False
         self._warned_of_deadlock = False
 
@@ -153,7 +151,7 @@ class Execution:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def run(self, taken: Taken) -> list[BatchResult]:
-        """Handle a page, and further ones with it. Everything in the results is committed.
+        """Handle a batch in one transaction. Everything in the results is committed.
 
         Each lane that has begun gets a result.
         """
@@ -163,15 +161,10 @@ class Execution:
         return results
 
     async def _run(self, taken: Taken) -> list[BatchResult]:
-        if has_listeners_for_each_use(self._engine):
-            self.page_size.stop_gathering()
         failures: list[tuple[Received, Exception]] = []
         watch = Watch(self._span_of)
         try:
-            with self.single_file.transaction() as effort:
-                work = functools.partial(self._handle, taken, failures, effort)
-                results = await self._in_transaction(work, watch)
-                effort.cpu_seconds = watch.cpu_seconds
+            results = await self._in_transaction(functools.partial(self._handle, taken, failures), watch)
         except _NothingToCommitError:
             results = [BatchResult(batch) for batch in taken.begun]
         except Exception as error:
@@ -345,27 +338,15 @@ class Execution:
         self,
         taken: Taken,
         failures: list[tuple[Received, Exception]],
-        effort: Effort,
         transaction: Transaction[HandlerCalls],
     ) -> list[BatchResult]:
-        """Handle the first page, and then pages of other lanes that are ready, for a short time.
-
-        If an entry of the last lane fails, it is added to ``failures``.
-        """
+        """Handle the batch. If an entry of the last lane fails, it is added to ``failures``."""
         first = taken.begun[0]
         if first.alone and first.entries[0].deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
             return [self._give_up(first, transaction)]
         handlers = transaction.handlers
-        size = self.page_size
         results = self._handle_page(taken, transaction)
-        while not first.alone and not taken.ahead and self._may_share(taken, transaction):
-            page = self._lanes.take_page(min(size.lanes, taken.room()), most=size.width, joining=True)
-            if not page:
-                break
-            taken.add(page)
-            results += self._handle_page(taken, transaction)
-        size.after_transaction(len(results[-1].handled), needs_commit=handlers.needs_commit)
-        effort.handler_seconds = handlers.seconds
+        self.page_size.after_transaction(len(results[-1].handled), needs_commit=handlers.needs_commit)
         if handlers.was_committed and not self._warned_of_commit:
             self._warned_of_commit = True
             _log.warning(
@@ -383,16 +364,15 @@ class Execution:
         return results
 
     def _handle_page(self, taken: Taken, transaction: Transaction[HandlerCalls]) -> list[BatchResult]:
-        """Handle the lanes of the last page that was taken, until its time is over or the transaction must end."""
+        """Handle the lanes of the batch, until its time is over or the transaction must end."""
         handlers = transaction.handlers
         page = transaction.decode(taken.page)
         transaction.lock(page)
         began = time.monotonic()
-        taken.ends = min(taken.ends, began + SHARED_TIME)
         results: list[BatchResult] = []
         for decoded in page:
             if results:
-                if not self._may_share(taken, transaction):
+                if not self._may_share(transaction, deadline=began + SHARED_TIME):
                     break
                 taken.begin_next()
             earlier_seconds = handlers.seconds
@@ -404,7 +384,6 @@ class Execution:
         if handlers.has_begun:
             per_upcast = sum(decoded.seconds_per_upcast for decoded in page) / len(page)
             per_handler = handlers.seconds / max(1, handlers.applied) + per_upcast
-            self.page_size.after_handler(handlers.longest + per_upcast)
             is_cut_short = handlers.needs_commit or transaction.failure is not None
             self.page_size.after_page(len(results), time.monotonic() - began, per_handler, is_cut_short=is_cut_short)
         return results
@@ -417,9 +396,9 @@ class Execution:
         _log.error("entry is a dead letter", extra={**about, "error": error})
         return result
 
-    def _may_share(self, taken: Taken, transaction: Transaction[HandlerCalls]) -> bool:
+    def _may_share(self, transaction: Transaction[HandlerCalls], deadline: float) -> bool:
         """Whether one more lane may begin."""
-        return transaction.can_go_on and time.monotonic() < taken.ends and not self._must_stop()
+        return transaction.can_go_on and time.monotonic() < deadline and not self._must_stop()
 
     def _must_stop(self) -> bool:
         return self._lanes.is_closed or self._is_paused()
@@ -435,7 +414,6 @@ class Execution:
         if is_only_entry:
             return [await self._after_failure(batches[0], error, has_begun=has_begun, is_rolled_back=True)]
         if has_begun:
-            self.page_size.stop_gathering()
             self._warn_of_deadlock(error)
         # Try each entry alone to find out which one is to blame.
         if not is_unavailable(error):
@@ -457,7 +435,6 @@ class Execution:
 
     def _may_repeat(self, name: str) -> bool:
         """Count a conflict with another transaction. False if there were so many that they count as an attempt."""
-        self.page_size.stop_gathering()
         count = self._deadlocks.get(name, 0) + 1
         self._deadlocks[name] = count
         # SQLite allows one writer. Another writer is not the entry's fault.

@@ -58,7 +58,6 @@ class HandlerCalls:
     """The calls of one transaction, each in a savepoint of ``scope``.
 
     ``applied`` counts those that have succeeded, and ``seconds`` is the time of all, without our own statements.
-    ``longest`` is that of the slowest.
     ``was_committed``: a handler ran a statement that commits, and so the lanes are no longer locked.
     ``needs_commit``: no other handler may follow the last one; see ``sharing``.
     """
@@ -73,7 +72,6 @@ class HandlerCalls:
         self._last_seconds = 0.0
         self.applied = 0
         self.seconds = 0.0
-        self.longest = 0.0
         self.was_committed = False
         self.needs_commit = False
 
@@ -114,7 +112,6 @@ class HandlerCalls:
         finally:
             self._last_seconds = time.monotonic() - began
             self.seconds += self._last_seconds
-            self.longest = max(self.longest, self._last_seconds)
 
     def _call(self, event: InboundEvent) -> None:
         try:

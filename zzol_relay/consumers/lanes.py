@@ -84,6 +84,8 @@ class _Slot:
     received: Received
     loaded: bool = False
     waiting_since: float | None = None
+    has_returned: bool = False
+    """Its handler has raised an error in this process, so it is not a crash suspect."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -175,6 +177,10 @@ class Lanes:
     def filled_by(self) -> int:
         """The number of lanes, if they have used up the room for ids, and otherwise 0. Only lanes that wait do that."""
         return len(self._lanes) if len(self._held) >= self._max_ids else 0
+
+    @property
+    def ready_count(self) -> int:
+        return len(self._queue)
 
     @property
     def is_empty(self) -> bool:
@@ -269,9 +275,9 @@ class Lanes:
             finally:
                 self._queue.extendleft(reversed(passed))
 
-    def take_page(self, size: int, *, most: int, joining: bool = False) -> list[Batch]:
+    def take_page(self, size: int, *, most: int) -> list[Batch]:
         """``take`` up to ``size`` lanes. Call ``begin`` for each whose turn comes, and ``put_back`` for the others."""
-        first = self.take(joining=joining, most=most)
+        first = self.take(most=most)
         if first is None:
             return []
         page = [first]
@@ -461,6 +467,7 @@ class Lanes:
             waited=waited,
             limit=lane.limit,
             backlog=len(lane.slots),
+            is_suspect=not fits(slots[0]) and not slots[0].has_returned,
         )
 
     def _sort_taken(self, lane: _Lane, result: BatchResult, now: float) -> int:
@@ -469,6 +476,7 @@ class Lanes:
         waiting = _identities(result.waiting)
         refunded = {_key(one) for one in result.refunded}
         failed = _key(result.batch.entries[0]) if result.trouble is Trouble.FAILED else None
+        postponed = _key(result.batch.entries[0]) if result.trouble is Trouble.ASKED_TO_WAIT else None
         remaining: list[_Slot] = []
         keep = 1
         # Look at the lane's own entries: some of the batch may have been dropped meanwhile.
@@ -482,6 +490,7 @@ class Lanes:
                 slot.waiting_since = slot.waiting_since or now
             else:
                 remaining.append(slot)
+                slot.has_returned |= _key(one) in (failed, postponed)
                 if _key(one) == failed:
                     slot.received = dataclasses.replace(one, deliveries=one.deliveries + 1)
                     keep = len(remaining)

@@ -1,18 +1,19 @@
 """Pages: the ready entries of many lanes, whose books one transaction locks and reads together.
 
-A page costs three statements, however many lanes it has. But its lanes wait for each other. So a page has one lane at
-first, and grows only under load, and while the handlers are quick and can share a transaction. With little traffic
-there is little to save, so channels then run side by side.
+The batching policy:
 
-A consumer that keeps up would find one entry at a time. So while pages may grow, the shards are read only every 25 ms,
-and what comes meanwhile shares a page. An entry after a quiet time is read at once.
+1. A transaction handles one batch: the events that already wait, from up to 16 channels.
+2. The channels of a batch wait for each other, so a batch has only one under light load, and while handlers are slow
+   or need their own commit.
+3. A consumer waits for more events only if it has ``linger``.
+
+A batch costs three statements, however many channels it has.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
@@ -25,18 +26,12 @@ SHARED_TIME = 0.05
 """Seconds after which no further lane of a transaction begins. With more, handlers would keep their rows locked for
 longer. With less, four busy threads that share one interpreter would have few lanes in each transaction."""
 _MOST_LANES = 16
-_READ_EVERY = 0.025
 _LONGEST_READ = 0.005
 """Seconds for which a page waits for the other shards that are being read."""
-_HOLDS_UP = 0.1
-"""Seconds. A busy machine seldom makes a quick handler take so long."""
-_STAYS_SMALL = 60.0
-_NO_GATHERING = 300.0
-"""Seconds after a conflict or a rollback. Shared transactions hold more locks, and a rollback repeats all of them."""
 _LIGHT_LOAD = 20.0
 """Lanes a second."""
 _BURST = 40
-"""A consumer is under load once it has run so many lanes more than a light load has."""
+"""A consumer is under load once it has run so many lanes more than a light load has, or so many are waiting."""
 
 
 class Taken:
@@ -45,23 +40,8 @@ class Taken:
     def __init__(self, lanes: Lanes, page: Sequence[Batch]) -> None:
         self._lanes = lanes
         self.begun: list[Batch] = []
-        self.ahead: deque[Batch] = deque()
-        self.ends = math.inf
-        """No lane begins after this time. The clock starts when the books of the first page are open."""
-        self._taken_at = time.monotonic()
-        self.add(page)
-
-    def room(self) -> int:
-        """How many more lanes would begin in time, and at least one. If 8 took 40 ms and 10 ms are left, 2."""
-        now = time.monotonic()
-        per_lane = (now - self._taken_at) / len(self.begun)
-        left = min(self.ends - now, SHARED_TIME)
-        return max(1, int(left / per_lane)) if per_lane else _MOST_LANES
-
-    def add(self, page: Sequence[Batch]) -> None:
-        """The first lane of a page begins at once."""
         self.page = page
-        self.ahead += page
+        self.ahead = deque(page)
         self.begin_next()
 
     def begin_next(self) -> None:
@@ -104,24 +84,15 @@ class PageSize:
         self._load = _Load()
         self.width = batch if shares else 1
         self._batch = batch
-        self._gathers_from = 0.0
-        self._grows_from = 0.0
 
     @property
     def lanes(self) -> int:
         return self._lanes if self._load.is_heavy else 1
 
-    @property
-    def gathers(self) -> bool:
-        return self.lanes > 1 and time.monotonic() >= self._gathers_from
-
-    def stop_gathering(self) -> None:
-        self._gathers_from = time.monotonic() + _NO_GATHERING
-
-    def after_handler(self, seconds: float) -> None:
-        """A handler may be quick for most events, and slow for some. Each of those would hold up a page."""
-        if seconds > _HOLDS_UP:
-            self._grows_from = time.monotonic() + _STAYS_SMALL
+    def observe_backlog(self, lanes: int) -> None:
+        """Waiting lanes count as load. With a distant database, throughput alone would never reach the threshold."""
+        if lanes >= _BURST:
+            self._load.add(lanes)
 
     def after_page(self, lanes: int, seconds: float, per_handler: float, *, is_cut_short: bool) -> None:
         """So many ``lanes`` have run in ``seconds``. ``is_cut_short``: the last handler has failed, or needs a commit.
@@ -130,7 +101,7 @@ class PageSize:
         short, it has 3.
         """
         self._load.add(lanes)
-        if per_handler > SLOW or time.monotonic() < self._grows_from:
+        if per_handler > SLOW:
             self._lanes = 1
         elif is_cut_short:
             self._lanes = lanes
@@ -144,10 +115,14 @@ class PageSize:
         self.width = min(wanted, self._batch)
 
 
-class Gathering:
-    """Lets all shards of a consumer be read at the same moments. Only for the event loop."""
+class Linger:
+    """Reads all shards of a consumer together, every ``seconds``, while a batch may have several channels.
 
-    def __init__(self, size: PageSize) -> None:
+    An entry after an idle period is read at once. With 0 seconds, nothing waits. Not thread-safe.
+    """
+
+    def __init__(self, seconds: float, size: PageSize) -> None:
+        self._seconds = seconds
         self._size = size
         self._next_read = 0.0
         self._reading = 0
@@ -156,14 +131,14 @@ class Gathering:
     @contextlib.asynccontextmanager
     async def read(self) -> AsyncIterator[None]:
         """Put it around the read of a shard that has just got an entry."""
-        if not self._size.gathers:
+        if not self._seconds or self._size.lanes == 1:
             yield
             return
         now = time.monotonic()
         at = max(now, self._next_read)
         if at > now:
             await asyncio.sleep(at - now)
-        self._next_read = at + _READ_EVERY
+        self._next_read = at + self._seconds
         self._reading += 1
         self._all_read.clear()
         try:

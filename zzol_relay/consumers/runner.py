@@ -27,10 +27,11 @@ from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, Cons
 from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.crash_isolation import CrashIsolation
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.mistakes import SkippedVersions
-from zzol_relay.consumers.pages import Gathering, Taken
+from zzol_relay.consumers.pages import Linger, Taken
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.consumers.sql.groups import GroupStore
@@ -55,6 +56,7 @@ class ConsumerRunner:
         bookmarks: Mapping[str, Bookmark],
         lanes: Lanes,
         execution: Execution,
+        isolation: CrashIsolation,
         failures: FailedAttempts,
         store: GroupStore,
         pauses: KnownPauses,
@@ -67,13 +69,15 @@ class ConsumerRunner:
         self._bookmarks = bookmarks
         self._lanes = lanes
         self._execution = execution
+        # A webhook runs no application code, so its events cannot crash the process.
+        self._isolation = None if consumer.webhook else isolation
         self._failures = failures
         self._pauses = pauses
         self._refresh_deployment = refresh_deployment
         self._settings = settings
         self._observe = observe
         self._thread = OwnThreads("consumer-upkeep")
-        self._gathering = Gathering(execution.page_size)
+        self._linger = Linger(consumer.linger, execution.page_size)
         self._watching = asyncio.Lock()
         # Tokens sort by age: the oldest member keeps its shards when others join.
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
@@ -84,7 +88,7 @@ class ConsumerRunner:
                 number=number,
                 token=token,
                 lanes=lanes,
-                gathering=self._gathering,
+                linger=self._linger,
                 wait_until_free=self._wait_until_free,
                 is_paused=self._is_paused,
                 settings=settings,
@@ -247,10 +251,10 @@ class ConsumerRunner:
         size = self._execution.page_size
         async with self._watching:
             while True:
-                await self._execution.single_file.wait()
-                await self._gathering.wait_for_reads()
+                await self._linger.wait_for_reads()
                 await self._wait_while_paused()
                 self._lanes.ready.clear()
+                size.observe_backlog(self._lanes.ready_count)
                 page = self._lanes.take_page(size.lanes, most=size.width)
                 self._ask_for_entries()
                 if page:
@@ -265,8 +269,7 @@ class ConsumerRunner:
             waits_ended = self._waits_ended
             results = []
             try:
-                await self._count_redelivery(taken.begun[0])
-                results = await self._execution.run(taken)
+                results = await self._execute(taken)
                 await self._refund(results)
             except BaseException:
                 for batch in taken.begun:
@@ -289,6 +292,18 @@ class ConsumerRunner:
             else:
                 self._outages.recovered()
                 await asyncio.sleep(0)
+
+    async def _execute(self, taken: Taken) -> list[BatchResult]:
+        first = taken.begun[0]
+        async with contextlib.AsyncExitStack() as stack:
+            if first.is_suspect and self._isolation is not None:
+                await stack.enter_async_context(self._isolation.exclusive())
+                (suspect,) = first.entries
+                # During the wait, another process may have taken over the shard.
+                if self._stopping or self._is_paused() or not self._lanes.holds(suspect.key, suspect.id):
+                    return [BatchResult(first)]
+            await self._count_redelivery(first)
+            return await self._execution.run(taken)
 
     async def _count_redelivery(self, batch: Batch) -> None:
         """Store the number of deliveries in Redis before the handler runs: it may crash the process."""

@@ -27,7 +27,7 @@ from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRes
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Lanes, lane_of
-from zzol_relay.consumers.pages import Gathering
+from zzol_relay.consumers.pages import Linger
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.sql.groups import GroupStore
 
@@ -53,7 +53,7 @@ class ShardReader:
         number: int,
         token: str,
         lanes: Lanes,
-        gathering: Gathering,
+        linger: Linger,
         wait_until_free: Callable[[], Awaitable[None]],
         is_paused: Callable[[], bool],
         settings: Settings,
@@ -68,7 +68,7 @@ class ShardReader:
         self._number = number
         self._token = token
         self._lanes = lanes
-        self._gathering = gathering
+        self._linger = linger
         self._wait_until_free = wait_until_free
         self._is_paused = is_paused
         self._settings = settings
@@ -162,7 +162,7 @@ class ShardReader:
             started = time.monotonic()
             if not await self._wait_for_lanes():
                 return
-            async with self._gathering.read() if is_announced else contextlib.nullcontext():
+            async with self._linger.read() if is_announced else contextlib.nullcontext():
                 # Redis would take 0 for no limit.
                 most = max(1, min(_MAX_READ, self._lanes.free))
                 received = await self.group.read(self._token, self._lease_number, most)

@@ -6,7 +6,7 @@ rollback. A handler shares only if its writes are all that it leaves behind:
 | The session | What follows |
 |---|---|
 | has a listener for the begin or end of a transaction, or a class with a life of its own | No handler shares it. |
-| was changed by the handler in any way: ``info``, an attribute, a listener, an option | That handler is the last. |
+| or its connection was changed: ``info``, an attribute, a listener, an option | That handler is the last. |
 | was changed by a handler that failed, so that a commit would show it | Everything is rolled back. |
 
 Recording writes to ``info``, and sets an attribute of the connection. So a handler that has recorded is the last, also
@@ -48,6 +48,7 @@ _INTERNAL = frozenset(
     {name for name in (*dir(Session), *vars(Session())) if name.startswith("_")} | {"identity_map", "info", "dispatch"}
 )
 """Attributes that SQLAlchemy itself sets while a session is in use."""
+_IMMUTABLE = (str, bytes, int, float, type(None))
 
 
 class NotUndoneError(Exception):
@@ -73,10 +74,12 @@ class Sharing:
         self._first_attributes = self._attributes()
         self._first_listeners = self._count_listeners()
         self._first_surroundings = self._surroundings()
+        self._connection_info = connection.info
+        self._first_connection_info = dict(connection.info)
 
     def is_as_new(self) -> bool:
         """Whether the session is like that of a new transaction, apart from the objects that it has loaded."""
-        if not self._is_possible or self._session.info:
+        if not self._is_possible or self._session.info or self._may_have_changed_connection_info():
             return False
         return (
             self._count_listeners() == self._first_listeners
@@ -90,6 +93,16 @@ class Sharing:
 
     def listens_before_commit(self) -> bool:
         return _has_foreign([self._session.dispatch.before_commit])
+
+    def _may_have_changed_connection_info(self) -> bool:
+        before = self._first_connection_info
+        after = self._connection_info
+        if before.keys() != after.keys() or any(after[key] is not before[key] for key in after):
+            return True
+        # A change inside a value is invisible. It matters if a listener resets that value between transactions.
+        values = (value for key, value in after.items() if not str(key).startswith("zzol_relay."))
+        has_mutable_value = not all(isinstance(value, _IMMUTABLE) for value in values)
+        return has_mutable_value and _has_listeners_for_each_use(self._connection.engine)
 
     def _is_listened_to(self) -> bool:
         of_connection = self._connection.dispatch
@@ -114,7 +127,7 @@ class Sharing:
         return found
 
 
-def has_listeners_for_each_use(engine: Engine) -> bool:
+def _has_listeners_for_each_use(engine: Engine) -> bool:
     """Whether the application acts when a connection is taken, begins, or is returned. It may reset variables then."""
     of_pool = engine.pool.dispatch
     return _has_foreign([of_pool.checkout, of_pool.checkin, of_pool.reset, engine.dispatch.begin])

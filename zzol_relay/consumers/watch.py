@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 
@@ -22,18 +20,11 @@ class Watch:
         self._span_of = span_of
         self._span = ExitStack()
         self.has_begun = False
-        self._made_on = threading.get_native_id()
-        self.cpu_seconds: float | None = None
-        """How long the thread has computed within ``with``. None on the thread of the event loop, which also computes
-        for other tasks, and with gevent for all greenlets."""
 
     def __enter__(self) -> None:
-        has_own_thread = threading.get_native_id() != self._made_on
-        self._cpu_before = time.thread_time() if has_own_thread else None
+        pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if self._cpu_before is not None:
-            self.cpu_seconds = time.thread_time() - self._cpu_before
         self.end(error)
 
     def begin(self, event: InboundEvent) -> None:

@@ -40,6 +40,7 @@ def consumer(
     using: str | None = None,
     max_attempts: int | None = None,
     own_transaction: bool = False,
+    linger: float = 0.0,
 ) -> Callable[[H], H]:
     """Handle each event of a stream once, in ``transaction.atomic()``. Put it into ``consumers.py`` of an app.
 
@@ -90,6 +91,7 @@ def consumer(
             begin=functools.partial(handler_transaction, alias, handling.handler),
             max_attempts=max_attempts,
             own_transaction=own_transaction,
+            linger=linger,
         )  # fmt: skip
         return handler
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Connection, func, select
+from sqlalchemy import Connection, func, select, table
 from sqlalchemy.dialects import mysql, sqlite
 
 from zzol_relay.base.database.connections.connection import Database
@@ -55,9 +55,16 @@ class Traces:
 
 
 class BookmarkStore:
-    """The bookmarks of one consumer. ``key`` is that of a shard, and ``redis`` the id of its Redis if known."""
+    """The bookmarks of one consumer. ``key`` is that of a shard, and ``redis`` the id of its Redis if known.
 
-    def __init__(self, database: Database, consumer: str) -> None:
+    ``schemas`` is the ``schema_translate_map`` of the handlers' engine, which decides where their inbox rows are.
+    """
+
+    def __init__(
+        self, database: Database, consumer: str, schemas: Mapping[str | None, str | None] | None = None
+    ) -> None:
+        inbox = database.tables.inbox
+        self._inbox = table(inbox.name, schema=(schemas or {}).get(inbox.schema, inbox.schema))
         self._db = database
         self._tables = database.tables
         self._consumer = consumer
@@ -113,7 +120,7 @@ class BookmarkStore:
         values: list[Any] = [self._consumer, _lane(key)]
         if witnesses:
             ids = ",".join([mark] * len(witnesses))
-            chosen = f"SELECT 'handled', event_id, NULL, NULL, NULL FROM {name(tables.inbox)}"  # noqa: S608
+            chosen = f"SELECT 'handled', event_id, NULL, NULL, NULL FROM {name(self._inbox)}"  # noqa: S608
             parts.append(f"{chosen} WHERE consumer = {mark} AND event_id IN ({ids})")
             values += [self._consumer, *(each.bytes for each in witnesses)]
         if recorded:
