@@ -2,6 +2,7 @@
 
 import pytest
 from django.db import transaction
+from pydantic import Field
 
 from tests.django.project.shop.models import Order
 from tests.support.consumers import FAST
@@ -59,6 +60,24 @@ def test_a_subclass_loses_its_undeclared_fields(engine, redis_client, caplog):
     assert column(engine, "SELECT payload FROM zzol_outbox_event") == [b'{"player":"ann","points":4}'] * 3
     assert {fields["data"] for _, fields in redis_client.xrange("zzol:{dice:0}")} == {'{"player":"ann","points":4}'}
     assert caplog.text.count("Rolled.seed") == 1
+
+
+def test_a_required_excluded_field_is_removed_and_the_event_is_sent(engine, redis_client):
+    class Seeded(Rolled):
+        seed: int = Field(exclude=True)
+
+    class Row(Rolled):
+        seed: int = 42
+
+    declare("dice", rolled=Seeded)
+    row = Row(player="ann", points=4)
+    with transaction.atomic():
+        record("dice:A", "rolled", row)
+        record_all([Event("dice:A", "rolled", row)])
+        record_at_commit("dice:A", "rolled", row)
+    publish("dice:B", "rolled", row)
+    assert column(engine, "SELECT payload FROM zzol_outbox_event") == [b'{"player":"ann","points":4}'] * 3
+    assert {fields["data"] for _, fields in redis_client.xrange("zzol:{dice:0}")} == {'{"player":"ann","points":4}'}
 
 
 def test_a_consumer_gets_the_model(engine):

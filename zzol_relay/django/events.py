@@ -17,7 +17,7 @@ from zzol_relay.app.entrance import process_of
 from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.database.connections.interrupted import discarding_if_interrupted
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError
-from zzol_relay.base.events.data import decode_data, encode_data
+from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import Event, event_of
 from zzol_relay.django.config import SETTING, alias_of, configs, in_tests
 from zzol_relay.django.data import plain
@@ -181,5 +181,5 @@ def _plain_data_of(event: Event) -> Any:
         text = encode_data(data, sys.maxsize)
         pruned = event_types.check(event, text)
         if pruned != text:
-            return decode_data(pruned)
+            return event_types.decoded(event, pruned)
     return data

@@ -73,6 +73,10 @@ class EventTypes:
             raise InvalidEventError("type", self._undeclared(event.stream, event.type))
         return writers[event.type].write(event.data, data)
 
+    def decoded(self, event: Event, pruned: bytes) -> Any:
+        """The result of ``check`` as plain data that passes it again. Django checks each event twice."""
+        return self._writers[event.stream][event.type].decoded(pruned)
+
     def check_consumer(self, name: str, stream: str, types: Collection[str] | None) -> None:
         """Raises ``ConfigurationError`` if a consumer or a webhook waits for a type that is not declared."""
         if types is None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from zzol_relay.base.errors import InvalidEventError
-from zzol_relay.base.events.data import EncodedData, encode_data
+from zzol_relay.base.events.data import EncodedData, decode_data, encode_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.objects import is_plain, keys_of_objects, matches_in
@@ -33,11 +33,20 @@ It is a prime, so that events that alternate are all sampled.
 """
 
 
+class PrunedDict(dict[str, Any]):
+    """Data that ``writer`` has pruned to ``text``. It passes a second check, although its model cannot read it."""
+
+    text: bytes
+    writer: tuple[str, str]
+    """The stream and the type."""
+
+
 class TypeWriter:
     """Any thread may use it. Each warning comes once."""
 
     def __init__(self, stream: str, name: str, data_type: DataType) -> None:
         self._where = {"stream": stream, "type": name}
+        self._name = (stream, name)
         self._data_type = data_type
         self._shapes = data_type.shapes
         self._warned: dict[object, object] = {}
@@ -69,6 +78,8 @@ class TypeWriter:
         """The JSON to send for ``data``, whose own is ``text``. Raises ``InvalidEventError`` if that does not fit."""
         if type(data) is EncodedData:
             data = data.made_of
+        if type(data) is PrunedDict and data.text == text and data.writer == self._name:
+            return text
         read = self._data_type.read(text)
         if self._has_only_declared_keys(data, text, read):
             self._warn_of_changes(data, read, text)
@@ -93,6 +104,16 @@ class TypeWriter:
         self._warn_of_keys(pruning)
         self._warn_of_bypassed(pruning)
         return pruned
+
+    def decoded(self, pruned: bytes) -> Any:
+        """The result of ``write`` as plain data that can be written again."""
+        data = decode_data(pruned)
+        if not isinstance(data, dict) or self._read_or_not(pruned) is not _UNREADABLE:
+            return data
+        marked = PrunedDict(data)
+        marked.text = encode_data(data, sys.maxsize)
+        marked.writer = self._name
+        return marked
 
     def _has_only_declared_keys(self, data: object, text: bytes, read: Any) -> bool:
         """The quick way for most events: what the declared model itself writes has no undeclared keys."""
