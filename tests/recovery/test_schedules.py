@@ -32,10 +32,12 @@ from tests.support.processes import ROOT
 from tests.support.selection import first_few
 from zzol_relay.app.agreements import Agreements
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
+from zzol_relay.recovery.losses.sql.verification import VerificationStore
 
 SEEDS = (4, 6, 7, 9, 18, 22, 39, 56, 90, 97, 103, 231, 253, 309, 2788)
 """Together they have each kind of step, and need the main safeguards. Choose others if the plan changes."""
 SENT = (Record("A", "room:A"), Run("A", "send"), Run("A", "mark"))
+CHECK = (Run("W", "poller-lease"), Run("W", "loss-check"))
 STRAY_WORKER = (Start("X", "worker", redis=1), Round(), Wait(9), Round())
 IN_OTHER_REDIS = (
     *(Start("R", "reader", redis=1), Record("R", "room:D"), Run("R", "send"), Run("R", "mark")),
@@ -179,6 +181,19 @@ def servers():
         yield started
 
 
+def play_then(servers, schedule, last_step):
+    """Play the schedule, and call ``last_step`` with its world before the faults end."""
+    end_faults = World.end_faults
+
+    def step_and_end(world):
+        last_step(world)
+        end_faults(world)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(World, "end_faults", step_and_end)
+        return play(servers, schedule)
+
+
 @pytest.mark.parametrize("seed", first_few(SEEDS, 3))
 def test_random_schedules_keep_every_promise(servers, seed):
     outcome = play(servers, schedule_of(seed))
@@ -207,6 +222,58 @@ def test_a_restart_of_redis_sends_nothing_again_although_it_forgets_at_once(serv
     outcome = play(servers, Schedule((*sent, *trims_it, RedisFault(0, "restarts")), retention=1, settings=shortest))
     assert (outcome.findings, outcome.excused) == ([], [])
     assert "1 trimmed" in outcome.state
+
+
+@pytest.mark.parametrize(("retention", "age"), [(43_200, 0), (300, 0), (600, 610)], ids=["long", "short", "expiring"])
+def test_the_row_of_a_quiet_shard_is_not_written_in_each_round(servers, monkeypatch, retention, age):
+    changes = []
+    save = VerificationStore.save
+
+    def count_and_save(store, old, new):
+        changes.append(old.shards != new.shards)
+        return save(store, old, new)
+
+    def watch(world):
+        with monkeypatch.context() as patch:
+            patch.setattr(VerificationStore, "save", count_and_save)
+            world.play((Wait(4), *CHECK) * 16)
+
+    steps = (Wait(age // 2), *SENT, Wait(age // 2), Wait(2), *CHECK)
+    assert play_then(servers, Schedule(steps, retention=retention), watch).findings == []
+    assert len(changes) == 16
+    assert sum(changes) == 1
+
+
+@pytest.mark.parametrize("checked_first", [False, True], ids=["trimmed, then checked", "checked, then trimmed"])
+def test_a_repair_does_not_send_an_event_that_has_just_been_trimmed(servers, checked_first):
+    """Redis has forgotten the event, and its stream has consumers. So only ``kept_from`` shows that it is not lost."""
+    redis = servers.redises[0]
+
+    def expire_and_fail(world):
+        entry, newer = redis.history[1:]
+        world.play((Wait(entry.added_at + 898 - servers.clock.now()), *CHECK, Wait(3)))
+        world.play(CHECK if checked_first else ())
+        assert redis.client.xtrim(entry.key, minid=newer.id, approximate=False) == 2
+        world.play(() if checked_first else CHECK)
+        world.play([RedisFault(0, "comes back empty")])
+
+    keyless = (Record("A", "room"), Run("A", "send"), Run("A", "mark"))
+    steps = (Wait(100), *keyless, Round(), Wait(20), *SENT, Round(), *(Wait(200), Round()) * 2)
+    assert play_then(servers, Schedule(steps, retention=900, readers=True), expire_and_fail).findings == []
+    assert [each.number for each in redis.ever].count(1) == 1
+
+
+def test_an_entry_that_is_deleted_by_hand_after_a_move_is_not_sent_again(servers):
+    redis = servers.redises[1]
+
+    def delete(world):
+        _, entry = redis.history
+        redis.client.xdel(entry.key, entry.id)
+
+    moved = Schedule((StopAll(), *STRAY_WORKER, Round(), Record("X", "room:A"), Round(), Round(), Wait(700)), ends_on=1)
+    outcome = play_then(servers, moved, delete)
+    assert any("deleted by hand" in each.detail for each in outcome.findings)
+    assert [each.number for each in redis.ever] == [0, 1]
 
 
 def test_a_lost_marking_repeats_an_event_without_a_key_if_no_worker_has_run_since(servers):
@@ -263,7 +330,7 @@ def test_a_move_back_sends_the_events_whose_sequences_were_undone_and_trimmed(se
         steps = (*undone, *moved, StopAll(), Start("A", "app"), Round(), *other_channel)
     outcome = play(servers, Schedule(steps, retention=300, readers=readers))
     assert outcome.findings == [], outcome.state
-    assert {each.excuse for each in outcome.excused} == {Excuse.GONE_BEFORE_SCAN}
+    assert [each for each in outcome.excused if each.number > 2] == [], "no event after the failover needs an excuse"
 
 
 def test_a_stray_worker_does_not_win_in_an_outage_of_a_redis_with_a_new_address(servers, monkeypatch):
