@@ -116,7 +116,11 @@ def assert_noticed_and_mended(site: Site) -> None:
 
     site.sql(*(each for each in GRANTS if "zzol_procedures" in each))
     # The procedures work again, but not for the backend.
-    assert site.finding("admin")["level"] == "warning"
+    unverified = site.finding("admin")
+    assert unverified["level"] == "warning"
+    # A chown of the server's files looks the same, so the warning names no cause.
+    assert "procedures are unverified" in unverified["problem"]
+    assert "backup" not in unverified["problem"]
     site.sql(*GRANTS)
 
     assert site.cli("procedures", "sql-api", "install").out == "nothing to do\n"

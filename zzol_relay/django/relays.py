@@ -83,7 +83,8 @@ def reset_relays() -> None:
 def _forget_values_of_test(made: _Made) -> None:
     """The relay stores them on its own connection, so the rollback of a ``TestCase`` leaves them for the next test."""
     database = process_of(made.relay).database
-    may_have_stored = bool(database.agreement.stored or database.agreement.to_store())
+    agreement = database.agreement
+    may_have_stored = bool(agreement.stored or agreement.to_store() or agreement.renewed_pending())
     if may_have_stored:
         from zzol_relay.testing.sql import forget_stored_values
 

@@ -225,8 +225,8 @@ class Procedures:
         if not is_unused_since_restore(self._connection, self._tables):
             return None
         return Fault(
-            f"the tables seem to come from a backup, and {self._tables.prefix}record has recorded nothing since."
-            " Loading a dump removes all grants on the procedures",
+            f"the procedures are unverified: {self._tables.prefix}record has recorded nothing since the tables or"
+            " their files last changed",
             "record one event with your backend, which ends this warning. If that fails, run 'zzol-relay sql-api"
             f" install' as their owner, and {self._grant_again()}",
         )
