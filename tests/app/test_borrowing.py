@@ -11,7 +11,6 @@ import pytest
 import uvloop
 from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.util import await_
 
 import zzol_relay
 from loadtest.harness.proxy import TcpProxy
@@ -21,6 +20,7 @@ from tests.support.outbox import execute
 from tests.support.waiting import PATIENCE, until, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.core.telemetry import ConsumerHandled
 
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from sqlalchemy import event as sql_event
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.util import await_
 
 from tests.support.consumers import ORDERS, order
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import PATIENCE, until
 from zzol_relay import ConfigurationError, Relay
+from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.embedded import free_port
 from zzol_relay.testing import run_relay_once
 

@@ -28,11 +28,11 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import StatementError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
-from sqlalchemy.util.concurrency import await_
 
 from zzol_relay.base.database.connections.errors import error_code, is_missing_table, is_read_only, is_retryable
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_for_good, prepare_pool
+from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError, PausedError, RejectedError, RetryLater
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger

@@ -10,8 +10,7 @@ import uuid
 from collections.abc import Collection
 from typing import NamedTuple
 
-from sqlalchemy.util.concurrency import await_
-
+from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.redis.group import Group

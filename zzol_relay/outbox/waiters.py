@@ -8,7 +8,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TypeAlias
 
-from sqlalchemy.util.concurrency import await_, in_greenlet
+from sqlalchemy.util.concurrency import in_greenlet
+
+from zzol_relay.base.database.sqlalchemy_versions import await_
 
 Waiter: TypeAlias = "queue.SimpleQueue[None] | asyncio.Future[None]"
 """A thread waits on a queue, because that has no lock. If the handler of a signal raised while the thread held one, the

@@ -24,6 +24,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.base.database.connections.errors import error_code, is_missing_table, is_read_only
 from zzol_relay.base.database.connections.routing import Bind, bind_in_flush, is_routed
+from zzol_relay.base.database.sqlalchemy_versions import session_binds
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.base.log import get_logger
@@ -64,7 +65,7 @@ class Routing:
     def _in_place_of(self, bind: Any, session: Session) -> Any:
         """A session opens a connection for each engine, so the engine and its copy would be two transactions."""
         # Recording refuses a session whose ``binds`` name another engine than ``get_bind`` does.
-        return self._copy if bind is self._engine and not session.binds else bind
+        return self._copy if bind is self._engine and not session_binds(session) else bind
 
     def _can_write(self, bind: Bind | None) -> bool:
         """Only the server can tell a replica from a second address of the primary."""

@@ -13,6 +13,7 @@ from zzol_relay.base.database.connections.connection import Database, database_i
 from zzol_relay.base.database.connections.errors import is_missing_table
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.base.database.connections.routing import Bind, is_routed
+from zzol_relay.base.database.sqlalchemy_versions import session_binds
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.log import get_logger
@@ -69,7 +70,7 @@ def _connection_of(database: Database, target: Session | Connection) -> Connecti
             f"cannot read a position on {type(target).__name__}. Pass a Session or a Connection. With an AsyncSession,"
             " write 'await session.run_sync(relay.position, channel)'"
         )
-    routed = list(target.binds.values())
+    routed = list(session_binds(target).values())
     try:
         # A SELECT, so that a Session that sends reads to a replica reads state and position there.
         bind = target.get_bind(clause=select(database.tables.channel))
