@@ -27,6 +27,10 @@ local retention = ARGV[1]
 if shard[2] then
   local was_suspended = shard[3] or ''
   local present = shard[2] == '0' and was_suspended ~= '' and was_suspended or shard[2]
+  if has_groups and shard[2] == '0' and not shard[3] then
+    -- Stored format 13 has no suspended value, so this 0 is only due to the group.
+    present = retention
+  end
   if duration(present) > math.max(duration(retention), duration(ARGV[2])) then
     retention = present
   end
@@ -35,7 +39,7 @@ if shard[2] then
   if active ~= shard[2] then
     redis.call('HSET', KEYS[2], 'retention_ms', active)
   end
-  if suspended ~= was_suspended then
+  if suspended ~= was_suspended or (has_groups and not shard[3]) then
     redis.call('HSET', KEYS[2], 'suspended_retention_ms', suspended)
   end
 end
