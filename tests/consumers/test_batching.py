@@ -86,12 +86,17 @@ def test_no_handler_sees_the_connection_info_of_another(place, start_consumer, r
     assert seen == [None] * 20
 
 
-def test_constant_connection_info_does_not_prevent_batching(
-    start_consumer, redis_client, engine, make_engine, monkeypatch
+@pytest.mark.parametrize("use", ["constant", "empty list", "timestamp"])
+def test_instrumentation_in_connection_info_does_not_prevent_batching(
+    use, start_consumer, redis_client, engine, make_engine, monkeypatch
 ):
     monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 60.0)
     own = make_engine(engine.url)
-    events.listen(own, "checkout", lambda connection, record, proxy: record.info.update(pid=1))
+    if use == "timestamp":
+        events.listen(own, "before_cursor_execute", lambda connection, *_: connection.info.update(began=object()))
+    else:
+        value = 1 if use == "constant" else []
+        events.listen(own, "checkout", lambda connection, record, proxy: record.info.update(value=value))
     sessions = set()
     add_numbers(redis_client, "A", range(1, 21))
     start_consumer(lambda session, event: sessions.add(session), on=own)

@@ -75,7 +75,7 @@ class Sharing:
         self._first_listeners = self._count_listeners()
         self._first_surroundings = self._surroundings()
         self._connection_info = connection.info
-        self._first_connection_info = dict(connection.info)
+        self._first_connection_info = _snapshot(connection.info)
 
     def is_as_new(self) -> bool:
         """Whether the session is like that of a new transaction, apart from the objects that it has loaded."""
@@ -95,14 +95,9 @@ class Sharing:
         return _has_foreign([self._session.dispatch.before_commit])
 
     def _may_have_changed_connection_info(self) -> bool:
-        before = self._first_connection_info
-        after = self._connection_info
-        if before.keys() != after.keys() or any(after[key] is not before[key] for key in after):
-            return True
-        # A change inside a value is invisible. It matters if a listener resets that value between transactions.
-        values = (value for key, value in after.items() if not str(key).startswith("zzol_relay."))
-        has_mutable_value = not all(isinstance(value, _IMMUTABLE) for value in values)
-        return has_mutable_value and _has_listeners_for_each_use(self._connection.engine)
+        """Only a listener resets ``Connection.info`` between transactions. Without one, a commit would keep it too."""
+        has_changed = _snapshot(self._connection_info) != self._first_connection_info
+        return has_changed and _has_listeners_for_each_use(self._connection.engine)
 
     def _is_listened_to(self) -> bool:
         of_connection = self._connection.dispatch
@@ -127,6 +122,18 @@ class Sharing:
         return found
 
 
+def _snapshot(info: dict[Any, Any]) -> dict[Any, object]:
+    return {key: _comparable(value) for key, value in info.items() if not str(key).startswith("zzol_relay.")}
+
+
+def _comparable(value: object) -> object:
+    """A value that could hide a change equals nothing."""
+    if isinstance(value, _IMMUTABLE):
+        return value
+    is_empty_collection = type(value) in (dict, list, set) and not value
+    return type(value) if is_empty_collection else object()
+
+
 def _has_listeners_for_each_use(engine: Engine) -> bool:
     """Whether the application acts when a connection is taken, begins, or is returned. It may reset variables then."""
     of_pool = engine.pool.dispatch
@@ -139,5 +146,7 @@ def _is_plain(session: object, base: type) -> bool:
 
 def _has_foreign(collections: Iterable[Iterable[object]]) -> bool:
     """The relay's own listeners do nothing for a session that has not recorded."""
-    modules = (str(getattr(listener, "__module__", "")) for listeners in collections for listener in listeners)
+    # A partial keeps its function in ``func``.
+    functions = (getattr(listener, "func", listener) for listeners in collections for listener in listeners)
+    modules = (str(getattr(function, "__module__", "")) for function in functions)
     return not all(module.startswith("zzol_relay.") for module in modules)
