@@ -112,3 +112,10 @@ def test_values_that_only_have_the_same_json_do_not_match(record):
     events.none(data={"login": Login(password="b", pin=1)})
     events.none(data={"who": [Left(player="ann")]})
     events.none(data={"red": suit.RED})
+
+
+def test_a_key_may_be_given_as_in_python_or_as_in_json(record):
+    events = record("chat:A", scored={7: 100, 8: 50})
+    events.one(data={7: 100})
+    events.one(data={"7": 100})
+    events.none(data={7: 50})

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any
 
 from zzol_relay.base.errors import InvalidEventError
-from zzol_relay.base.events.data import decode_data, encode_data
+from zzol_relay.base.events.data import decode_data, encode_data, key_as_text
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.pydantic_models import is_model
 from zzol_relay.typed.declarations import EventTypes
@@ -67,10 +67,13 @@ class StoredData:
             return False
         return bool(self.stored == _json_of(wanted, self._spelling))
 
-    def _has(self, key: str, part: object) -> bool:
-        if key not in self.stored:
+    def _has(self, key: Any, part: object) -> bool:
+        stored_key = key
+        with suppress(InvalidEventError):
+            stored_key = key_as_text(key)
+        if stored_key not in self.stored:
             return False
-        value = self.stored[key]
+        value = self.stored[stored_key]
         if value == part:
             return True
         if isinstance(self.given, Mapping) and self._differs(self.given.get(key), part):
@@ -78,7 +81,7 @@ class StoredData:
         if value == _json_of(part, self._spelling):
             return True
         # The test may also give the value as Python has it, such as Decimal("1.5") for "1.50".
-        is_stored_whole = value == self._written.get(key)
+        is_stored_whole = value == self._written.get(stored_key)
         forms = (self._as_read, self.given) if is_stored_whole else (self._as_read,)
         return any(key in fields and fields[key] == part for fields in map(_fields_of, forms))
 

@@ -86,7 +86,7 @@ def test_string_enums_are_written_as_their_values():
     assert fields[fields.index("subject") + 1] == "room:ABCD"
 
 
-@pytest.mark.parametrize("value", [object(), {1: 2}, {"a": {1, 2}}, b"bytes", 1 << 1024, "\ud800", complex(1, 2)])
+@pytest.mark.parametrize("value", [object(), {(1,): 2}, {"a": {1, 2}}, b"bytes", 1 << 1024, "\ud800", complex(1, 2)])
 def test_data_that_is_not_json_is_refused(value):
     with pytest.raises(InvalidEventError) as caught:
         encode_data({"v": value}, 1000)

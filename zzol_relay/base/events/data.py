@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import json
 import math
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
+from decimal import Decimal
 from enum import Enum
 from typing import Any
 
@@ -40,6 +42,7 @@ _DOWN, _UP = b"\x01", b"\xff"
 _AS_STEPS = bytes.maketrans(b"[{]}", 2 * _DOWN + 2 * _UP)
 _NOT_STRUCTURE = bytes(each for each in range(256) if each not in b'[]{}"')
 _QUICK_ROUNDS = 4
+_NOT_FINITE = "NaN and infinities are not JSON"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -143,6 +146,8 @@ def encode_data(data: object, limit: int) -> bytes:
 
     Accepts what orjson accepts, longer integers, and Pydantic models. But datetimes need a time zone, and NaN and
     infinities are refused: orjson would silently write ``null``. Raises ``InvalidEventError`` for everything else.
+
+    As in Flask, a ``Decimal`` becomes a string, and so does a key that is a number, a bool or None.
     """
     if type(data) is JsonText:
         encoded = data.text
@@ -153,12 +158,12 @@ def encode_data(data: object, limit: int) -> bytes:
         try:
             encoded = orjson.dumps(data, _encode_other, _OPTIONS)
         except orjson.JSONEncodeError as error:
-            encoded = _encode_long_integers(data, error)
+            encoded = _encode_converted(data, error)
         if type(data) is orjson.Fragment:
             _check_readable(encoded)
         # NaN was written as null. So only data with a null needs the slow search.
         elif b"null" in encoded and _has_non_finite(data):
-            raise InvalidEventError("data", "NaN and infinities are not JSON")
+            raise InvalidEventError("data", _NOT_FINITE)
     if len(encoded) > limit:
         raise PayloadTooLargeError(len(encoded), limit)
     return encoded
@@ -190,14 +195,18 @@ def _encode_other(value: object) -> object:
         return value.isoformat()
     if is_model(value):
         return dump_model(value)
+    if isinstance(value, Decimal):
+        if not value.is_finite():
+            raise InvalidEventError("data", _NOT_FINITE)
+        return str(value)
     raise InvalidEventError("data", f"a value of type {type(value).__name__} is not JSON")
 
 
-def _encode_long_integers(data: object, error: BaseException) -> bytes:
-    """The second try, after orjson has raised ``error``. It writes no integers of more than 64 bits."""
-    if "64-bit" in str(error):
+def _encode_converted(data: object, error: BaseException) -> bytes:
+    """The second try, after orjson has raised ``error``. It writes only string keys, and integers up to 64 bits."""
+    if "64-bit" in str(error) or "Dict key" in str(error):
         try:
-            return orjson.dumps(_with_integers_as_text(data), _encode_other, _OPTIONS)
+            return orjson.dumps(_converted(data), _encode_other, _OPTIONS)
         except (orjson.JSONEncodeError, RecursionError) as second:
             error = second
     if isinstance(error.__cause__, InvalidEventError):
@@ -205,24 +214,41 @@ def _encode_long_integers(data: object, error: BaseException) -> bytes:
     raise InvalidEventError("data", f"not JSON: {error}") from None
 
 
-def _with_integers_as_text(value: object) -> object:
+def _converted(value: object) -> object:
     if isinstance(value, Enum):
-        return _with_integers_as_text(value.value)
+        return _converted(value.value)
     if isinstance(value, int) and not isinstance(value, bool):
         if abs(value) >= _TOO_LARGE:
             raise InvalidEventError("data", "a number is over 1.8e308")
         return orjson.Fragment(int.__repr__(value))
     if is_model(value):
-        return _with_integers_as_text(dump_model(value))
+        return _converted(dump_model(value))
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         names = getattr(value, "__dict__", None) or [field.name for field in dataclasses.fields(value)]
         # As orjson does it.
         value = {name: getattr(value, name) for name in names if not name.startswith("_")}
     if isinstance(value, dict):
-        return dict(zip(value, map(_with_integers_as_text, value.values()), strict=True))
+        converted = dict(zip(map(key_as_text, value), map(_converted, value.values()), strict=True))
+        if len(converted) < len(value):
+            raise InvalidEventError("data", 'two keys of a dict are the same key in JSON, as 1 and "1" are; keep one')
+        return converted
     if isinstance(value, list) or type(value) is tuple:
-        return list(map(_with_integers_as_text, value))
+        return list(map(_converted, value))
     return value
+
+
+def key_as_text(key: object) -> str:
+    """The key of a dict as JSON has it. Raises ``InvalidEventError`` if it cannot be one."""
+    if isinstance(key, str):
+        return str.__str__(key)
+    if isinstance(key, float) and not math.isfinite(key):
+        raise InvalidEventError("data", _NOT_FINITE)
+    if isinstance(key, int) and abs(key) >= _TOO_LARGE:
+        raise InvalidEventError("data", "a number is over 1.8e308")
+    if key is None or isinstance(key, int | float):
+        return json.dumps(key)
+    kind = type(key).__name__
+    raise InvalidEventError("data", f"not JSON: Dict key must be str or a number; convert the key of type {kind}")
 
 
 def _has_non_finite(value: object) -> bool:
