@@ -13,9 +13,6 @@ sends a row, so we watch its statements:
 
 from __future__ import annotations
 
-import dataclasses
-import enum
-import re
 from typing import Any
 from weakref import WeakSet
 
@@ -25,78 +22,27 @@ from sqlalchemy.orm import Session, SessionTransaction
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_url
-from zzol_relay.outbox.transactions import is_recording, rolling_back_on_error
+from zzol_relay.outbox.transactions import rolling_back_on_error
+from zzol_relay.outbox.writes import ANY_DATA, WriteTracker, Written
 
 _log = get_logger("zzol_relay.recorder")
 
 _KEY = "zzol_relay_connections"
-_FIRST_WORD = re.compile(r"(?:[\s(]|/\*.*?\*/|(?:--|#)[^\n]*\n|SET STATEMENT .*? FOR )*+(\w*)", re.DOTALL)
-_READING = frozenset({"SELECT", "SHOW", "SET", "DO", "USE", "EXPLAIN", "DESCRIBE", "PRAGMA", "BEGIN", "RELEASE"})
-_WRITING = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "MERGE"})
 
 _warned: WeakSet[Engine] = WeakSet()
-
-
-class _Written(enum.Flag):
-    NOTHING = 0
-    EVENTS = enum.auto()
-    DATA = enum.auto()
-    PERHAPS_DATA = enum.auto()
-    """By a statement such as CALL. It never causes a refusal."""
-
-
-_ANY_DATA = _Written.DATA | _Written.PERHAPS_DATA
-
-
-@dataclasses.dataclass(slots=True)
-class _Watched:
-    """What one connection has written in the Session's transaction, now and at each of its savepoints."""
-
-    connection: Connection
-    written: _Written = _Written.NOTHING
-    savepoints: dict[str, _Written] = dataclasses.field(default_factory=dict)
-    was_used_before: bool = False
-
-    @property
-    def may_have_data(self) -> bool:
-        return self.was_used_before or bool(self.written & _ANY_DATA)
-
-    def note(self, statement: str, context: Any) -> None:
-        first_word = _first_word(statement)
-        if first_word == "SAVEPOINT":
-            self.savepoints[statement.split()[-1]] = self.written
-        elif first_word == "ROLLBACK":
-            self.written = self.savepoints.get(statement.split()[-1], self.written)
-        elif first_word not in _READING:
-            self.written |= self._written_by(first_word, context)
-
-    def _written_by(self, first_word: str, context: Any) -> _Written:
-        if is_recording(self.connection):
-            return _Written.EVENTS
-        if first_word in _WRITING or context.is_crud:
-            return _Written.DATA
-        # A query may begin with WITH.
-        is_query = context.compiled is not None and context.compiled.statement.is_select
-        return _Written.NOTHING if is_query else _Written.PERHAPS_DATA
-
-
-def _first_word(statement: str) -> str:
-    found = _FIRST_WORD.match(statement)
-    assert found is not None
-    return found[1].upper()
 
 
 class _Connections:
     """The connections of one transaction of a Session."""
 
     def __init__(self) -> None:
-        self.watched: dict[Connection, _Watched] = {}
+        self.watched: dict[Connection, WriteTracker] = {}
         self._guarded: set[Connection] = set()
 
     def watch(self, connection: Connection) -> None:
         if connection in self.watched:
             return
-        self.watched[connection] = _Watched(connection)
+        self.watched[connection] = WriteTracker(connection)
         event.listen(connection, "after_cursor_execute", self._after_statement)
         # Most transactions have one connection, and need not pay for a second listener.
         if len(self.watched) > 1:
@@ -124,19 +70,19 @@ class _Connections:
     def _before_commit(self, connection: Connection) -> None:
         with rolling_back_on_error(connection):
             for ours in self.watched.values():
-                if _Written.EVENTS in ours.written:
+                if Written.EVENTS in ours.written:
                     self._check(ours)
 
-    def _check(self, ours: _Watched) -> None:
+    def _check(self, ours: WriteTracker) -> None:
         others = [each for each in self.watched.values() if each is not ours]
-        writer = next((each for each in others if _Written.DATA in each.written), None)
+        writer = next((each for each in others if Written.DATA in each.written), None)
         if writer is not None and not ours.may_have_data:
             raise RecordingError(
                 f"this Session has written your data on another connection ({_address(writer)}) than its events"
                 f" ({_address(ours)}), so one could be saved without the other. Nothing was committed. Give the model"
                 " the engine of the outbox (in Flask-SQLAlchemy, no __bind_key__), or use a Session with one engine"
             )
-        if any(each.written & _ANY_DATA for each in others) and ours.connection.engine not in _warned:
+        if any(each.written & ANY_DATA for each in others) and ours.connection.engine not in _warned:
             _warned.add(ours.connection.engine)
             _log.warning(
                 "a Session has written on several connections; its events are saved together only with the data on"
@@ -145,7 +91,7 @@ class _Connections:
             )
 
 
-def _address(watched: _Watched) -> str:
+def _address(watched: WriteTracker) -> str:
     return mask_url(str(watched.connection.engine.url))
 
 

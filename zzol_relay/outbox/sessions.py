@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
+from zzol_relay.outbox.missing_commit import note_explicit_end, note_unflushed_changes
 from zzol_relay.outbox.transactions import OpenTransaction, finish_at_commit
 
 _KEY = "zzol_relay"
@@ -27,6 +28,7 @@ class _SessionState:
 
 def follow(session: Session, recorded: OpenTransaction) -> None:
     """Tell ``recorded`` when the Session commits or rolls back. You may call it again."""
+    note_unflushed_changes(session)
     transactions = session.info.setdefault(_KEY, _SessionState()).transactions
     if recorded not in transactions:
         transactions.append(recorded)
@@ -63,6 +65,7 @@ def _check_late(session: Session) -> None:
 def _before_commit(session: Session) -> None:
     if _KEY not in session.info:
         return
+    note_explicit_end(session)
     transactions: list[OpenTransaction] = session.info[_KEY].transactions
     if _has_other_listeners(session):
         # They may run after ours. They expect the changes in session.new and session.dirty, so we must not flush.

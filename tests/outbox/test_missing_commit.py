@@ -1,0 +1,105 @@
+"""``record()`` after the last commit: the framework closes the session, and the event is rolled back."""
+
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from tests.support.databases import ON_ONE_DATABASE
+from zzol_relay import Stream
+from zzol_relay.outbox import missing_commit
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+WARNING = "before session.commit()"
+INSERT = text("INSERT INTO move (id) VALUES (NULL)")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Move(Base):
+    __tablename__ = "move"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+@pytest.fixture
+def relay(make_relay, engine, monkeypatch):
+    monkeypatch.setattr(missing_commit, "_has_warned", False)
+    Base.metadata.create_all(engine)
+    return make_relay(engine, [Stream(name="room")], start=False)
+
+
+def request(relay, session, steps):
+    actions = {
+        "add": lambda: session.add(Move()),
+        "sql": lambda: session.connection().execute(INSERT),
+        "read": lambda: session.get(Move, 1),
+        "record": lambda: relay.record(session, "room:A", "moved", "secret"),
+        "record_at_commit": lambda: relay.record_at_commit(session, "room:A", "moved", "secret"),
+        "savepoint": session.begin_nested,
+        "release": lambda: session.get_nested_transaction().commit(),
+        "undo": lambda: session.get_nested_transaction().rollback(),
+        "commit": session.commit,
+        "rollback": session.rollback,
+    }
+    for step in steps.split():
+        actions[step]()
+    session.close()
+
+
+@pytest.mark.parametrize(
+    "steps", ["add commit record", "add commit read record read", "sql commit record_at_commit savepoint read undo"]
+)
+def test_it_warns_once(steps, relay, engine, caplog):
+    for _ in range(2):
+        request(relay, Session(engine), steps)
+        assert caplog.text.count(WARNING) == 1
+    assert "secret" not in str([vars(each) for each in caplog.records])
+
+
+@pytest.mark.parametrize("autoflush", [True, False])
+def test_other_requests_do_not_warn(autoflush, relay, engine, caplog):
+    for steps in (
+        "record",
+        "add record",
+        "savepoint release record",
+        "add commit read",
+        "add commit record commit",
+        "add commit record rollback",
+        "add commit add record",
+        "add commit record add",
+        "add commit sql record",
+        "add commit record sql",
+        "add commit savepoint record undo",
+    ):
+        request(relay, Session(engine, autoflush=autoflush), steps)
+        assert WARNING not in caplog.text, steps
+
+
+def test_an_exception_that_closes_the_session_does_not_warn(relay, engine, caplog):
+    with suppress(ValueError), Session(engine) as session:
+        session.commit()
+        relay.record(session, "room:A", "moved")
+        raise ValueError
+    assert WARNING not in caplog.text
+
+
+def test_a_session_in_an_outer_transaction_does_not_warn(relay, engine, caplog):
+    with engine.begin() as connection:
+        request(relay, Session(connection), "add commit record")
+        assert not connection.dispatch.after_cursor_execute
+    assert WARNING not in caplog.text
+
+
+async def test_an_async_session_warns(relay, engine, caplog):
+    on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
+    async with AsyncSession(on) as session:
+        await session.execute(INSERT)
+        await session.commit()
+        await relay.arecord(session, "room:A", "moved")
+    await on.dispose()
+    assert WARNING in caplog.text
