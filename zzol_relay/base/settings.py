@@ -440,10 +440,18 @@ def _texts() -> frozenset[str]:
 
 
 def _time_zone(name: str) -> str:
+    if name.upper() == "UTC":
+        # The default must work on a system without a time zone database.
+        return "UTC"
     try:
         return zoneinfo.ZoneInfo(name).key
     except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
         zones = {zone.lower(): zone for zone in zoneinfo.available_timezones()}
+    if not zones:
+        raise ConfigurationError(
+            f"cleanup_timezone {name!r} is not an IANA time zone that this system knows, because it has no time zone"
+            " database: run pip install tzdata, or use UTC"
+        )
     if name.lower() not in zones:
         raise ConfigurationError(f"cleanup_timezone {name!r} is not an IANA time zone, such as UTC or Asia/Seoul")
     return zones[name.lower()]
