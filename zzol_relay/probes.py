@@ -20,6 +20,7 @@ import orjson
 
 from zzol_relay.app import Relay
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.listening import ALL_ADDRESSES
 from zzol_relay.base.log import get_logger
 from zzol_relay.operations.process_health import SingleFlight
 from zzol_relay.version import __version__
@@ -87,9 +88,8 @@ class ProbeServer:
     """
 
     def __init__(self, app: WSGIApplication, host: str, port: int) -> None:
-        server = _Server6 if ":" in host else _Server
         try:
-            self._server = server((host, port), _Handler)
+            self._server = _make_server(host, port)
         except (OSError, OverflowError) as error:
             raise ConfigurationError(f"cannot serve the probes at {host} port {port}: {error}") from None
         self._server.set_app(app)
@@ -136,6 +136,21 @@ class _Server(ThreadingMixIn, WSGIServer):
 
 class _Server6(_Server):
     address_family = socket.AF_INET6
+
+
+class _DualStackServer(_Server6):
+    def server_bind(self) -> None:
+        self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        super().server_bind()
+
+
+def _make_server(host: str, port: int) -> _Server:
+    if host != ALL_ADDRESSES:
+        server = _Server6 if ":" in host else _Server
+        return server((host, port), _Handler)
+    if socket.has_dualstack_ipv6():
+        return _DualStackServer(("::", port), _Handler)
+    return _Server(("0.0.0.0", port), _Handler)  # noqa: S104 - the user has asked for all addresses
 
 
 class _Handler(WSGIRequestHandler):

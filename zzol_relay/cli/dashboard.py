@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import signal
-import socket
 from typing import Annotated, Any
 
 import typer
 
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.listening import http_url, listen
 from zzol_relay.cli.context import make_relay, options_of
 
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
@@ -16,7 +16,7 @@ _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
 def dashboard(
     context: typer.Context,
-    host: Annotated[str, typer.Option(help="Address to listen on.")] = "127.0.0.1",
+    host: Annotated[str, typer.Option(help="Address to listen on; '*' for all, IPv4 and IPv6.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on; 0 for a free one.")] = 8550,
     prefix: Annotated[
         str, typer.Option(metavar="PATH", help="Path of the dashboard behind a proxy, for example /outbox.")
@@ -72,21 +72,19 @@ def _serve(app: Any, host: str, port: int, prefix: str) -> None:
         # The other parser, httptools, takes headers without end.
         http="h11",
         h11_max_incomplete_event_size=MAX_HEAD,
+        # The dashboard has no WebSockets. An older uvicorn would import a deprecated part of that library for them.
+        ws="none",
         limit_concurrency=200,
         # Open pages keep a connection, which would delay the end.
         timeout_graceful_shutdown=2,
     )
-    try:
-        # Listen before the address is printed, so that it works as soon as somebody reads it.
-        listening = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-    except OSError as error:
-        raise ConfigurationError(f"cannot listen on {host}, port {port}: {error.strerror or error}") from None
-    # uvicorn stops on these signals, and then raises them again, which would end the process before the relay stops.
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: None)
-    shown = f"[{host}]" if ":" in host else host
-    print(f"http://{shown}:{listening.getsockname()[1]}{prefix}/", flush=True)
-    uvicorn.Server(config).run(sockets=[listening])
+    # Listen before the address is printed, so that it works as soon as somebody reads it.
+    with listen(host, port) as sockets:
+        # uvicorn stops on these signals, and raises them again, which would end the process before the relay stops.
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: None)
+        print(f"{http_url(host, sockets)}{prefix}/", flush=True)
+        uvicorn.Server(config).run(sockets=sockets)
 
 
 def under_prefix(prefix: str, app: Any) -> Any:

@@ -23,7 +23,7 @@ def serve(
     dev: Annotated[bool, typer.Option("--dev", help="Try it out, with a private database and Redis.")] = False,
     check: Annotated[bool, typer.Option("--check", help="Only say what is wrong. It changes nothing.")] = False,
     migrate: Annotated[bool, typer.Option("--migrate", help="First create or update tables and procedures.")] = False,
-    host: Annotated[str | None, typer.Option(help="Address to listen on. Default: 127.0.0.1.")] = None,
+    host: Annotated[str | None, typer.Option(help="Address to listen on; '*' for all. Default: 127.0.0.1.")] = None,
     port: Annotated[int | None, typer.Option(help="Port to listen on; 0 for a free one. Default: 8000.")] = None,
     stream: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Add a stream. You can repeat it.")] = None,
     origin: Annotated[

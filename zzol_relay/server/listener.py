@@ -19,7 +19,6 @@ from typing import Any, cast
 import uvicorn
 from starlette.types import ASGIApp
 
-from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.hub import Hub, note_overload
 from zzol_relay.hub.wire.request_limits import RefusalLog
@@ -35,14 +34,6 @@ _KEEP_ALIVE = 75
 _BACKLOG = 2048
 """Connections that wait in the kernel to be accepted, such as a crowd that comes back after a restart."""
 _GRACEFUL_SHUTDOWN = 3
-
-
-def listen(host: str, port: int) -> socket.socket:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        return socket.create_server((host, port), family=family)
-    except OSError as error:
-        raise ConfigurationError(f"cannot listen on {host}, port {port}: {error.strerror or error}") from None
 
 
 class Listener(uvicorn.Server):

@@ -22,6 +22,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from zzol_relay.app import Relay
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.listening import http_url, listen
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.settings import Settings
 from zzol_relay.hub import Forward, Hub
@@ -34,7 +35,7 @@ from zzol_relay.server.api import Api
 from zzol_relay.server.calls import Calls
 from zzol_relay.server.config import LoadedConfig, api_keys, backend_of, client_tokens, has_dashboard
 from zzol_relay.server.dev import DevPage
-from zzol_relay.server.listener import Listener, listen
+from zzol_relay.server.listener import Listener
 from zzol_relay.server.trimming import trimming
 from zzol_relay.server.webhooks import declare_webhooks
 
@@ -70,8 +71,8 @@ async def _serve(settings: Settings, config: LoadedConfig, dev: bool) -> None:
         await stack.enter_async_context(relay)
         await stack.enter_async_context(hub)
         await stack.enter_async_context(trimming(relay, metrics))
-        socket = stack.enter_context(listen(config.host, config.port))
-        address = f"http://{f'[{config.host}]' if ':' in config.host else config.host}:{socket.getsockname()[1]}"
+        sockets = stack.enter_context(listen(config.host, config.port))
+        address = http_url(config.host, sockets)
         if dev:
             page = await DevPage(relay, hub, address).start()
             routes += page.routes()
@@ -88,7 +89,7 @@ async def _serve(settings: Settings, config: LoadedConfig, dev: bool) -> None:
         health = LoopHealth("garbage", _log, metrics, pauses=(garbage.INTERVAL, garbage.INTERVAL))
         async with asyncio.TaskGroup() as tasks:
             collecting = tasks.create_task(repeat(collections.check, garbage.INTERVAL, health))
-            tasks.create_task(listener.serve([socket]))
+            tasks.create_task(listener.serve(sockets))
             _log.info("serving", extra={"address": address, "streams": ",".join(config.streams)})
             if dev:
                 print(page.welcome(), flush=True)
