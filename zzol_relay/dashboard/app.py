@@ -27,6 +27,7 @@ from zzol_relay.dashboard.login import Login
 from zzol_relay.dashboard.overview import OverviewPages
 from zzol_relay.dashboard.pages import Site
 from zzol_relay.dashboard.pauses import PausePages
+from zzol_relay.dashboard.root_path import RestorePrefix
 from zzol_relay.dashboard.scheduled import ScheduledPages
 from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.operator import Operator
@@ -106,6 +107,7 @@ def make_dashboard(
             Middleware(SecurityHeaders),
             Middleware(HeadCheck),
             Middleware(HostCheck, hosts=None if hosts is None else frozenset(each.lower() for each in hosts)),
+            Middleware(RestorePrefix),
             Middleware(LastResort, answer=crashed),
         ],
         exception_handlers=dict.fromkeys(errors, failed),
