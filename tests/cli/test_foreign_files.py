@@ -5,7 +5,7 @@ import pytest
 from tests.support.cli import run_cli
 
 CENTRIFUGO = ("is a configuration of Centrifugo", "docs/centrifugo.md")
-VARIABLES = ("is a file of environment variables", "--env-file")
+VARIABLES = ("is a file of environment variables", "--env-file", "dotenv -f FILE run")
 FILES = {
     "centrifugo-6.json": ('{\n"client": {"token": {"hmac_secret_key": "hunter2"}},\n"http_api": {}}', CENTRIFUGO),
     "centrifugo-5.json": ('{"token_hmac_secret_key": "hunter2", "api_key": "hunter2", "port": 8000}', CENTRIFUGO),

@@ -60,7 +60,8 @@ def kubernetes() -> Folder:
     def variables(database_user: str, needs: str, **more: str) -> File:
         values = {"database_url": f"mysql://{database_user}:change-me@mysql/game", **more}
         lines = "".join(f"ZZOL_{name.upper()}={value}\n" for name, value in values.items())
-        return File(f"# Set your own URLs. The database user {needs}.\n{lines}".encode(), 0o600)
+        usage = "For kubectl only: a shell would drop a URL that contains &."
+        return File(f"# Set your own URLs. The database user {needs}. {usage}\n{lines}".encode(), 0o600)
 
     redis_url = "redis://redis:6379/0"
     files = {
