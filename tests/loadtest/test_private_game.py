@@ -565,3 +565,18 @@ def test_the_report_of_a_fault_counts_the_refusals_of_the_game():
     result = result_with([("redis-down", 5.0, 8.0)])
     result.add(6, Meter(Counter({"sent": 9, "refused": 9, "internal errors": 2})))
     assert "7 refused, 2 internal errors" in result.disturbances[0].meanwhile[0]
+
+
+def test_a_seed_script_that_records_events_is_told_to_migrate_first():
+    Path("seed.py").write_text(
+        "from game import engine, relay\n"
+        "with relay, relay.begin(engine) as connection:\n"
+        "    relay.record(connection, 'room:lobby', 'seeded')\n"
+    )
+    seed = ("--setup", f"{PYTHON} seed.py")
+    advice = "put --setup 'zzol-relay migrate' before it"
+    answer = loadtest(*seed, "--run", SERVER)
+    assert (answer.code, advice in answer.err) == (2, True), answer.err
+
+    answer = loadtest("--setup", f"{PYTHON} -m zzol_relay migrate", *seed, "--setup", "exit 3", "--run", SERVER)
+    assert ("exit code 3" in answer.err, advice in answer.err) == (True, False), answer.err

@@ -71,7 +71,7 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
         servers = [Command(game.server, addresses.environment(), game.path) for _ in range(plan.private.servers or 1)]
         for text in game.setup:
             say(f"Running {text}")
-            run_setup(text, addresses.with_server(servers[0].port).environment())
+            _set_up(text, addresses.with_server(servers[0].port), database)
         _complete_tables(game, database, settings)
 
         for server in servers:
@@ -173,6 +173,18 @@ def _with_driver_of(users_url: str, database: StartedDatabase) -> URL:
     if (backend_of(users_url) == "sqlite") != (database.kind == "sqlite"):
         raise PlanError(f"your database URL is for {driver}, but the private database is {database.description}")
     return make_url(database.url).set(drivername=driver)
+
+
+def _set_up(command: str, addresses: Addresses, database: Database) -> None:
+    try:
+        run_setup(command, addresses.environment())
+    except PlanError as error:
+        if inspect(database.engine).has_table(database.tables.outbox.name):
+            raise
+        raise PlanError(
+            f"{error}\nThe relay's tables do not exist yet. If this command records events, put"
+            " --setup 'zzol-relay migrate' before it."
+        ) from None
 
 
 def _complete_tables(game: OwnGame, database: Database, settings: Settings) -> None:
