@@ -18,6 +18,7 @@ _MODULE_PAGES = {
     "hub.md": ("The hub", ["hub"]),
     "projections.md": ("Projections", ["projections"]),
     "django.md": ("Django", ["django", "django.testing"]),
+    "flask.md": ("Flask", ["flask"]),
     "testing.md": ("Testing", ["testing"]),
     "loadtest.md": ("Load tests", ["loadtest"]),
     "embedded.md": ("Private servers", ["embedded"]),

@@ -90,7 +90,8 @@ class Consumer:
             raise ConfigurationError(
                 f"consumer {self.name!r}: for {self.kind_of_handler} handler,"
                 f" session_class must be a subclass of SQLAlchemy's {base.__name__};"
-                " if you have a sessionmaker, pass its attribute class_"
+                " if you have a sessionmaker, pass its attribute class_;"
+                " with Flask-SQLAlchemy, use zzol_relay.flask.FlaskRelay instead"
             )
         if not self.stream.groups:
             raise ConfigurationError(

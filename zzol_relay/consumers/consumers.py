@@ -7,8 +7,9 @@ import dataclasses
 import functools
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping
 from contextlib import asynccontextmanager
+from typing import Any
 
 from msgspec.structs import replace
 from sqlalchemy import Engine, create_engine
@@ -35,7 +36,7 @@ from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.crash_isolation import CrashIsolation
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.lanes import Lanes
-from zzol_relay.consumers.mistakes import warn_of_impossible_types
+from zzol_relay.consumers.mistakes import warn_of_flask_session, warn_of_impossible_types
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.replays import UnfinishedTries
@@ -178,6 +179,7 @@ class Consumers(Part):
             if consumer.name not in self._checked:
                 self._checked.add(consumer.name)
                 warn_of_impossible_types(consumer)
+                warn_of_flask_session(consumer)
             self._start_runner(consumer, engine)
             self._following.append(asyncio.create_task(self._follow(consumer, engine), name="zzol-relay-consumer"))
 
@@ -220,10 +222,15 @@ class Consumers(Part):
                 raise ConfigurationError(
                     f"consumer {consumer.name!r} is async def: start the relay with 'async with', on its engine's loop"
                 )
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="zzol-relay-consumers", daemon=True)
-        self._thread.start()
-        asyncio.run_coroutine_threadsafe(self.start(), self._loop).result()
+        self.run_on_thread(self.start())
+
+    def run_on_thread(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine on the loop of ``start_thread``, and wait for it. The first call starts that loop."""
+        if self._loop is None:
+            self._loop = asyncio.new_event_loop()
+            self._thread = threading.Thread(target=self._loop.run_forever, name="zzol-relay-consumers", daemon=True)
+            self._thread.start()
+        asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def stop_thread(self, deadline: float) -> None:
         thread = self._thread

@@ -112,6 +112,17 @@ class SkippedVersions:
         )
 
 
+def warn_of_flask_session(consumer: Consumer) -> None:
+    """The constructor of that class takes ``db`` where we pass the engine. A subclass with its own may work."""
+    chosen = consumer.session_class
+    if chosen is not None and getattr(chosen.__init__, "__module__", None) == "flask_sqlalchemy.session":
+        _log.warning(
+            "the session of Flask-SQLAlchemy does not work as a session_class, so each event fails;"
+            " declare the consumer with zzol_relay.flask.FlaskRelay",
+            extra={"consumer": consumer.name},
+        )
+
+
 def warn_of_impossible_types(consumer: Consumer) -> None:
     """Log what in ``types`` and ``versions`` no event can match. It does not raise: the program must still start."""
     about = {"consumer": consumer.name}

@@ -1,0 +1,146 @@
+"""The programs of docs/existing-app.md, in two server processes and with real clients."""
+
+import json
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import socketio
+from websockets.sync.client import connect
+
+from tests.support.outbox import column, execute
+from tests.support.streams import entries
+from tests.support.waiting import wait_until
+from tests.support.web import request
+from zzol_relay.embedded import free_port
+
+UVICORN = "from uvicorn.main import main; main()"
+GUNICORN = "from gunicorn.app.wsgiapp import run; run()"
+MOVES = 10
+LAST = 99
+
+
+@pytest.fixture
+def guide(page, engine, relay_tables):
+    execute(engine, "CREATE TABLE move (id INT PRIMARY KEY AUTO_INCREMENT, room VARCHAR(20), square INT)")
+    return page("existing-app.md")
+
+
+def wait_for_log(servers, text):
+    """A request would start the relay, and the clients' sockets must do that."""
+    for server in servers:
+        wait_until(lambda server=server: text in server.errors)
+
+
+def play(move, redis_client):
+    """Both processes move in room A at the same time. Returns the squares that each room must get."""
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda process: [move(process, "A", process * MOVES + n) for n in range(MOVES)], range(2)))
+    move(0, "A", LAST)
+    move(1, "B", LAST)
+    wait_until(lambda: len(entries(redis_client)) == 2 * MOVES + 2)
+    in_a = sorted((each for each in entries(redis_client) if each.subject == "room:A"), key=lambda each: each.sequence)
+    return {"A": [each.data["square"] for each in in_a], "B": [LAST]}
+
+
+def check_socketio_clients(ports, redis_client):
+    clients = {(port, room): socketio.Client(reconnection=False) for port in ports for room in "AB"}
+    received = {key: [] for key in clients}
+    try:
+        for (port, room), client in clients.items():
+            # The client would call each handler on a new thread, which hides the order on the wire.
+            trigger = client.eio._trigger_event
+            client.eio._trigger_event = lambda *arguments, trigger=trigger, **_: trigger(*arguments, run_async=False)
+            client.on("moved", lambda data, squares=received[port, room]: squares.append(data["square"]))
+            client.eio.request_timeout = 30
+            client.connect(f"http://127.0.0.1:{port}", transports=["websocket"], wait_timeout=30)
+            client.call("join", room)
+        expected = play(lambda process, *move: clients[ports[process], "A"].call("move", move), redis_client)
+        wait_until(lambda: all(LAST in squares for squares in received.values()))
+    finally:
+        with ThreadPoolExecutor(len(clients)) as pool:
+            list(pool.map(socketio.Client.disconnect, clients.values()))
+    assert received == {(port, room): expected[room] for port, room in clients}
+
+
+def check_clean_stop(servers, engine):
+    wait_until(lambda: len(column(engine, "SELECT name FROM zzol_relay_instance")) == 2)
+    for server in servers:
+        server.kill(signal.SIGTERM)
+    for server in servers:
+        assert server.wait(40) in (0, -signal.SIGTERM), server.errors
+        assert "zzol_relay/" not in server.errors
+    assert column(engine, "SELECT name FROM zzol_relay_instance") == []
+
+
+@pytest.mark.parametrize(
+    ("options", "has_queue"),
+    [
+        ("--threads 50 flask_game:create_app()", True),
+        ("--threads 50 --preload flask_scores:create_app()", False),
+        ('-k gevent flask_scores:create_app("gevent")', True),
+        ('-k gevent --preload flask_scores:create_app("gevent")', False),
+    ],
+    ids=["threads-queue", "threads-preload", "gevent-queue", "gevent-preload"],
+)
+def test_flask_socketio(options, has_queue, guide, run_program, engine, redis_server, redis_client):
+    has_consumer = "flask_scores" in options
+    if has_consumer:
+        execute(engine, "CREATE TABLE score (room VARCHAR(20) PRIMARY KEY, moves INT)")
+        program = guide.programs["flask_game.py"]
+        guide.programs["flask_game.py"] = program.replace('name="room"', 'name="room", groups=True')
+    env = {"MESSAGE_QUEUE": redis_server.url} if has_queue else {}
+    ports = [free_port(), free_port()]
+    servers = [run_program(guide, GUNICORN, "--bind", f"127.0.0.1:{port}", *options.split(), **env) for port in ports]
+    wait_for_log(servers, "Booting worker")
+    check_socketio_clients(ports, redis_client)
+    if has_consumer:
+        wait_until(lambda: column(engine, "SELECT moves FROM score ORDER BY room") == [2 * MOVES + 1, 1])
+    check_clean_stop(servers, engine)
+
+
+@pytest.mark.parametrize("has_queue", [False, True])
+def test_python_socketio(has_queue, guide, run_program, engine, redis_server, redis_client):
+    env = {"MESSAGE_QUEUE": redis_server.url} if has_queue else {}
+    ports = [free_port(), free_port()]
+    servers = [run_program(guide, UVICORN, "socketio_game:app", f"--port={n}", driver="aiomysql", **env) for n in ports]
+    wait_for_log(servers, "Uvicorn running")
+    check_socketio_clients(ports, redis_client)
+    check_clean_stop(servers, engine)
+
+
+def test_fastapi_websocket(guide, run_program, engine, redis_client):
+    ports = [free_port(), free_port()]
+    servers = [run_program(guide, UVICORN, "websocket_game:app", f"--port={port}") for port in ports]
+    wait_for_log(servers, "Uvicorn running")
+    with ExitStack() as stack:
+        urls = [(room, f"ws://127.0.0.1:{port}/rooms/{room}") for port in ports for room in "AB"]
+        clients = [(room, stack.enter_context(connect(url))) for room, url in urls]
+        expected = play(lambda process, room, n: request(ports[process], f"/rooms/{room}/moves/{n}"), redis_client)
+        for room, client in clients:
+            for square in expected[room]:
+                assert json.loads(client.recv(30)) == {"type": "moved", "data": {"square": square}}
+    check_clean_stop(servers, engine)
+
+
+def test_flask_db_keeps_our_tables_and_starts_no_relay(page, run_program, engine, tmp_path):
+    guide = page("existing-app.md")
+    subprocess.run(["/bin/sh", "-ec", guide.commands[0]], env={"PATH": str(Path(sys.executable).parent)}, check=True)
+    program = """
+        import os, sys, threading
+        from flask.cli import cli
+
+        os.chdir(sys.argv[1])
+        for command in ("init", "migrate", "upgrade"):
+            cli.main(["--app", "flask_game", "db", command], standalone_mode=False)
+        print(threading.active_count())
+    """
+    assert run_program(guide, program, str(tmp_path)).output()[-1] == "1"
+    (revision,) = tmp_path.glob("migrations/versions/*.py")
+    assert "create_table('move'" in revision.read_text()
+    assert "zzol" not in revision.read_text()
+    assert column(engine, "SELECT name FROM zzol_relay_instance") == []

@@ -1,0 +1,5 @@
+"""The extension for Flask and Flask-SQLAlchemy. docs/existing-app.md is its guide."""
+
+from zzol_relay.flask.extension import FlaskRelay
+
+__all__ = ["FlaskRelay"]

@@ -1,0 +1,219 @@
+"""``FlaskRelay``: collects declarations, and gives each application a ``Relay`` that has them."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable, Iterable
+from datetime import datetime, timedelta
+from typing import Any, TypeVar
+
+from flask import Flask, current_app, has_app_context
+from flask_sqlalchemy import SQLAlchemy
+
+from zzol_relay import migrations
+from zzol_relay.app import Relay
+from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
+from zzol_relay.base.events.event import Event
+from zzol_relay.base.settings import ENV_PREFIX, Settings, Stream
+from zzol_relay.consumers.consumer import Handler
+from zzol_relay.flask.contexts import in_app_context, session_class_of
+from zzol_relay.flask.lifecycle import DeclaredListener, Lifecycle
+from zzol_relay.outbox.target import Target
+from zzol_relay.subscriptions.subscription import Listener, Loss
+
+H = TypeVar("H", bound=Handler)
+L = TypeVar("L", bound=Listener)
+
+_EXTENSION_NAME = "zzol_relay"
+_FIXED_OPTIONS = frozenset({"session_class", "own_transaction", "linger"})
+
+
+class FlaskRelay:
+    """A Flask extension that runs a ``Relay`` on the default engine of Flask-SQLAlchemy's ``db``.
+
+    ::
+
+        relay = FlaskRelay(db, [Stream(name="room")])
+        relay.init_app(app)
+
+    ``streams`` and ``worker`` are those of ``Relay``. The relay starts with the first request of each process, unless
+    ``app.testing`` is set. It stops when the process exits.
+    """
+
+    def __init__(self, db: SQLAlchemy, streams: Iterable[Stream], *, worker: bool = True) -> None:
+        if not isinstance(db, SQLAlchemy):
+            raise ConfigurationError(
+                f"FlaskRelay needs the db of Flask-SQLAlchemy, not {type(db).__name__};"
+                " write relay = FlaskRelay(db, streams), and then relay.init_app(app)"
+            )
+        self._db = db
+        self._streams = tuple(streams)
+        self._worker = worker
+        self._declarations: list[Callable[[Lifecycle], None]] = []
+        self._lifecycles: weakref.WeakSet[Lifecycle] = weakref.WeakSet()
+
+    def init_app(self, app: Flask) -> None:
+        """Create the application's relay, without connecting. Call it after your other extensions' ``init_app``.
+
+        Keys of ``app.config`` such as ``ZZOL_REDIS_URL`` override the environment variables of the same names.
+        """
+        if _EXTENSION_NAME in app.extensions:
+            raise ConfigurationError("this application has a FlaskRelay already; call init_app(app) once")
+        if "sqlalchemy" not in app.extensions:
+            raise ConfigurationError("call db.init_app(app) before the init_app(app) of FlaskRelay")
+        with app.app_context():
+            engine = self._db.engines.get(None)
+        if engine is None:
+            raise ConfigurationError("FlaskRelay uses the default engine; set SQLALCHEMY_DATABASE_URI")
+        relay = Relay(engine, self._streams, settings=_settings_of(app), worker=self._worker)
+        lifecycle = Lifecycle(app, relay, engine)
+        for declaration in self._declarations:
+            declaration(lifecycle)
+        lifecycle.start_with_first_request()
+        app.extensions[_EXTENSION_NAME] = lifecycle
+        self._lifecycles.add(lifecycle)
+
+    @property
+    def current(self) -> Relay:
+        """The ``Relay`` of the current application, for all other methods: ``relay.current.health()``.
+
+        It needs an application context if the extension has several applications.
+        """
+        return self._lifecycle().relay
+
+    def record(
+        self,
+        target: Target,
+        channel: str | Event,
+        type: str = "",
+        data: Any = None,
+        *,
+        at: datetime | timedelta | None = None,
+    ) -> Event:
+        """Like ``Relay.record``. Call it before the commit: ``relay.record(db.session, "room:ABCD", "created")``."""
+        return self.current.record(target, channel, type, data, at=at)
+
+    def listener(self, stream: str, *, on_loss: Callable[[Loss], None] | None = None) -> Callable[[L], L]:
+        """Run ``Relay.subscribe`` in each process that serves requests.
+
+        ::
+
+            @relay.listener("room")
+            def forward(stream, entries):
+                for entry in entries:
+                    socketio.emit(entry.type, entry.json(), to=entry.channel, ignore_queue=True)
+
+        Each call has a new application context. It must be quick, because it blocks the relay's event loop.
+        """
+        names = tuple(each.name for each in self._streams)
+        if stream not in names:
+            raise UnknownStreamError(stream, names)
+        _refuse_async(on_loss, "on_loss")
+
+        def decorate(listener: L) -> L:
+            _check_listener(listener)
+
+            def declare(lifecycle: Lifecycle) -> None:
+                on_entries = in_app_context(lifecycle.app, listener)
+                on_each_loss = in_app_context(lifecycle.app, on_loss or (lambda loss: None))
+                lifecycle.add_listener(DeclaredListener(stream, on_entries, on_each_loss))
+
+            self._add(declare)
+            return listener
+
+        return decorate
+
+    def consumer(self, name: str, *, stream: str, **options: Any) -> Callable[[H], H]:
+        """Like ``Relay.consumer``. In ``handler(session, event)``, ``db.session`` and ``Model.query`` use ``session``.
+
+        Each event has its own transaction and application context. So ``session_class``, ``own_transaction`` and
+        ``linger`` are not among the ``options``.
+        """
+        if fixed := sorted(_FIXED_OPTIONS & options.keys()):
+            raise ConfigurationError(
+                f"consumer {name!r}: remove {fixed[0]}; with Flask, each event has its own transaction of db.session"
+            )
+        upcast = options.pop("upcast", None)
+
+        def decorate(handler: H) -> H:
+            _refuse_async(handler, f"the handler of consumer {name!r}")
+
+            def declare(lifecycle: Lifecycle) -> None:
+                register = lifecycle.relay.consumer(
+                    name,
+                    stream=stream,
+                    session_class=session_class_of(lifecycle.app, self._db),
+                    own_transaction=True,
+                    upcast=None if upcast is None else in_app_context(lifecycle.app, upcast),
+                    **options,
+                )
+                register(handler)
+
+            self._add(declare)
+            return handler
+
+        return decorate
+
+    def declare(self, stream: str, /, **types: Any) -> None:
+        """Like ``Relay.declare``. Call it before you declare the stream's consumers."""
+        self._add(lambda lifecycle: lifecycle.relay.declare(stream, **types))
+
+    def include_name(self, name: str | None, kind: Any, parents: Any) -> bool:
+        """Keeps ``flask db migrate`` from dropping the relay's tables: ``Migrate(include_name=relay.include_name)``."""
+        include = migrations.include_name(settings=self.current.settings)
+        return include(name, kind, parents)
+
+    def start(self) -> None:
+        """Start the relay and its listeners in this process without waiting for a request. You can call it twice."""
+        self._lifecycle().start()
+
+    def _add(self, declaration: Callable[[Lifecycle], None]) -> None:
+        """Apply a declaration to present and future applications."""
+        for lifecycle in tuple(self._lifecycles):
+            declaration(lifecycle)
+        self._declarations.append(declaration)
+
+    def _lifecycle(self) -> Lifecycle:
+        if has_app_context():
+            lifecycle: Lifecycle | None = current_app.extensions.get(_EXTENSION_NAME)
+            if lifecycle is None or lifecycle not in self._lifecycles:
+                raise ConfigurationError("the current application does not have this FlaskRelay; call init_app(app)")
+            return lifecycle
+        lifecycles = tuple(self._lifecycles)
+        if not lifecycles:
+            raise ConfigurationError("this FlaskRelay has no application yet; call init_app(app)")
+        if len(lifecycles) > 1:
+            raise ConfigurationError("this FlaskRelay has several applications; use it in 'with app.app_context():'")
+        return lifecycles[0]
+
+
+def relay_of(target: object) -> Relay | None:
+    """For commands: the relay of a Flask application, or of an extension with exactly one application."""
+    if isinstance(target, FlaskRelay):
+        if len(target._lifecycles) != 1:
+            raise ConfigurationError("name your Flask application or its factory, such as app:create_app")
+        return target.current
+    if isinstance(target, Flask) and _EXTENSION_NAME in target.extensions:
+        lifecycle: Lifecycle = target.extensions[_EXTENSION_NAME]
+        return lifecycle.relay
+    return None
+
+
+def _settings_of(app: Flask) -> Settings:
+    options = app.config.get_namespace(ENV_PREFIX)
+    # A configuration class often has lines such as ZZOL_REDIS_URL = os.environ.get(...).
+    return Settings.load(**{name: value for name, value in options.items() if value is not None})
+
+
+def _refuse_async(function: object, role: str) -> None:
+    if inspect.iscoroutinefunction(function):
+        raise ConfigurationError(f"with Flask, {role} must be a plain def, not async def")
+
+
+def _check_listener(listener: Listener) -> None:
+    _refuse_async(listener, "a listener")
+    try:
+        inspect.signature(listener).bind(None, None)
+    except TypeError:
+        raise ConfigurationError("a listener must take two arguments, as in 'def forward(stream, entries)'") from None
