@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import functools
 import importlib
+import inspect
 import os
 import sys
 import threading
 from concurrent.futures import Future
 from types import ModuleType
+from typing import Any, NamedTuple
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -22,18 +26,26 @@ from zzol_relay.cli.failures import Exit
 _log = get_logger(logs.OF_IMPORT)
 
 
+class _Arguments(NamedTuple):
+    positional: list[Any]
+    keywords: dict[str, Any]
+
+
 def import_relay(application: str, *, example: str) -> Relay:
     """The relay that ``MODULE:NAME`` names. Raises ``ConfigurationError`` if there is none.
 
+    NAME is a relay, an application that has one, or a factory of either: ``create_app`` or ``create_app('live')``.
     ``example`` is the module that the command's help names.
     """
-    module_name, _, name = application.partition(":")
+    module_name, _, expression = application.partition(":")
+    name, parenthesis, _ = expression.partition("(")
     if not all(part.isidentifier() for part in (*module_name.split("."), name)):
         file = f"{example.replace('.', '/')}.py"
         raise ConfigurationError(f"name the application as MODULE:NAME, such as {example}:relay for {file}")
+    arguments = _arguments_in(expression) if parenthesis else None
     try:
         with logs.surviving_configuration():
-            return _relay_in(_import(module_name), application)
+            return _relay_in(_import(module_name), f"{module_name}:{name}", arguments)
     except RelayError:
         raise
     except Exception:
@@ -41,15 +53,66 @@ def import_relay(application: str, *, example: str) -> Relay:
         raise SystemExit(Exit.FAILED) from None
 
 
-def _relay_in(module: ModuleType, application: str) -> Relay:
+def _arguments_in(expression: str) -> _Arguments:
+    problem = "call a factory with literal arguments only, as in \"app:create_app('live', debug=False)\""
+    try:
+        call = ast.parse(expression, mode="eval").body
+        if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
+            raise ConfigurationError(problem)
+        positional = [ast.literal_eval(each) for each in call.args]
+        keywords = {each.arg: ast.literal_eval(each.value) for each in call.keywords if each.arg}
+    except (SyntaxError, TypeError, ValueError):
+        raise ConfigurationError(problem) from None
+    if len(keywords) != len(call.keywords):
+        raise ConfigurationError(problem)
+    return _Arguments(positional, keywords)
+
+
+def _relay_in(module: ModuleType, application: str, arguments: _Arguments | None) -> Relay:
     module_name, _, name = application.partition(":")
-    relay = getattr(module, name, None)
-    if isinstance(relay, Relay):
+    target = getattr(module, name, None)
+    # Applications are callable too, so callable() would not tell them from factories.
+    is_function = inspect.isroutine(target) or isinstance(target, functools.partial)
+    if is_function or (target is not None and arguments is not None):
+        return _call_factory(target, application, arguments or _Arguments([], {}))
+    if (relay := _relay_of(target)) is not None:
         return relay
     problem = f"{application} is not a Relay" if hasattr(module, name) else f"{module_name} has no {name!r}"
     relays = [f"{module_name}:{each}" for each, value in vars(module).items() if isinstance(value, Relay)]
     advice = f"try {' or '.join(relays)}" if relays else "write 'relay = Relay(...)' at the top level of the module"
     raise ConfigurationError(f"{problem}; {advice}")
+
+
+def _call_factory(factory: Any, application: str, arguments: _Arguments) -> Relay:
+    if inspect.iscoroutinefunction(factory):
+        raise ConfigurationError(f"{application} is not a Relay, and a factory must be a plain def")
+    try:
+        inspect.signature(factory, follow_wrapped=False).bind(*arguments.positional, **arguments.keywords)
+    except TypeError as error:
+        raise ConfigurationError(f"{application} is not a Relay, and cannot be called as a factory: {error}") from None
+    except ValueError:
+        # A wrapper in C, such as that of functools.cache, has no signature.
+        pass
+    result = factory(*arguments.positional, **arguments.keywords)
+    relay = _relay_of(result)
+    if relay is None:
+        raise ConfigurationError(
+            f"{application} is not a Relay, and returns {type(result).__name__} without one; return a Relay,"
+            " a Flask application with a FlaskRelay, or an application with app.state.relay"
+        )
+    return relay
+
+
+def _relay_of(target: object) -> Relay | None:
+    if isinstance(target, Relay):
+        return target
+    # FastAPI and Starlette keep an application's objects in app.state.
+    in_state = getattr(getattr(target, "state", None), "relay", None)
+    if isinstance(in_state, Relay):
+        return in_state
+    # Flask is optional, so use the extension only if the application has imported it.
+    extension = sys.modules.get("zzol_relay.flask.extension")
+    return None if extension is None else extension.relay_of(target)
 
 
 def _import(name: str) -> ModuleType:
