@@ -27,7 +27,7 @@ class Project:
         """Add the commands and variables of the guide's next page."""
         self.page = page
         self._lines += [line for block in page.commands for line in block.replace("\\\n", "").splitlines()]
-        self._env = dict(line.split()[1].split("=", 1) for line in self._lines if line.startswith("export "))
+        self._env = dict(shlex.split(line)[1].split("=", 1) for line in self._lines if line.startswith("export "))
 
     def _line(self, beginning):
         (line,) = [line for line in self._lines if line.startswith(beginning)]
