@@ -3,7 +3,8 @@
 1. ``declarations``: ``EventTypes`` knows the types of each stream, and the inputs of the hubs.
 2. ``data_type`` reads JSON as a model, and words the errors. ``model_rules`` refuses models that would lose data.
 3. ``writing`` checks an event's data. ``pruning`` removes the keys that are not in the type's ``shapes``, and
-   ``read_back`` finds values that change on the way. ``objects`` finds the declared class of each object.
+   ``read_back`` finds values that change on the way. ``objects`` finds the declared class of each object, and
+   ``serializer_input`` the undeclared keys that a serializer may have written.
 4. ``handlers`` gives the model to a consumer that asks for it.
 5. ``inputs`` reads what clients send, with ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.
 6. ``private_names`` compares the rule ``per_user`` with the ``written_keys`` of the models.

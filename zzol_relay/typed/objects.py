@@ -5,17 +5,19 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from types import NoneType
 from typing import Any, NamedTuple
 
-from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.base.events.pydantic_models import is_model, is_model_class
 from zzol_relay.typed.shapes import Choice, Entries, Items, Quoted, Record, Reference, Serialized, Shape
 
 COLLECTIONS = (list, tuple, set, frozenset, deque)
 SCALARS = frozenset({str, int, float, bool, NoneType})
+UNKNOWN = object()
+"""Stands for the objects in an iterator. Writing the JSON has exhausted it."""
 
 
 class Match(NamedTuple):
@@ -28,53 +30,132 @@ class Match(NamedTuple):
     def is_instance(self) -> bool:
         return self.record.cls in type(self.value).__mro__
 
+    @property
+    def has_own_serializer(self) -> bool:
+        cls: type = type(self.value)
+        return cls is not self.record.cls and has_own_serializer(cls, self.record.cls)
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether it may write keys that the declared class does not."""
+        return self.has_own_serializer or bool(self.undeclared_keys())
+
     def undeclared_keys(self) -> set[str]:
         """The names and aliases of the object's fields that the declared class does not write."""
         record = self.record
         if type(self.value) is record.cls or not is_object(self.value):
             return set()
-        keys = excluded_keys(record, self.value)
-        if record.extra == "allow":
-            return keys
-        declared = {*record.slots, *(slot.name for slot in record.slots.values())}
-        return keys | (_keys_of(self.value) - declared)
+        return _undeclared(record, _aliases_by_name(self.value))
 
 
-def matches_in(shape: Shape | None, data: Any) -> Iterator[Match]:
-    """In a union, an object matches its nearest base class. Without one, it matches every member."""
-    left: list[tuple[list[Shape | None], Any]] = [([shape], data)]
+def undeclared_fields(record: Record, cls: type) -> set[str]:
+    """``Match.undeclared_keys`` for a class."""
+    return _undeclared(record, _aliases_of_class(cls))
+
+
+def _undeclared(record: Record, aliases: Mapping[str, str | None]) -> set[str]:
+    keys = _excluded(record, aliases)
+    if record.extra == "allow":
+        return keys
+    declared = {*record.slots, *(slot.name for slot in record.slots.values())}
+    return keys | (_keys_of(aliases) - declared)
+
+
+_Batch = tuple[list[Shape | None], list[Any]]
+"""Values, and the shapes that each of them may have."""
+
+
+def matches_in(shape: Shape | None, data: Any, max_consumed: int = 0) -> Iterator[Match]:
+    """In a union, an object matches its nearest base class. Without one, it matches every member.
+
+    It consumes up to ``max_consumed`` items of each iterator. Further items are ``UNKNOWN``.
+    """
+    left: list[_Batch] = [([shape], [data])]
     # It holds the values, because a computed field makes temporary ones, whose ids could be reused.
-    seen = {}
+    seen: dict[object, dict[int, Any]] = defaultdict(dict)
     while left:
-        shapes, value = left.pop()
+        shapes, batch = left.pop()
         forms = _forms(shapes)
-        identity = (id(value), *forms)
-        if not forms or identity in seen:
+        if not forms:
             continue
-        seen[identity] = value
-        if is_root_model(value):
-            left.append((shapes, value.root))
-        elif isinstance(value, COLLECTIONS):
-            arrays = [each.shapes for each in forms if isinstance(each, Items)]
-            for index, item in enumerate(value):
-                left.append(([each[min(index, len(each) - 1)] for each in arrays], item))
-        elif is_object(value) or isinstance(value, Mapping):
-            records = [each for each in forms if isinstance(each, Record)]
-            nearest = nearest_base(records, value)
-            for record in [nearest] if nearest else records:
-                yield Match(value, record)
-                left += _children(record, value)
-            if isinstance(value, Mapping):
-                inner: list[Shape | None] = [each.values for each in forms if isinstance(each, Entries)]
-                left += [(inner, each) for each in value.values()]
+        for values in _new_by_type(batch, seen[tuple(forms)]):
+            first = values[0]
+            if first is UNKNOWN:
+                yield from (Match(UNKNOWN, record) for record in records_in(*forms))
+            elif is_root_model(first):
+                left.append((shapes, [each.root for each in values]))
+            elif isinstance(first, COLLECTIONS):
+                left += _items_of(forms, values)
+            elif is_object(first) or isinstance(first, Mapping):
+                records = [each for each in forms if isinstance(each, Record)]
+                nearest = nearest_base(records, first)
+                for record in [nearest] if nearest else records:
+                    yield from map(Match, values, itertools.repeat(record))
+                    left += _children(record, values)
+                if isinstance(first, Mapping):
+                    inner: list[Shape | None] = [each.values for each in forms if isinstance(each, Entries)]
+                    left.append((inner, [value for each in values for value in each.values()]))
+            elif isinstance(first, Iterable) and not isinstance(first, str | bytes):
+                left += _items_of(forms, [_consumed(each, max_consumed) for each in values])
 
 
-def _children(record: Record, value: Any) -> Iterator[tuple[list[Shape | None], Any]]:
+def _new_by_type(values: list[Any], seen: dict[int, Any]) -> Iterable[list[Any]]:
+    by_type = defaultdict(list)
+    for value in values:
+        if id(value) not in seen:
+            seen[id(value)] = value
+            by_type[type(value)].append(value)
+    return by_type.values()
+
+
+def _consumed(iterable: Iterable[Any], limit: int) -> list[Any]:
+    # Pydantic validates the items only now, and the application's validators may raise anything.
+    with suppress(Exception):
+        if limit and len(items := list(itertools.islice(iterable, limit))) < limit:
+            return items
+    return [UNKNOWN]
+
+
+def _items_of(forms: list[Shape], collections: list[Any]) -> Iterator[_Batch]:
+    arrays = [each.shapes for each in forms if isinstance(each, Items)]
+    count = max(map(len, arrays), default=0)
+    for index in range(count):
+        stop = None if index == count - 1 else index + 1
+        items = [item for each in collections for item in itertools.islice(each, index, stop)]
+        yield [each[min(index, len(each) - 1)] for each in arrays], items
+
+
+def _children(record: Record, values: list[Any]) -> Iterator[_Batch]:
     for key, shape in record.nested.items():
-        yield [shape], field_value(record, value, key)
-    if is_model(value):
-        for extra in (value.model_extra or {}).values():
-            yield [record.extra_values], extra
+        yield [shape], [field_value(record, each, key) for each in values]
+    if record.extra_values is not None and is_model(values[0]):
+        yield [record.extra_values], [extra for each in values for extra in (each.model_extra or {}).values()]
+
+
+def records_in(*shapes: Shape) -> list[Record]:
+    """The records at any depth."""
+    found = _forms(shapes)
+    # The list grows during the loop.
+    for form in found:
+        inner: Iterable[Shape | None] = ()
+        match form:
+            case Record():
+                inner = [*form.nested.values(), form.extra_values]
+            case Items():
+                inner = form.shapes
+            case Entries():
+                inner = [form.values]
+        found.extend(each for each in _forms(inner) if each not in found)
+    return [each for each in found if isinstance(each, Record)]
+
+
+def subclasses_of(cls: type) -> Iterator[type]:
+    """Of a model or a dataclass, at any depth."""
+    if is_model_class(cls) or dataclasses.is_dataclass(cls):
+        subclasses: list[type] = type.__subclasses__(cls)
+        for each in subclasses:
+            yield each
+            yield from subclasses_of(each)
 
 
 def _forms(shapes: Iterable[Shape | None]) -> list[Shape]:
@@ -119,8 +200,12 @@ def excluded_keys(record: Record, value: Any) -> set[str]:
     """A row or a subclass may write an excluded field under an alias of its own."""
     if not record.excluded or not is_object(value):
         return record.excluded
-    aliases = {alias for name, alias in _aliases_by_name(value).items() if alias and name in record.excluded}
-    return record.excluded | (aliases - record.slots.keys())
+    return _excluded(record, _aliases_by_name(value))
+
+
+def _excluded(record: Record, aliases: Mapping[str, str | None]) -> set[str]:
+    keys = {alias for name in record.excluded if (alias := aliases.get(name))}
+    return record.excluded | (keys - record.slots.keys())
 
 
 def is_object(value: object) -> bool:
@@ -147,6 +232,28 @@ def is_written_as(value: Any, cls: type) -> bool:
 def model_serializers(cls: type) -> list[object]:
     decorators = getattr(cls, "__pydantic_decorators__", None)
     return [] if decorators is None else [each.func for each in decorators.model_serializers.values()]
+
+
+def _field_serializers(cls: type) -> list[Any]:
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    return [] if decorators is None else list(decorators.field_serializers.values())
+
+
+@functools.lru_cache(1024)
+def has_field_serializer(cls: type, name: str) -> bool:
+    """Such a method gets ``self``, so it can write the objects of other fields."""
+    return any({name, "*"} & {*each.info.fields} for each in _field_serializers(cls))
+
+
+@functools.lru_cache(1024)
+def has_own_serializer(cls: type, declared: type) -> bool:
+    """Whether it has a method that the declared class lacks, and that may write keys which are no fields."""
+    inherited = _writing_methods(declared)
+    return any(each not in inherited for each in _writing_methods(cls))
+
+
+def _writing_methods(cls: type) -> list[object]:
+    return model_serializers(cls) + [each.func for each in _field_serializers(cls)]
 
 
 @functools.lru_cache(1024)
@@ -193,7 +300,7 @@ def keys_of_objects(value: Any, declared: Collection[type]) -> Iterator[str]:
     seen = set()
     while left:
         value = left.pop()
-        if id(value) in seen:
+        if type(value) in SCALARS or id(value) in seen:
             continue
         seen.add(id(value))
         if isinstance(value, (*COLLECTIONS, Mapping)):
@@ -203,20 +310,28 @@ def keys_of_objects(value: Any, declared: Collection[type]) -> Iterator[str]:
         elif is_object(value):
             left += [stored_value(value, name, name) for name in _aliases_by_name(value)]
             if type(value) not in declared:
-                yield from _keys_of(value)
+                yield from _keys_of(_aliases_by_name(value))
 
 
-def _keys_of(value: Any) -> set[str]:
-    aliases = _aliases_by_name(value)
+def _keys_of(aliases: Mapping[str, str | None]) -> set[str]:
     return set(itertools.chain(aliases, filter(None, aliases.values())))
 
 
-def _aliases_by_name(value: Any) -> dict[str, str | None]:
-    cls = type(value)
+def _aliases_by_name(value: Any) -> Mapping[str, str | None]:
+    cls: type = type(value)
+    aliases = _aliases_of_complete_class(cls)
+    extras = value.model_extra if is_model(value) else None
+    return aliases | dict.fromkeys(extras) if extras else aliases
+
+
+def _aliases_of_class(cls: Any) -> dict[str, str | None]:
     aliases = {name: each.serialization_alias for name, each in getattr(cls, "__pydantic_fields__", {}).items()}
-    if is_model(value):
-        computed = {name: each.alias for name, each in cls.model_computed_fields.items()}
-        return aliases | computed | dict.fromkeys(value.model_extra or ())
+    if is_model_class(cls):
+        return aliases | {name: each.alias for name, each in cls.model_computed_fields.items()}
     if decorators := getattr(cls, "__pydantic_decorators__", None):
         aliases |= {name: each.info.alias for name, each in decorators.computed_fields.items()}
-    return {field.name: None for field in dataclasses.fields(value)} | aliases
+    return {field.name: None for field in dataclasses.fields(cls)} | aliases
+
+
+_aliases_of_complete_class = functools.lru_cache(1024)(_aliases_of_class)
+"""Only for a class with instances. Until then, Pydantic may not have generated its aliases."""

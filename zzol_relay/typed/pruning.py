@@ -9,11 +9,11 @@ What the data was made of decides. With ``User(name)`` declared:
 
 from __future__ import annotations
 
-import functools
 import itertools
 import sys
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from datetime import datetime
 from types import NoneType
 from typing import Any, NamedTuple
 
@@ -26,10 +26,12 @@ from zzol_relay.base.events.data import JsonText, encode_data
 from zzol_relay.base.events.pydantic_models import is_model
 from zzol_relay.typed.objects import (
     COLLECTIONS,
+    SCALARS,
     Match,
     classes_in,
     excluded_keys,
     field_value,
+    has_field_serializer,
     is_object,
     is_plain,
     is_root_model,
@@ -41,6 +43,7 @@ from zzol_relay.typed.objects import (
     shares_serializer,
     stored_value,
 )
+from zzol_relay.typed.serializer_input import SerializerInput
 from zzol_relay.typed.shapes import Choice, Entries, Items, Quoted, Record, Reference, Serialized, Shape, Shapes
 
 Key = tuple[str, str]
@@ -51,35 +54,13 @@ _WRITTEN_BY_HAND = (dict, *COLLECTIONS, NoneType, Mapping, JsonText, orjson.Frag
 _OBJECT = ord("{")
 _ARRAY = ord("[")
 _STRING = ord('"')
+_NULL = Raw(b"null")
+_WITHOUT_OBJECTS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 
 _decode_value = msgspec.json.Decoder(Raw).decode
 _decode_object = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_array = msgspec.json.Decoder(list[Raw]).decode
 _encode = msgspec.json.Encoder().encode
-
-
-class _SerializerInput:
-    """The objects that a serializer was given. It may have reordered them, so their positions are unknown."""
-
-    def __init__(self, matches: list[Match]) -> None:
-        self.matches = matches
-        self.undeclared_keys: set[str] = set()
-        self.extended_classes: set[type] = set()
-        """The declared classes of which it got a subclass with undeclared keys."""
-        for match in matches:
-            keys = match.undeclared_keys()
-            self.undeclared_keys |= keys
-            if keys and match.is_instance:
-                self.extended_classes.add(match.record.cls)
-
-    @functools.cached_property
-    def by_json(self) -> dict[bytes, Any]:
-        found = {}
-        # Of two objects with the same JSON, the one with undeclared keys wins.
-        for match in sorted(self.matches, key=lambda each: len(each.undeclared_keys())):
-            with suppress(InvalidEventError):
-                found[encode_data(match.value, sys.maxsize)] = match.value
-        return found
 
 
 class _Mode(NamedTuple):
@@ -89,10 +70,10 @@ class _Mode(NamedTuple):
     """It lies in an object, or in a model with ``extra="forbid"``."""
     is_own: bool = False
     """The declared class has written it, so its serializers have run."""
-    foreign: frozenset[str] | None = None
-    """A serializer has written it, and may have made keys of its own. Only these are fields of undeclared classes."""
-    given: _SerializerInput | None = None
-    """The input of the outermost such serializer."""
+    given: SerializerInput | None = None
+    """The input of the outermost serializer that has written it. That may have made keys of its own."""
+    holder: Match | None = None
+    """The ``self`` of its field serializer."""
     in_row: bool = False
     """The nearest object around it is not an instance of its declared class."""
 
@@ -103,7 +84,9 @@ class Pruning:
     def __init__(self, shapes: Shapes, spared: Iterable[Key] = ()) -> None:
         self._shapes = shapes
         self._spared = frozenset(spared)
-        self.removed: dict[Key, None] = {}
+        self.removed: Counter[Key] = Counter()
+        self.ambiguous: dict[tuple[str, bytes], Key] = {}
+        """The removed keys that a serializer may have made of public fields, by name and the JSON of their object."""
         self.sent: dict[Key, None] = {}
         """The undeclared keys that stay."""
         self.with_objects: set[tuple[Key, bytes]] = set()
@@ -117,6 +100,34 @@ class Pruning:
         """``text`` is the JSON of ``data``."""
         pruned = self._value(self._shapes.root, data, _decode_value(text), _Mode())
         return text if pruned is None else bytes(pruned)
+
+    def restored(self, text: bytes, pruned: bytes, public: bytes) -> bytes:
+        """Put back each ambiguous key that ``public`` has in the same position, with the same value."""
+        restored = self._restored(_decode_value(text), _decode_value(pruned), _decode_value(public))
+        self.removed = Counter({key: count for key, count in self.removed.items() if count})
+        return bytes(restored)
+
+    def _restored(self, text: Raw, pruned: Raw, public: Raw) -> Raw:
+        opening = memoryview(text)[0]
+        if text == pruned or opening != memoryview(public)[0] or opening not in (_OBJECT, _ARRAY):
+            return pruned
+        if opening == _ARRAY:
+            items = _decode_array(pruned)
+            restored = list(map(self._restored, _decode_array(text), items, _decode_array(public)))
+            return Raw(_encode(restored + items[len(restored) :]))
+        kept = _decode_object(pruned)
+        public_values = _decode_object(public)
+        whole = bytes(text)
+        values = {}
+        for key, value in _decode_object(text).items():
+            if key in kept:
+                values[key] = self._restored(value, kept[key], public_values.get(key, _NULL))
+            elif key in public_values and (removed := self.ambiguous.get((key, whole))):
+                if _is_part_of(public_values[key], value):
+                    values[key] = public_values[key]
+                if public_values[key] == value:
+                    self.removed[removed] -= 1
+        return Raw(_encode(values))
 
     def _value(self, shape: Shape | None, original: Any, text: Raw, mode: _Mode) -> Raw | None:
         """The pruned JSON, or None if it stays as it is. ``original`` is None where it is not known."""
@@ -146,7 +157,7 @@ class Pruning:
             case Quoted() if opening == _STRING:
                 return self._quoted(shape, original, text, mode)
             case Serialized() | Quoted():
-                return self._value(shape.inner, original, text, mode)
+                return self._value(shape.inner, original, text, mode._replace(holder=None))
         return self._in_unknown_form(text, mode)
 
     def _record(self, record: Record, original: Any, text: Raw, mode: _Mode) -> Raw | None:
@@ -163,10 +174,11 @@ class Pruning:
             if slot is not None and key not in excluded:
                 if slot.shape is None:
                     continue
-                pruned = self._value(slot.shape, field_value(record, original, key), value, mode)
+                in_field = _in_field(record, original, slot.name, mode)
+                pruned = self._value(slot.shape, field_value(record, original, key), value, in_field)
             elif is_unknown and record.extra == "allow":
                 pruned = self._value(record.extra_values, stored_value(original, key, key), value, mode)
-            elif mode.foreign is not None and key not in mode.foreign:
+            elif mode.given is not None and not mode.given.may_be_private(key, record):
                 pruned = self._in_unknown_form(value, mode)
             elif is_unknown and self._is_added_by_model_dump(key, record, original):
                 pruned = self._in_unknown_form(value, self._in_serializer(record, original, mode))
@@ -178,7 +190,16 @@ class Pruning:
                     changes[key] = None
             if pruned is not None:
                 changes[key] = pruned
+        self._note_ambiguous(record, text, changes, mode)
         return self._without_removed(values, changes)
+
+    def _note_ambiguous(self, record: Record | None, text: Raw, changes: Mapping[str, Raw | None], mode: _Mode) -> None:
+        if mode.given is None or not changes:
+            return
+        whole = bytes(text)
+        for key, change in changes.items():
+            if change is None and not mode.given.is_private(key, whole, record):
+                self.ambiguous[key, whole] = (record.cls.__name__ if record else "", key)
 
     def _in_record(self, record: Record, original: Any, keys: Collection[str], mode: _Mode) -> _Mode:
         if is_object(original):
@@ -222,7 +243,10 @@ class Pruning:
         if _OBJECT in (text := bytes(value)):
             self.with_objects.add((key, text))
         removes = mode.removes and key not in self._spared
-        (self.removed if removes else self.sent)[key] = None
+        if removes:
+            self.removed[key] += 1
+        else:
+            self.sent[key] = None
         return removes
 
     def _items(self, items: Items, original: Any, text: Raw, mode: _Mode) -> Raw | None:
@@ -256,16 +280,19 @@ class Pruning:
         if mode.given is not None:
             # The input of the outer serializer includes this one's.
             return mode
-        given = _SerializerInput(list(matches_in(shape, original)))
+        matches = matches_in(shape, original)
+        if (holder := mode.holder) is not None:
+            matches = (each for each in matches_in(holder.record, holder.value) if each.value is not holder.value)
         # An object in a field of the type Any has no declared class to compare it with.
         declared = {key for record in self._shapes.records for key in record.slots}
         declared_nowhere = set(keys_of_objects(original, self._shapes.classes)) - declared
-        return mode._replace(foreign=frozenset(given.undeclared_keys | declared_nowhere), given=given)
+        return mode._replace(given=SerializerInput(matches, declared_nowhere))
 
     def _in_unknown_form(self, text: Raw, mode: _Mode) -> Raw | None:
         """A serializer may have put a subclass anywhere in what it has made."""
         opening = memoryview(text)[0]
-        if not mode.foreign or opening not in (_OBJECT, _ARRAY):
+        given = mode.given
+        if given is None or not (given.undeclared_keys or given.has_unknown_keys) or opening not in (_OBJECT, _ARRAY):
             return None
         if opening == _ARRAY:
             items = _decode_array(text)
@@ -273,10 +300,11 @@ class Pruning:
         values = _decode_object(text)
         changes: dict[str, Raw | None] = {}
         for key, value in values.items():
-            if key in mode.foreign and self._removes(("", key), value, mode):
+            if given.may_be_private(key) and self._removes(("", key), value, mode):
                 changes[key] = None
             elif (pruned := self._in_unknown_form(value, mode)) is not None:
                 changes[key] = pruned
+        self._note_ambiguous(None, text, changes, mode)
         return self._without_removed(values, changes)
 
 
@@ -331,14 +359,43 @@ def is_declared_dict(root: Shape | None, data: object) -> bool:
                 left.append((item, list(itertools.chain(*values))))
             case Entries() if types == {dict}:
                 left.append((shape.values, [value for each in values for value in each.values()]))
+            case Choice() if (by_member := _by_member(shape, values)) is not None:
+                left += by_member.items()
             case _:
                 return False
     return True
 
 
+def _by_member(choice: Choice, values: list[Any]) -> dict[Shape | None, list[Any]] | None:
+    """The collections among ``values``, by the member that a reader takes. None if they contain an object."""
+    by_member = defaultdict(list)
+    for value in values:
+        if type(value) in SCALARS:
+            continue
+        try:
+            text = orjson.dumps(value, datetime.isoformat, _WITHOUT_OBJECTS)
+        except orjson.JSONEncodeError:
+            return None
+        by_member[_member_for_reader(choice, Raw(text))].append(value)
+    return by_member
+
+
 def values_like(mapping: Mapping[Any, Any], other: Mapping[Any, Any]) -> Collection[Any]:
     """Its values in the order of the other's keys. By position if the keys differ, as a number and its text do."""
     return [mapping[key] for key in other] if mapping.keys() == other.keys() else mapping.values()
+
+
+def _is_part_of(part: Raw, whole: Raw) -> bool:
+    """Whether they are equal, except for keys that only ``whole`` has."""
+    openings = {memoryview(part)[0], memoryview(whole)[0]}
+    if openings == {_OBJECT}:
+        values = _decode_object(whole)
+        return all(key in values and _is_part_of(each, values[key]) for key, each in _decode_object(part).items())
+    if openings == {_ARRAY}:
+        items = _decode_array(part)
+        others = _decode_array(whole)
+        return len(items) == len(others) and all(map(_is_part_of, items, others))
+    return part == whole
 
 
 def _aligned(originals: Any, count: int) -> Iterable[Any]:
@@ -356,6 +413,10 @@ def _changed_items(values: list[Raw], pruned: list[Raw | None]) -> Raw | None:
     if all(each is None for each in pruned):
         return None
     return Raw(_encode([value if new is None else new for value, new in zip(values, pruned, strict=True)]))
+
+
+def _in_field(record: Record, holder: Any, name: str, mode: _Mode) -> _Mode:
+    return mode._replace(holder=Match(holder, record)) if has_field_serializer(record.cls, name) else mode
 
 
 def _records_among(shape: Shape | None, seen: frozenset[int] = frozenset()) -> Iterator[Record]:
@@ -384,7 +445,7 @@ def _resolved(shape: Shape | None, original: Any, text: Raw, mode: _Mode) -> Sha
     return shape
 
 
-def _member_in_serializer(choice: Choice, given: _SerializerInput, text: Raw) -> Shape | None:
+def _member_in_serializer(choice: Choice, given: SerializerInput, text: Raw) -> Shape | None:
     """JSON that may be that of a subclass is pruned as its base class, unless it is exactly that of another object."""
     if member := _member_of_class(choice, given.by_json.get(bytes(text))):
         return member
@@ -397,7 +458,7 @@ def _member_in_serializer(choice: Choice, given: _SerializerInput, text: Raw) ->
 def _member_of_contents(choice: Choice, original: Any, text: Raw) -> Shape | None:
     """For ``list[User] | list[Admin]``, where a reader may take subclasses of ``User`` for admins."""
     member = _member_for_reader(choice, text)
-    if not choice.choose_alone or member is None or all(_are_instances(member, original)):
+    if not choice.choose_alone or member is None or is_plain(original) or all(_are_instances(member, original)):
         return member
     for candidate in _fitting_members(choice, text):
         if set(_are_instances(candidate, original)) == {True}:

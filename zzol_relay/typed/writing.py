@@ -13,7 +13,7 @@ from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.data import EncodedData, decode_data, encode_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.objects import is_plain, keys_of_objects, matches_in
+from zzol_relay.typed.objects import UNKNOWN, is_plain, keys_of_objects, matches_in
 from zzol_relay.typed.pruning import Doubling, Key, Pruning, is_declared_dict
 from zzol_relay.typed.read_back import changes_in, is_same_model
 
@@ -33,12 +33,20 @@ It is a prime, so that events that alternate are all sampled.
 """
 
 
-class PrunedDict(dict[str, Any]):
+class _Pruned:
     """Data that ``writer`` has pruned to ``text``. It passes a second check, although its model cannot read it."""
 
     text: bytes
     writer: tuple[str, str]
     """The stream and the type."""
+
+
+class _PrunedDict(_Pruned, dict[str, Any]):
+    pass
+
+
+class _PrunedList(_Pruned, list[Any]):
+    pass
 
 
 class TypeWriter:
@@ -63,8 +71,9 @@ class TypeWriter:
         for cls, record in {each.cls: each for each in self._shapes.records}.items():
             for name in record.required_excluded:
                 _log.warning(
-                    "a declared model requires an excluded field. The field is removed from rows and subclasses, so"
-                    " typed handlers cannot read these events. Give it a default, or remove it from the model",
+                    "a declared model requires an excluded field. The field is removed from rows and subclasses, and"
+                    ' from dicts with extra="forbid", so typed handlers cannot read these events. Give it a default,'
+                    " or remove it from the model",
                     extra=self._where | {"field": f"{cls.__name__}.{name}"},
                 )
             for name in record.unused_aliases:
@@ -78,7 +87,7 @@ class TypeWriter:
         """The JSON to send for ``data``, whose own is ``text``. Raises ``InvalidEventError`` if that does not fit."""
         if type(data) is EncodedData:
             data = data.made_of
-        if type(data) is PrunedDict and data.text == text and data.writer == self._name:
+        if isinstance(data, _Pruned) and data.text == text and data.writer == self._name:
             return text
         read = self._data_type.read(text)
         if self._has_only_declared_keys(data, text, read):
@@ -91,6 +100,8 @@ class TypeWriter:
             pruning = Pruning(self._shapes, added)
             pruned = pruning.of(data, text)
             pruning.sent = {key: None for key in pruning.sent if key not in added}
+        if pruning.ambiguous and (public := self._public_json(pruned)):
+            pruned = pruning.restored(text, pruned, public)
         if pruning.removed:
             read_as_sent = self._read_or_not(pruned)
             if read_as_sent is _UNREADABLE:
@@ -108,9 +119,9 @@ class TypeWriter:
     def decoded(self, pruned: bytes) -> Any:
         """The result of ``write`` as plain data that can be written again."""
         data = decode_data(pruned)
-        if not isinstance(data, dict) or self._read_or_not(pruned) is not _UNREADABLE:
+        if not isinstance(data, dict | list) or self._read_or_not(pruned) is not _UNREADABLE:
             return data
-        marked = PrunedDict(data)
+        marked = _PrunedDict(data) if isinstance(data, dict) else _PrunedList(data)
         marked.text = encode_data(data, sys.maxsize)
         marked.writer = self._name
         return marked
@@ -126,15 +137,34 @@ class TypeWriter:
         if shapes.has_choices and not is_same_model(data, read):
             return False
         # A validator may have built the subclass again, and a serializer may write it whole.
-        if shapes.has_serializers and self._has_undeclared_objects(data):
+        if shapes.has_serializers and self._has_undeclared_objects(data, text):
             return False
         try:
             return self._data_type.adapter.serializer.to_json(read, warnings="error") == text
         except Exception:
             return False
 
-    def _has_undeclared_objects(self, data: object) -> bool:
-        return any(keys_of_objects(data, self._shapes.classes)) or bool(self._undeclared_keys(data))
+    def _has_undeclared_objects(self, data: object, text: bytes) -> bool:
+        """The iterators in ``data`` are exhausted, so those that the model reads from ``text`` stand for them."""
+        if any(keys_of_objects(data, self._shapes.classes)):
+            return True
+        matches = list(matches_in(self._shapes.root, data))
+        if any(each.is_extended for each in matches):
+            return True
+        return any(each.value is UNKNOWN for each in matches) and self._builds_undeclared_objects(text)
+
+    def _builds_undeclared_objects(self, text: bytes) -> bool:
+        """A validator, a default or a computed field may do that."""
+        matches = matches_in(self._shapes.root, self._read_or_not(text), max_consumed=len(text))
+        return any(each.value is UNKNOWN or each.is_extended for each in matches)
+
+    def _public_json(self, pruned: bytes) -> bytes | None:
+        """What the declared classes write when they have only the pruned data, so no removed value can reach it."""
+        # The application's validators and serializers may raise anything.
+        with suppress(Exception):
+            if not self._builds_undeclared_objects(pruned):
+                return encode_data(self._data_type.read(pruned), sys.maxsize)
+        return None
 
     def _undeclared_keys(self, data: object) -> set[str]:
         return {key for match in matches_in(self._shapes.root, data) for key in match.undeclared_keys()}
@@ -158,7 +188,8 @@ class TypeWriter:
         that either, the keys that it needs count as declared, unless they are excluded, or the fields of a subclass.
         """
         is_misread = self._is_read_as_other_member(data, read)
-        if not is_misread and (rewritten := self._own_json(read)):
+        # It is read again, because a field that is an Iterable can be written only once.
+        if not is_misread and (rewritten := self._own_json(self._read_or_not(text))):
             pruning.bypassed.clear()
             return pruning, rewritten
         needed = set(pruning.removed)
@@ -192,7 +223,7 @@ class TypeWriter:
         instances = [each for each in matches_in(root, data) if each.is_instance]
         given = Counter(each.record.cls for each in instances)
         missing = given - Counter(each.record.cls for each in matches_in(root, read))
-        return any(each.record.cls in missing and each.undeclared_keys() for each in instances)
+        return any(each.record.cls in missing and each.is_extended for each in instances)
 
     def _with_lost_values(
         self, data: object, text: bytes, read: Any, read_as_sent: Any, removed: Collection[Key]
@@ -201,7 +232,7 @@ class TypeWriter:
         if is_same_model(read, read_as_sent):
             return None
         # With User | Admin, it was the further fields of a subclass of User that made it an Admin.
-        if self._shapes.has_choices and self._has_undeclared_objects(data):
+        if self._shapes.has_choices and self._has_undeclared_objects(data, text):
             return None
         given = self._given_values(read)
         if given == self._given_values(read_as_sent):
