@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 _log = get_logger("zzol_relay.metrics")
 
+_MULTIPROCESS_VARIABLES = ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir")
+"""prometheus-client accepts both. Its multiprocess mode ignores custom collectors."""
+
 Values = dict[tuple[str, Labels], float]
 _Histograms = dict[tuple[str, Labels], tuple[list[tuple[str, float]], float]]
 
@@ -61,6 +64,11 @@ class Metrics:
                 "this registry already has the metrics of a relay: give each Metrics its own registry"
                 " (registry=CollectorRegistry()), or close() the earlier one"
             ) from None
+        if registry is None and any(name in os.environ for name in _MULTIPROCESS_VARIABLES):
+            _log.warning(
+                "PROMETHEUS_MULTIPROC_DIR is set, and a multiprocess endpoint has none of the relay's metrics;"
+                " scrape /metrics on each process's own port: see serve_probes() or --probe-port"
+            )
 
     def attach(self, relay: Relay) -> Metrics:
         """Observe ``relay`` and read its backlog and its readers at each scrape. Returns itself."""
