@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from zzol_relay.base.errors import ConfigurationError, RejectedError, RetryLater
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.reporting.error_report import report_error
+from zzol_relay.base.untraced import in_untraced_block
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from zzol_relay.base.redis.entry import Entry
 
-__all__ = ["context_of", "traced", "with_traceparent"]
+__all__ = ["context_of", "is_internal_call", "traced", "with_traceparent"]
 
 _PARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}\Z")
 _handled_parent: ContextVar[str | None] = ContextVar("zzol_relay_handled_parent", default=None)
@@ -65,6 +66,15 @@ def context_of(entry_fields: Mapping[Any, Any] | Entry | Event) -> Context:
     if not _PARENT.match(parent):
         return get_current()
     return TraceContextTextMapPropagator().extract({"traceparent": parent}, get_current())
+
+
+def is_internal_call() -> bool:
+    """Whether this thread or task is in one of the relay's own queries or Redis commands, such as a poll.
+
+    Call it in a sampler or a trace filter. It is false in handlers, callbacks and observers. It needs neither the extra
+    ``otel`` nor the setting ``tracing``.
+    """
+    return in_untraced_block()
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import rest_after
 from zzol_relay.base.settings import DEFAULT_WAKE_INTERVAL, Settings
 from zzol_relay.base.telemetry import BinlogChanged, Observer
+from zzol_relay.base.untraced import untraced
 from zzol_relay.outbox.holds import Holds
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.sql.binlog import BinlogReader
@@ -131,7 +132,8 @@ class Waker:
             return
         self._has_polled.clear()
         started = time.monotonic()
-        rows, scheduled = self._query.due(self._holds.shared())
+        with untraced():
+            rows, scheduled = self._query.due(self._holds.shared())
         # During a dump, queries can get slow. One slow answer alone means nothing.
         self._durations.append(time.monotonic() - started)
         rest = rest_after(min(self._durations), _SHARE, longest=_LONGEST_REST)

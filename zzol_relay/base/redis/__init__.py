@@ -7,7 +7,7 @@
    on purpose.
 5. ``scripts``: reads a Lua script, and what it includes: ``formats.lua``, ``entry_ids.lua``, ``entry_states.lua`` or
    ``channel_state.lua``.
-6. ``connections``: the connections, and what errors mean.
+6. ``connections``: the connections, and what errors mean. ``untraced_client`` keeps their commands out of traces.
 
 Only commands of Redis 7.0 are used, here and in all features. So the same code runs on every supported Redis and
 Valkey.

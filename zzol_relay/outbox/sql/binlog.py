@@ -18,6 +18,7 @@ from sqlalchemy.exc import OperationalError
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.tables import PROCEDURE_TOKEN
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.untraced import untraced
 
 _HEARTBEAT_NS = 250_000_000
 _SILENCE = 3.0
@@ -41,7 +42,8 @@ class BinlogReader:
         """Wait for the next entry or heartbeat, and say if it is an event. If this raises, call ``close``."""
         try:
             if self._connection is None:
-                self._open()
+                with untraced():
+                    self._open()
             packet: bytes = self._connection._read_packet().get_all_data()
             if packet[0] != 0:
                 raise pymysql.OperationalError(ER.SERVER_SHUTDOWN, "MySQL has ended the binary log")

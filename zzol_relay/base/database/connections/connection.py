@@ -43,12 +43,14 @@ from zzol_relay.base.database.connections.sockets import close_inherited, open_p
 from zzol_relay.base.database.connections.url import read_url
 from zzol_relay.base.database.dialect import SQLITE_FUNCTIONS, utc_now
 from zzol_relay.base.database.early_tables import CONVERT_FIRST, has_early_tables
+from zzol_relay.base.database.sqlalchemy_versions import connect_arguments
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import DeadlockRetried, Observer
+from zzol_relay.base.untraced import untraced
 
 _log = get_logger("zzol_relay.database")
 
@@ -186,7 +188,7 @@ class Database:
             return self.engine.connect()
 
     def _transact(self, work: Callable[[Connection], T], *, autocommit: bool) -> T:
-        with self.silence.asking(), self._connect(autocommit=autocommit) as connection:
+        with untraced(), self.silence.asking(), self._connect(autocommit=autocommit) as connection:
             with connection.begin():
                 result = work(connection)
             if not connection.invalidated:
@@ -228,7 +230,7 @@ class Database:
         return SchemaError(f"the relay's tables are not in {mask_url(str(url))}; run 'zzol-relay migrate'")
 
     def _is_early(self) -> bool:
-        with suppress(SQLAlchemyError), self.engine.connect() as connection:
+        with untraced(), suppress(SQLAlchemyError), self.engine.connect() as connection:
             return has_early_tables(connection, self.tables.prefix, self.tables.metadata.schema)
         return False
 
@@ -322,12 +324,11 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
                 " synchronous engine on the same database"
             )
         return lambda entry: engine.pool._invoke_creator(entry)
-    # SQLAlchemy keeps the connect arguments only in the closure of its creator.
-    kept = inspect.getclosurevars(engine.pool._creator).nonlocals
+    engine_arguments, engine_keywords = connect_arguments(engine)
 
     def connect(entry: Any) -> Any:
-        arguments = list(kept["cargs_tup"])
-        keywords = dict(kept["cparams"])
+        arguments = list(engine_arguments)
+        keywords = dict(engine_keywords)
         # A listener may set a new password for each connection, or open the connection itself.
         for listener in dialect.dispatch.do_connect:
             connection = listener(dialect, entry, arguments, keywords)
