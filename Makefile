@@ -25,6 +25,10 @@ SERVE_READY := $(VENV)/.ready-serve
 TEST_READY := $(VENV)/.ready-test
 DEV_READY := $(VENV)/.ready-dev
 DOCS_READY := $(VENV)/.ready-docs
+OLDEST_VENV := .venv-oldest
+OLDEST_READY := $(OLDEST_VENV)/.ready-oldest
+OLDEST_PY := $(OLDEST_VENV)/bin/python
+OLDEST_UV := UV_PYTHON=$(OLDEST_PY) $(OLDEST_VENV)/bin/uv --quiet
 
 # tests/support/selection.py divides the tests into two parts, orders the files, and chooses the number of processes.
 TEST_PROCESSES ?= auto
@@ -40,6 +44,15 @@ QUICK_TESTS := tests/base/events tests/base/background $(patsubst %,tests/%.py, 
 	package/test_design_notes package/test_public_api \
 	base/redis/test_entry base/redis/test_keys subscriptions/test_seen_events upgrades/test_surface \
 	outbox/test_recording outbox/test_poller outbox/test_publish_script consumers/test_consumers hub/test_commands)
+# The main paths, and the code that depends most on the version of a library.
+OLDEST_TESTS := $(patsubst %,tests/%.py, \
+	base/database/test_derived_pool base/redis/test_redis_py base/redis/test_redis_py_versions base/redis/test_redis_tls \
+	base/redis/test_redis_urls cli/test_usage consumers/test_consumers consumers/test_sharing hub/test_commands \
+	outbox/test_async_commits outbox/test_poller outbox/test_recording outbox/test_routed_sessions)
+# Old versions of one package may warn of new versions of another.
+OLDEST_OPTIONS = -W ignore::DeprecationWarning $(PYTEST_ARGS)
+# The major versions between the oldest and the one in constraints.txt.
+REDIS_PY_VERSIONS := 6.0.0 7.0.0
 CHECK_WHEN_IDLE := nice -n 19 $(MAKE) --no-print-directory check
 BENCH_ARGS ?= --quick
 
@@ -99,13 +112,21 @@ coverage: $(DEV_READY) ## Run all tests and print which lines they do not reach;
 	$(PY) $(PYTEST) --cov --cov-branch --cov-report=term $(PYTEST_ARGS)
 
 .PHONY: test-oldest
-test-oldest: ## Run all tests with the oldest dependencies that pyproject.toml allows
-	@mkdir -p .venv-oldest
-	@$(PYTHON) tests/support/oldest.py >.venv-oldest/constraints.txt
-	@$(MAKE) --no-print-directory VENV=.venv-oldest CONSTRAINTS=.venv-oldest/constraints.txt .venv-oldest/.ready-dev
-	@VENV=.venv-oldest loadtest/harness/prepare.sh
-	@# Old versions of one package may warn of new versions of another.
-	.venv-oldest/bin/python $(PYTEST) -W ignore::DeprecationWarning $(PYTEST_ARGS)
+test-oldest: $(OLDEST_READY) ## Run all tests with the oldest dependencies that pyproject.toml allows
+	@VENV=$(OLDEST_VENV) loadtest/harness/prepare.sh
+	@# Earlier releases need newer versions of these. See tests/support/releases.py.
+	$(OLDEST_UV) pip install --no-deps --target $(OLDEST_VENV)/for-releases -c constraints.txt alembic redis SQLAlchemy typer
+	$(OLDEST_PY) $(PYTEST) $(OLDEST_OPTIONS)
+
+.PHONY: quick-oldest
+quick-oldest: $(OLDEST_READY) ## Test the main paths with the oldest dependencies, and the errors of each older redis-py
+	@VENV=$(OLDEST_VENV) loadtest/harness/prepare.sh basic
+	$(OLDEST_PY) $(PYTEST) -q -m 'not variant and not timed' --hypothesis-profile quick $(OLDEST_TESTS) $(OLDEST_OPTIONS)
+	for version in $(REDIS_PY_VERSIONS); do \
+		target=$(abspath $(OLDEST_VENV))/redis-$$version; \
+		$(OLDEST_UV) pip install --no-deps --target "$$target" redis==$$version; \
+		PYTHONPATH=$$target $(OLDEST_PY) -m pytest -q tests/base/redis/test_redis_py_versions.py $(OLDEST_OPTIONS); \
+	done
 
 .PHONY: lint
 lint: $(DEV_READY)
@@ -180,6 +201,16 @@ $(TEST_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 $(DEV_READY): $(PY) pyproject.toml zzol_relay/version.py $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[dev]'
 	@touch $@ $(TEST_READY) $(DEMO_READY) $(SERVE_READY) $(DOCS_READY)
+
+# uv keeps the versions in its output file where it can. So the test tools stay those of constraints.txt.
+$(OLDEST_READY): pyproject.toml constraints.txt zzol_relay/version.py tests/support/oldest.py
+	@$(MAKE) --no-print-directory VENV=$(OLDEST_VENV) $(OLDEST_PY)
+	$(OLDEST_PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
+	$(OLDEST_PY) tests/support/oldest.py >$(OLDEST_VENV)/oldest.txt
+	cp constraints.txt $(OLDEST_VENV)/requirements.txt
+	$(OLDEST_UV) pip compile pyproject.toml --extra dev -c $(OLDEST_VENV)/oldest.txt -o $(OLDEST_VENV)/requirements.txt
+	$(OLDEST_UV) pip install -r $(OLDEST_VENV)/requirements.txt -e .
+	@touch $@
 
 $(DOCS_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[docs]'

@@ -13,6 +13,8 @@ ROOT = Path(__file__).resolve().parents[2]
 LISTS = ROOT / "tests" / "released"
 COMPILED = ROOT / "build" / "releases"
 COMMITS = sorted(path.stem for path in LISTS.glob("*.txt"))
+NEWER_DEPENDENCIES = Path(sys.prefix) / "for-releases"
+"""Earlier releases cannot run with the oldest dependencies of this one. ``make test-oldest`` installs theirs here."""
 
 
 def check_out(commit: str, directory: Path) -> bool:
@@ -26,7 +28,13 @@ def check_out(commit: str, directory: Path) -> bool:
         compiled = COMPILED / commit / package.relative_to(directory) / "__pycache__"
         compiled.mkdir(parents=True, exist_ok=True)
         (package / "__pycache__").symlink_to(compiled)
+    link_dependencies(directory)
     return True
+
+
+def link_dependencies(directory: Path) -> None:
+    for package in NEWER_DEPENDENCIES.glob("*"):
+        (directory / package.name).symlink_to(package)
 
 
 def add_list(revision: str) -> Path:

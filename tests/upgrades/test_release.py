@@ -16,6 +16,7 @@ from sqlalchemy import Engine, inspect, text
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.procedures import commit_one
 from tests.support.processes import ROOT, Child
+from tests.support.releases import link_dependencies
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Stream, migrate, sql_api
@@ -45,6 +46,7 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     # fmt: on
     (wheel,) = home.glob("*.whl")
     zipfile.ZipFile(wheel).extractall(home / "package")
+    link_dependencies(home / "package")
     return home / "package"
 
 

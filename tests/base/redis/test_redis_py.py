@@ -39,9 +39,8 @@ def test_redis_py_connections_have_the_attributes_that_we_read(url, names):
     assert not missing, f"redis-py {redis.__version__}: a {url} connection has no {missing}; adapt Connector.open"
 
 
-def test_redis_py_errors_carry_their_code():
+def test_redis_py_can_keep_a_connection_after_an_error():
     assert "disconnect_on_error" in inspect.signature(redis.Connection.read_response).parameters
-    assert ResponseError("text", status_code="NOSCRIPT").status_code == "NOSCRIPT"
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from redis.exceptions import OutOfMemoryError, RedisError
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe, error_code
+from zzol_relay.base.redis.connections.redis_py_versions import get_connection
 from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.base.settings import Settings
 
@@ -123,7 +124,7 @@ def _key_of(command: Command) -> str:
 
 
 def _exchange(client: redis.Redis, commands: Sequence[Command]) -> list[Any]:
-    connection: Any = client.connection_pool.get_connection()
+    connection: Any = get_connection(client.connection_pool)
     try:
         connection.send_packed_command(connection.pack_commands(commands))
         return [connection.read_response(disable_decoding=True) for _ in commands]

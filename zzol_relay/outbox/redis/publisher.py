@@ -23,6 +23,7 @@ from zzol_relay.base.events.event_defaults import complete
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_outage
+from zzol_relay.base.redis.connections.redis_py_versions import get_connection
 from zzol_relay.base.redis.connections.sync_client import OpenConnections, exchange
 from zzol_relay.base.redis.epochs import EpochCause, epoch_command, loss_reason
 from zzol_relay.base.redis.formats import REFUSED, format_command
@@ -104,7 +105,7 @@ class OutboxPublisher:
         keys = self._known_keys(stream_keys)
         try:
             for client, indexes in self.servers.split(keys):
-                connection = client.connection_pool.get_connection()
+                connection = get_connection(client.connection_pool)
                 try:
                     self._read_epochs(connection, [keys[index] for index in indexes])
                 finally:

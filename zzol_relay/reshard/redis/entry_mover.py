@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.connections.redis_py_versions import get_connection
 from zzol_relay.base.redis.fences import broker_errors
 from zzol_relay.base.redis.formats import check_format
 from zzol_relay.base.redis.keys import ShardKeys
@@ -92,7 +93,7 @@ class EntryMover:
     def _page(self, key: str, until: str, count: int) -> Any:
         """As bytes, because other programs may write anything."""
         pool = self._servers.of(key).connection_pool
-        connection = pool.get_connection()
+        connection = get_connection(pool)
         try:
             connection.send_command("XRANGE", key, f"({self._read_to[key]}", until, "COUNT", count)
             return connection.read_response(disable_decoding=True)

@@ -5,4 +5,5 @@
 3. ``sync_client``: connections for threads. ``cluster`` chooses the one for a key.
 4. ``async_client``: connections for asyncio. ``node_clients`` keeps one for each server.
 5. ``sentinel`` and ``failovers``: finding the primary again.
+6. ``redis_py_versions``: the differences between versions of redis-py.
 """

@@ -24,8 +24,9 @@ from zzol_relay.base.redis.connections.cluster import ClusterNodes
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved, is_outage
 from zzol_relay.base.redis.connections.failovers import FailoverWatch
 from zzol_relay.base.redis.connections.lookups import connect_to
+from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import Primary, primary_of
-from zzol_relay.base.redis.connections.url import Address, convert_tls_version, read_url
+from zzol_relay.base.redis.connections.url import Address, read_url
 from zzol_relay.base.redis.formats import REFUSED, UnknownFormatError
 
 Command = tuple[Any, ...]
@@ -62,7 +63,7 @@ class Connector:
             self._locate = locate
         # redis-py reads the URL, so that it means the same here as for the clients of ``sync_client``.
         self._pool = redis.asyncio.ConnectionPool.from_url(parts.node())
-        convert_tls_version(self._pool.connection_kwargs)
+        normalize_tls_options(self._pool)
 
     async def open(self) -> Connection:
         """Connect and log in. Raises ``OSError`` (also on timeout) or ``RedisError``."""

@@ -24,7 +24,9 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.retry import Retry
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.redis.connections.url import Login, RedisUrl, convert_tls_version
+from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
+from zzol_relay.base.redis.connections.url import Login, RedisUrl
+from zzol_relay.base.redis.untraced_client import UntracedRedis
 
 _log = get_logger("zzol_relay.streams")
 
@@ -104,10 +106,10 @@ class Primary:
 
     def _ask_as(self, login: Login, sentinel: _Address) -> _Address:
         limits: dict[str, Any] = {"socket_timeout": self._timeout, "socket_connect_timeout": self._timeout}
-        with redis.Redis.from_url(
+        with UntracedRedis.from_url(
             login.url(sentinel), retry=Retry(NoBackoff(), 0), protocol=2, decode_responses=True, **limits
         ) as client:
-            convert_tls_version(client.connection_pool.connection_kwargs)
+            normalize_tls_options(client.connection_pool)
             fields = client.execute_command("SENTINEL", "MASTER", self._service)
             # While a failover is still going on, only this command names the new primary.
             named = client.execute_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._service)

@@ -17,13 +17,14 @@ from hiredis import Reader, pack_command
 from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
-from redis.maint_notifications import MaintNotificationsConfig
 from redis.retry import Retry
 
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved
 from zzol_relay.base.redis.connections.failovers import follow_failovers
+from zzol_relay.base.redis.connections.redis_py_versions import client_options, get_connection, normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import SentinelConnection, SentinelTlsConnection, primary_of
-from zzol_relay.base.redis.connections.url import convert_tls_version, read_url
+from zzol_relay.base.redis.connections.url import read_url
+from zzol_relay.base.redis.untraced_client import UntracedRedis
 
 OnConnect = Callable[[Any], None]
 """Called with each new redis-py connection before its first command. If it raises, connecting fails."""
@@ -62,9 +63,8 @@ def connect(
     if parts.kind == "sentinel":
         kind = SentinelTlsConnection if parts.login.tls else SentinelConnection
         options |= {"connection_class": kind, "primary": primary_of(parts, timeout)}
-    quiet = MaintNotificationsConfig(enabled=False)
-    client = redis.Redis.from_url(parts.node(), maint_notifications_config=quiet, **options)
-    convert_tls_version(client.connection_pool.connection_kwargs)
+    client = UntracedRedis.from_url(parts.node(), **client_options(), **options)
+    normalize_tls_options(client.connection_pool)
     follow_failovers(client.connection_pool, url, on_lost)
     return client
 
@@ -77,7 +77,7 @@ def exchange(client: redis.Redis, commands: Iterable[tuple[Any, ...]]) -> list[A
     """
     pool = client.connection_pool
     try:
-        connection = pool.get_connection()
+        connection = get_connection(pool)
     except (RedisError, OSError) as error:
         failure = NotConnectedError(describe(error))
         return [failure for _ in commands]
@@ -102,7 +102,7 @@ class OpenConnections:
             self._closed[0].connect()
             self._free.append(self._closed.popleft())
         elif self._count < _MAX_OPEN:
-            self._free.append(self._pool.get_connection())
+            self._free.append(get_connection(self._pool))
             self._count += 1
 
     def exchange(self, commands: Sequence[tuple[Any, ...]], seconds: float) -> list[Any] | None:

@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote, urlencode
 from redis.connection import parse_url
 
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.redis.connections.redis_py_versions import version_needed_for
 from zzol_relay.base.spellings.key_forms import unwrapped
 from zzol_relay.base.spellings.urls import check_file, options_in, plain_name, unescaped, warn
 from zzol_relay.base.spellings.values import boolean, choice, duration, integer, suggestion
@@ -241,6 +242,8 @@ def _passed(options: dict[str, str], kind: Kind, *, has_tls: bool, named: bool) 
     for name in tuple(options):
         if name in _TLS and not has_tls:
             raise _wrong(f"{name} needs TLS; add ssl=true")
+        if needed := version_needed_for(name):
+            raise _wrong(f"{name} needs redis-py {needed} or later; upgrade the package redis, or remove the option")
         if name in _PASSED and (name, kind) != ("socket_keepalive", "unix"):
             passed[name] = str(_take(options, name, _PASSED[name], ""))
             if name in _FILES:
@@ -261,13 +264,6 @@ def _passed(options: dict[str, str], kind: Kind, *, has_tls: bool, named: bool) 
     if " " in passed.get("client_name", ""):
         raise _wrong("client_name must have no spaces")
     return tuple(passed.items())
-
-
-def convert_tls_version(connection_options: dict[str, Any]) -> None:
-    """For the options of a pool that was made from a URL. Older versions of redis-py leave this number as text."""
-    version = connection_options.get("ssl_min_version")
-    if version is not None:
-        connection_options["ssl_min_version"] = ssl.TLSVersion(int(version))
 
 
 def _tls_version(value: str) -> int:
