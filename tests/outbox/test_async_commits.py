@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 import sqlalchemy
+from packaging.version import Version
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
@@ -163,7 +164,7 @@ class CancelledAt:
 
 
 @pytest.mark.skipif(
-    sqlalchemy.__version__ in ("2.1.0", "2.1.1"),
+    Version(sqlalchemy.__version__) < Version("2.0.55") or sqlalchemy.__version__ in ("2.1.0", "2.1.1"),
     reason="also without a relay, its pool loses a connection whose task is cancelled while the pool resets it",
 )
 async def test_a_request_that_is_cancelled_at_any_wait_sends_just_what_it_has_committed(
