@@ -21,13 +21,14 @@ import time
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar
 
 from sqlalchemy import Engine
 from sqlalchemy.exc import StatementError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.database.connections.errors import error_code, is_missing_table, is_read_only, is_retryable
 from zzol_relay.base.database.connections.pool_share import PoolShare
@@ -161,6 +162,10 @@ class Execution:
         return results
 
     async def _run(self, taken: Taken) -> list[BatchResult]:
+        first = taken.begun[0]
+        if first.alone and first.entries[0].deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
+            taken.put_back()
+            return [await self._give_up(first)]
         failures: list[tuple[Received, Exception]] = []
         watch = Watch(self._span_of)
         try:
@@ -308,6 +313,35 @@ class Execution:
 
             return await session.run_sync(self._transact, call_handler, work, watch)
 
+    async def _without_session(self, work: Callable[[Transaction[Any]], T]) -> T:
+        """Run work that calls no handler. The session's class or listeners may be the reason why the entry failed."""
+        uses_sessions = self._consumer.begin is None and self._consumer.webhook is None
+        if not uses_sessions:
+            return await self._in_transaction(work)
+        if self._consumer.is_async:
+            async with self._share.async_place():
+                return await greenlet_spawn(self._on_connection, self._bind.sync_engine, work)
+
+        def run() -> T:
+            with self._share.place():
+                return self._on_connection(self._bind, work)
+
+        return await asyncio.get_running_loop().run_in_executor(self._threads, run)
+
+    def _on_connection(self, engine: Engine, work: Callable[[Transaction[Any]], T]) -> T:
+        with keep_thread_alive(), _hiding_parameters(), ExitStack() as stack:
+            with checking_out(self._settings.database_timeout):
+                connection = stack.enter_context(engine.begin())
+            transaction: Transaction[Any] = Transaction(self._consumer, self._books, connection, handlers=None)
+            try:
+                result = work(transaction)
+                transaction.finish()
+            except StatementError as error:
+                if is_read_only(error):
+                    connection.invalidate()
+                raise
+            return result
+
     def _transact(
         self,
         session: Session,
@@ -341,9 +375,6 @@ class Execution:
         transaction: Transaction[HandlerCalls],
     ) -> list[BatchResult]:
         """Handle the batch. If an entry of the last lane fails, it is added to ``failures``."""
-        first = taken.begun[0]
-        if first.alone and first.entries[0].deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
-            return [self._give_up(first, transaction)]
         handlers = transaction.handlers
         results = self._handle_page(taken, transaction)
         self.page_size.after_transaction(len(results[-1].handled), needs_commit=handlers.needs_commit)
@@ -388,12 +419,13 @@ class Execution:
             self.page_size.after_page(len(results), time.monotonic() - began, per_handler, is_cut_short=is_cut_short)
         return results
 
-    def _give_up(self, batch: Batch, transaction: Transaction[HandlerCalls]) -> BatchResult:
+    async def _give_up(self, batch: Batch) -> BatchResult:
         (received,) = batch.entries
         error = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
-        result = transaction.dead_letter(batch, error)
-        about = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
-        _log.error("entry is a dead letter", extra={**about, "error": error})
+        result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, error))
+        if result.trouble is Trouble.DEAD:
+            about = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
+            _log.error("entry is a dead letter", extra={**about, "error": error})
         return result
 
     def _may_share(self, transaction: Transaction[HandlerCalls], deadline: float) -> bool:
@@ -497,9 +529,13 @@ class Execution:
         # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
         is_hopeless = for_good or is_no_event or isinstance(error, OutOfOrderError)
         if is_hopeless or is_last_attempt(received.deliveries, self._settings.max_attempts):
-            _log.error("entry is a dead letter", extra=about, exc_info=logged)
             await self._notes.note(received, error, None)
-            return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
+            result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
+            if result.trouble is Trouble.DEAD:
+                _log.error("entry is a dead letter", extra=about, exc_info=logged)
+            else:
+                _log.warning("handling an entry failed", extra={**about, "again_in": result.retry_in}, exc_info=logged)
+            return result
         base = self._settings.retry_delay
         cap = self._settings.retry_delay_max
         pause = max(least_pause, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
@@ -523,7 +559,7 @@ class Execution:
     async def _record(self, batch: Batch, work: Callable[[Transaction[Any]], BatchResult]) -> BatchResult:
         """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
         try:
-            return await self._in_transaction(work)
+            return await self._without_session(work)
         except LaneHeldError:
             return BatchResult(batch, Trouble.HELD, alone=True)
         except Exception as error:
