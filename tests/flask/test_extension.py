@@ -1,0 +1,170 @@
+"""``FlaskRelay`` in one process. tests/docs/test_existing_app.py runs it under gunicorn."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from flask import Flask, current_app, g
+from flask_socketio import SocketIO
+from flask_sqlalchemy import SQLAlchemy
+from pydantic import BaseModel
+from sqlalchemy import event as events
+from sqlalchemy import text
+
+from tests.support.consumers import ORDERS, add_numbers, group_is_done, write
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column
+from tests.support.waiting import wait_until
+from zzol_relay import ConfigurationError, InboundEvent, Relay, Stream, UnknownStreamError
+from zzol_relay.app.entrance import process_of
+from zzol_relay.flask import FlaskRelay
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+
+@pytest.fixture
+def db():
+    return SQLAlchemy(session_options={"info": {"team": "red"}})
+
+
+@pytest.fixture
+def relay(db):
+    return FlaskRelay(db, [ORDERS, Stream(name="room")])
+
+
+@pytest.fixture
+def create_app(db, relay, engine, redis_server):
+    apps = []
+
+    def create(**config):
+        app = Flask(__name__)
+        app.config.update(SQLALCHEMY_DATABASE_URI=engine.url, ZZOL_REDIS_URL=redis_server.url, **config)
+        db.init_app(app)
+        relay.init_app(app)
+        apps.append(app)
+        with app.app_context():
+            db.create_all()
+        return app
+
+    yield create
+    for app in apps:
+        with app.app_context():
+            relay.current.stop()
+            db.engine.dispose()
+
+
+def test_db_session_is_the_transaction_of_the_handler(db, relay, create_app, engine, redis_client):
+    class Bill(db.Model):
+        id = db.Column(db.Integer, primary_key=True)
+
+    seen, committed, forwarded = [], [], []
+
+    @events.listens_for(db.session, "after_commit")
+    def note_commit(session):
+        # The teardown function commits another session.
+        if g.get("session") is session:
+            committed.append(g.number)
+
+    @relay.consumer("billing", stream="orders", max_attempts=1)
+    def handle(session, event):
+        seen.append((db.session() is session, session.info["team"], "number" in g, Bill.query.count()))
+        g.session = session
+        g.number = event.data
+        db.session.add(Bill(id=event.data))
+        db.session.execute(text("INSERT INTO bill VALUES (:id)"), {"id": 10 * event.data})
+        relay.record(db.session, "room:A", "billed", event.data)
+        if event.data == 2:
+            db.session.commit()
+
+    app = create_app()
+    app.teardown_appcontext(lambda error: db.session.commit())
+    relay.listener("room")(lambda stream, entries: forwarded.extend(entry.json() for entry in entries))
+    relay.start()
+    add_numbers(redis_client, "A", [1, 2, 3])
+    wait_until(lambda: group_is_done(redis_client) and 3 in forwarded)
+    assert seen == [(True, "red", False, count) for count in (0, 2, 2)]
+    assert column(engine, "SELECT id FROM bill ORDER BY id") == [1, 3, 10, 30]
+    assert committed == forwarded == [1, 3]
+
+
+def test_a_handler_gets_its_declared_model(db, relay, create_app):
+    class Paid(BaseModel):
+        cents: int
+
+    seen = []
+    relay.declare("orders", paid=Paid)
+
+    @relay.consumer("billing", stream="orders")
+    def handle(session, event: InboundEvent[Paid]):
+        seen.append(event.data)
+
+    with create_app().app_context():
+        relay.start()
+        relay.record(db.session, "orders:A", "paid", Paid(cents=5))
+        db.session.commit()
+    wait_until(lambda: seen == [Paid(cents=5)])
+
+
+def test_concurrent_first_requests_start_one_listener(relay, create_app):
+    seen = []
+    relay.listener("room")(lambda stream, entries: seen.extend((current_app.name, each.type) for each in entries))
+    app = create_app()
+    assert process_of(relay.current).is_new
+    with ThreadPoolExecutor(8) as pool:
+        assert set(pool.map(lambda _: app.test_client().get("/").status_code, range(8))) == {404}
+    for name in ("first", "last"):
+        relay.current.publish_sync("room:A", name)
+    wait_until(lambda: (app.name, "last") in seen)
+    assert seen == [(app.name, "first"), (app.name, "last")]
+    with pytest.raises(ConfigurationError, match="before the first request"):
+        relay.listener("room")(lambda stream, entries: None)
+    relay.current.stop()
+    assert relay.current.subscriptions() == ()
+
+
+@pytest.mark.parametrize("mode", ["threading", "gevent"])
+def test_socketio_starts_it_even_if_initialized_later(mode, relay, create_app, caplog):
+    relay.listener("room")(lambda stream, entries: None)
+    app = create_app()
+    socketio = SocketIO(app, async_mode=mode)
+    socketio.on_event("connect", lambda auth: None)
+    socketio.test_client(app)
+    assert relay.current.subscriptions()
+    assert ("without monkey patching" in caplog.text) == (mode == "gevent")
+
+
+def test_each_test_application_has_its_own_relay_that_does_not_start(relay, create_app):
+    apps = {prefix: create_app(TESTING=True, ZZOL_TABLE_PREFIX=prefix) for prefix in ("a_", "b_")}
+    for prefix, app in apps.items():
+        app.test_client().get("/")
+        with app.app_context():
+            assert process_of(relay.current).is_new
+            ignored = [each for each in apps if not relay.include_name(f"{each}outbox_event", "table", {})]
+            assert ignored == [prefix]
+    with pytest.raises(ConfigurationError, match="several applications"):
+        relay.start()
+
+
+def test_mistakes_are_explained(db, relay):
+    async def awaited(first, second):
+        pass
+
+    mistakes = {
+        r"not SQLAlchemy; .*FlaskRelay": lambda: Relay(db),
+        "not Flask": lambda: FlaskRelay(Flask(__name__), []),
+        r"call db\.init_app": lambda: relay.init_app(Flask(__name__)),
+        "no application yet": relay.start,
+        "remove linger": lambda: relay.consumer("billing", stream="orders", linger=0.1),
+        "'billing' must be a plain def": lambda: relay.consumer("billing", stream="orders")(awaited),
+        "listener must be a plain def": lambda: relay.listener("room")(awaited),
+        "two arguments": lambda: relay.listener("room")(lambda entry: None),
+    }
+    for message, mistake in mistakes.items():
+        with pytest.raises(ConfigurationError, match=message):
+            mistake()
+    with pytest.raises(UnknownStreamError):
+        relay.listener("rooms")
+
+
+def test_its_session_class_on_a_plain_relay_is_explained(db, start_consumer, caplog):
+    start_consumer(write, declare={"session_class": db.session.session_factory.class_})
+    assert "declare the consumer with zzol_relay.flask.FlaskRelay" in caplog.text
