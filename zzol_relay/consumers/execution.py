@@ -21,7 +21,7 @@ import time
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, TypeVar
 
 from sqlalchemy import Engine
@@ -42,6 +42,7 @@ from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.retry_policy import backoff, is_last_attempt
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import ConsumerDeadLettered, Observer
+from zzol_relay.base.untraced import untraced
 from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.consumer import Consumer
@@ -131,6 +132,7 @@ class Execution:
         self._results = ResultCheck(consumer)
         self._shares = not consumer.own_transaction
         self.waiting_replays = WaitingReplays()
+        self._has_replays = False
         self.page_size = PageSize(settings.consumer_batch, shares=self._shares)
         self._warned_of_commit = False
         self._warned_of_deadlock = False
@@ -232,15 +234,22 @@ class Execution:
         loop = asyncio.get_running_loop()
         waiting = self.waiting_replays
 
-        def replay(transaction: Transaction[HandlerCalls]) -> None:
+        def find(transaction: Transaction[HandlerCalls]) -> ConsumerDeadLetter | None:
             name = self._consumer.name
-            dead = self._books.dead_letters.next_replay(transaction.connection, name, passed_over, waiting.position)
+            return self._books.dead_letters.next_replay(transaction.connection, name, passed_over, waiting.position)
+
+        def replay(transaction: Transaction[HandlerCalls]) -> None:
+            dead = find(transaction)
+            self._has_replays = dead is not None
             if dead is not None:
                 found.append(dead)
                 waiting.position = dead.id
                 self._books.replay_tries.begin(dead, loop, is_on_loop=self._consumer.is_async)
                 transaction.replay(dead, rejected.get(dead.id))
 
+        # The idle poll has its own transaction, because that of a handler must be traced.
+        if not self._has_replays and await self._run_transaction(find, Watch(), tracing=untraced) is None:
+            return
         # A try that a stop cancels has not finished, so this is no "finally".
         try:
             await self._in_transaction(replay, watch)
@@ -278,7 +287,11 @@ class Execution:
         return True
 
     async def _in_transaction(self, work: Callable[[Transaction[Any]], T], watch: Watch | None = None) -> T:
-        watch = watch or Watch()
+        return await self._run_transaction(work, watch or Watch(), tracing=nullcontext)
+
+    async def _run_transaction(
+        self, work: Callable[[Transaction[Any]], T], watch: Watch, tracing: Callable[[], AbstractContextManager[None]]
+    ) -> T:
         handler = self._consumer.handler
         begin = self._consumer.begin
         chosen: Any = self._consumer.session_class
@@ -287,11 +300,12 @@ class Execution:
             def run() -> T | TimeoutError:
                 try:
                     if begin is not None:
-                        with watch, keep_thread_alive(), begin() as scope:
+                        with tracing(), watch, keep_thread_alive(), begin() as scope:
                             of_driver = scope.connection.connection.dbapi_connection
                             limit_for_good(of_driver, self._settings.database_timeout)
                             return self._work_in(scope, work, watch)
                     with (
+                        tracing(),
                         self._share.place(),
                         handler_session_class(chosen)(self._bind, expire_on_commit=False) as session,
                     ):
@@ -306,12 +320,13 @@ class Execution:
             return result
         make: type[AsyncSession] = chosen or AsyncSession
         session = make(self._bind, expire_on_commit=False, sync_session_class=handler_session_class(chosen))
-        async with self._share.async_place(), session:
 
-            def call_handler(event: InboundEvent) -> object:
-                return await_(handler(session, event))
+        def call_handler(event: InboundEvent) -> object:
+            return await_(handler(session, event))
 
-            return await session.run_sync(self._transact, call_handler, work, watch)
+        with tracing():
+            async with self._share.async_place(), session:
+                return await session.run_sync(self._transact, call_handler, work, watch)
 
     async def _without_session(self, work: Callable[[Transaction[Any]], T]) -> T:
         """Run work that calls no handler. The session's class or listeners may be the reason why the entry failed."""
