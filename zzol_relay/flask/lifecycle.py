@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 _log = get_logger("zzol_relay")
 
+_START_TIMEOUT_SECONDS = 10.0
+"""How long a request waits for the start, which continues in the background."""
+
 
 class DeclaredListener(NamedTuple):
     stream: str
@@ -42,12 +45,13 @@ class Lifecycle:
         self._engine = engine
         self._listeners: list[DeclaredListener] = []
         self._created_pid = os.getpid()
-        self._started_pid: int | None = None
-        self._locks: dict[int, threading.Lock] = {}
-        """By process id, because an inherited lock may be held, or be from before gevent's patches."""
+        self._started: dict[int, threading.Event] = {}
+        """Set when the start has finished. By process id, because a fork inherits the parent's."""
+        self._is_exiting = False
+        self._has_warned_of_exit = False
 
     def add_listener(self, declared: DeclaredListener) -> None:
-        if self._started_pid == os.getpid():
+        if os.getpid() in self._started:
             raise ConfigurationError(f"declare the listener of {declared.stream!r} before the first request")
         self._listeners.append(declared)
 
@@ -72,18 +76,45 @@ class Lifecycle:
         vars(app).update(wsgi_app=serve, request_context=make_context)
 
     def start(self) -> None:
-        pid = os.getpid()
-        if self._started_pid == pid:
-            return
+        started = self._started.get(os.getpid()) or self._spawn_start()
         # Concurrent requests wait, so that no client joins a room before the subscriptions have begun.
-        with self._locks.setdefault(pid, threading.Lock()):
-            if self._started_pid == pid:
-                return
+        started.wait(_START_TIMEOUT_SECONDS)
+        if self._is_exiting and not self._has_warned_of_exit:
+            self._has_warned_of_exit = True
+            _log.error(
+                "the main thread has ended, so this process runs no relay and no listeners;"
+                " if your server runs in another thread, join() that thread"
+            )
+
+    def _spawn_start(self) -> threading.Event:
+        """The start has its own thread, so that the timeout of a request cannot abort it."""
+        ours = threading.Event()
+        started = self._started.setdefault(os.getpid(), ours)
+        if started is not ours:
+            return started
+        try:
+            # From Python 3.12 on, the functions of atexit cannot start threads, and stopping needs one.
+            threading._register_atexit(self._stop)  # type: ignore[attr-defined]
+        except RuntimeError:
+            self._is_exiting = True
+            started.set()
+            return started
+
+        def run() -> None:
             try:
                 # Background tasks must not inherit the caller's application context or trace.
                 contextvars.Context().run(self._start)
+            except Exception:
+                _log.exception("could not start the relay; fix the cause, and restart this process")
             finally:
-                self._started_pid = pid
+                started.set()
+
+        threading.Thread(target=run, name="zzol-relay-start", daemon=True).start()
+        return started
+
+    def _stop(self) -> None:
+        self._is_exiting = True
+        self.relay.stop()
 
     def _start(self) -> None:
         notice_fork()
@@ -92,8 +123,6 @@ class Lifecycle:
             if os.getpid() != self._created_pid:
                 # Handlers must not use connections of the parent process.
                 self._engine.dispose(close=False)
-            # From Python 3.12 on, the functions of atexit cannot start threads, and stopping needs one.
-            threading._register_atexit(self.relay.stop)  # type: ignore[attr-defined]
             self.relay.start()
         if self._listeners:
             _warn_if_not_patched(self.app)

@@ -1,0 +1,58 @@
+"""The start of the relay does not depend on the request that triggers it."""
+
+import pytest
+
+from tests.support.databases import ON_ONE_DATABASE
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+APPLICATION = """
+import logging, os, signal, sys, threading
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from zzol_relay import Stream
+from zzol_relay.flask import FlaskRelay
+
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+app = Flask("game")
+app.config.update(SQLALCHEMY_DATABASE_URI=os.environ["DATABASE_URL"], ZZOL_REDIS_URL=os.environ["REDIS_URL"])
+relay = FlaskRelay(SQLAlchemy(app), [Stream(name="room")])
+relay.init_app(app)
+request = lambda: app.test_client().get("/")
+"""
+INTERRUPTED = """
+process = relay.current._process
+connect, was_interrupted = process._connect, threading.Event()
+
+def slow_connect():
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    was_interrupted.wait(10)
+    connect()
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+process._connect = slow_connect
+try:
+    request()
+except KeyboardInterrupt:
+    was_interrupted.set()
+request()
+print("state", process._state)
+"""
+IN_THREAD = """
+def serve():
+    threading.main_thread().join()
+    print("status", request().status_code)
+
+threading.Thread(target=serve).start()
+"""
+
+
+def test_an_interrupted_request_does_not_abort_the_start(run_child, child_env):
+    run_child(APPLICATION + INTERRUPTED, **child_env).wait_for_line("state started")
+
+
+@pytest.mark.parametrize("earlier", ["", "request()"])
+def test_a_server_that_outlives_the_main_thread_is_reported(earlier, run_child, child_env):
+    child = run_child(APPLICATION + earlier + IN_THREAD, **child_env)
+    child.wait_for_line("the main thread has ended")
+    child.wait_for_line("status 404")
