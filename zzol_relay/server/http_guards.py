@@ -66,6 +66,8 @@ def check_uvicorn() -> None:
     UVICORN.require(HttpToolsProtocol, _HOOKS)
     UVICORN.require(FlowControl, ("resume_reading",))
     UVICORN.require(uvicorn.Server, ("capture_signals",))
+    # The extra "dashboard" allows an older version than "serve" does.
+    UVICORN.warn_if_older(0, 53, "the connection of a client that never reads may stay open")
     UVICORN.warn_if_unknown()
 
 

@@ -40,6 +40,12 @@ class Library:
             lack = f"{self.name} {self.version()} lacks {', '.join(missing)}"
             raise ConfigurationError(f"{lack}, so the limits for clients would not hold; {self._advice}")
 
+    def warn_if_older(self, major: int, minor: int, effect: str) -> None:
+        if _major_and_minor(self.version()) < (major, minor):
+            fix = f"run pip install '{self.name}>={major}.{minor}'"
+            found = {"library": f"{self.name} {self.version()}", "effect": effect, "fix": fix}
+            _log.warning("this version of a library is too old", extra=found)
+
     def warn_if_unknown(self) -> None:
         if not self.is_known:
             found = {"library": f"{self.name} {self.version()}", "effect": self.without_shortcuts, "fix": self._advice}
