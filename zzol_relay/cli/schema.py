@@ -16,7 +16,9 @@ from zzol_relay.cli.context import options_of
 
 def print_schema(
     context: typer.Context,
-    application: Annotated[str, typer.Argument(metavar="MODULE:NAME", help="Your Relay, such as game.app:relay.")],
+    application: Annotated[
+        str, typer.Argument(metavar="MODULE:NAME", help="Your Relay, such as game.app:relay, or its factory.")
+    ],
 ) -> None:
     """Print JSON Schema for your declared events and inputs.
 

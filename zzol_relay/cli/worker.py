@@ -40,7 +40,8 @@ def worker(
     application: Annotated[
         str | None,
         typer.Argument(
-            metavar="[MODULE:NAME]", help="Your Relay, such as game.consumers:relay. Its consumers run too."
+            metavar="[MODULE:NAME]",
+            help="Your Relay, such as game.consumers:relay, or its application or factory. Its consumers run too.",
         ),
     ] = None,
     probe_port: Annotated[
