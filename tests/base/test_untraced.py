@@ -4,7 +4,10 @@ Tracers patch libraries for good, so each case is a process. A tracer's script d
 text of each span so far.
 """
 
+from importlib.metadata import version
+
 import pytest
+from packaging.version import Version
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.pages import Page
@@ -38,7 +41,9 @@ import sqlalchemy
 def trace_statement(connection, cursor, statement, *rest):
     provider.get_tracer("test").start_span(statement).end()
 """
-OPENTELEMETRY = PROVIDER.format(sampler="ALWAYS_ON") + INSTRUMENTATIONS
+# Older instrumentations cannot be suppressed, so they need the default sampler.
+CAN_BE_SUPPRESSED = Version(version("opentelemetry-instrumentation-redis")) >= Version("0.60b1")
+OPENTELEMETRY = PROVIDER.format(sampler="ALWAYS_ON" if CAN_BE_SUPPRESSED else None) + INSTRUMENTATIONS
 SAMPLER = (
     Page("metrics.md").programs["sampler.py"]
     + PROVIDER.format(sampler="WithoutPolling(ALWAYS_ON)")
@@ -204,7 +209,12 @@ def test_only_the_application_is_traced(name, run_child, engine, database_url, r
     assert child.wait(60) == 0, child.errors
 
 
-def test_the_sampler_of_the_manual(run_child, sqlite_url):
+@pytest.mark.parametrize(
+    "tracer",
+    [SAMPLER, PROVIDER.format(sampler=None) + INSTRUMENTATIONS + OWN_INSTRUMENTATION],
+    ids=["the sampler of the manual", "the default sampler"],
+)
+def test_an_instrumentation_that_ignores_suppression(tracer, run_child, sqlite_url):
     program = """
 import sys
 from zzol_relay.base.database.connections.connection import Database
@@ -216,7 +226,7 @@ with engine.connect() as connection:
     connection.exec_driver_sql("SELECT 1")
 print(spans())
 """
-    assert run_child(SAMPLER + program, sqlite_url).output() == ["['SELECT 1']"]
+    assert run_child(tracer + program, sqlite_url).output() == ["['SELECT 1']"]
 
 
 def test_no_tracer_is_imported(run_child):

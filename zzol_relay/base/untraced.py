@@ -33,7 +33,18 @@ def untraced() -> Iterator[None]:
 
 def _suppress_opentelemetry() -> AbstractContextManager[object]:
     suppress = _imported("opentelemetry.instrumentation.utils", "suppress_instrumentation")
-    return _NO_TRACER if suppress is None else suppress()
+    return _NO_TRACER if suppress is None else _unsampled_context(suppress)
+
+
+@contextmanager
+def _unsampled_context(suppress: Any) -> Iterator[None]:
+    """Older instrumentations ignore ``suppress``. The default sampler drops their spans under an unsampled parent."""
+    trace = sys.modules["opentelemetry.trace"]
+    # Keep the ids of a request, which its log lines carry.
+    current = trace.get_current_span().get_span_context()
+    parent = trace.SpanContext(current.trace_id or 1, current.span_id or 1, is_remote=False)
+    with suppress(), trace.use_span(trace.NonRecordingSpan(parent)):
+        yield
 
 
 def _suppress_sentry() -> AbstractContextManager[object]:
