@@ -11,6 +11,7 @@ from pathlib import Path
 from threading import Barrier
 
 import pytest
+import sqlalchemy
 import yaml
 from sqlalchemy import make_url
 
@@ -76,6 +77,9 @@ def test_the_configuration_works_as_it_is(database_url, redis_server, tmp_path, 
 
 def test_without_a_database_it_says_that_it_uses_sqlite(tmp_path):
     folder = tmp_path / 'my "100%41" $key? é'
+    if sqlalchemy.__version__.startswith("2.0."):
+        assert "choose a folder without '?'" in run_cli("init", str(folder)).err
+        folder = folder.with_name(folder.name.replace("?", ""))
     answer = run_cli("init", str(folder))
     assert "it uses SQLite" in answer.out
     assert shlex.split(re.findall("--config (.*) --migrate", answer.out)[0]) == [str(folder / "relay.toml")]

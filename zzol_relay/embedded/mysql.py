@@ -20,6 +20,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
+from zzol_relay.base.database import sqlalchemy_versions
 from zzol_relay.base.errors import EmbeddedServiceError
 from zzol_relay.embedded.process import HOST, find_program, output_of, tail
 from zzol_relay.embedded.server import Server
@@ -253,7 +254,7 @@ def sqlite_url(directory: str | os.PathLike[str]) -> str:
     """The SQLAlchemy URL of a SQLite file in this directory, which is created if necessary."""
     folder = Path(directory).absolute()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    return URL.create("sqlite", database=str(folder / "zzol.db")).render_as_string()
+    return sqlalchemy_versions.sqlite_url(folder / "zzol.db")
 
 
 @dataclasses.dataclass(eq=False)

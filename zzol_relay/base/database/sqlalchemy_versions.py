@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import sqlalchemy
 
+from zzol_relay.base.errors import ConfigurationError
+
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
-__all__ = ["await_", "connect_arguments", "session_binds"]
+__all__ = ["await_", "connect_arguments", "session_binds", "sqlite_url"]
 
 _IS_2_0 = sqlalchemy.__version__.startswith("2.0.")
 
@@ -25,6 +28,14 @@ def session_binds(session: Session) -> Mapping[Any, sqlalchemy.Engine | sqlalche
     """The session's binds for single models and tables. They are private in 2.0."""
     binds: Mapping[Any, Any] = getattr(session, "_Session__binds" if _IS_2_0 else "binds")
     return binds
+
+
+def sqlite_url(path: Path) -> str:
+    """The URL of this file. 2.0 does not escape the path, so it would open another file if that contains "?"."""
+    url = sqlalchemy.URL.create("sqlite", database=str(path)).render_as_string()
+    if sqlalchemy.make_url(url).database != str(path):
+        raise ConfigurationError(f"SQLAlchemy 2.0 cannot name the SQLite file {path}; choose a folder without '?'")
+    return url
 
 
 def connect_arguments(engine: sqlalchemy.Engine) -> tuple[Sequence[Any], Mapping[str, Any]]:

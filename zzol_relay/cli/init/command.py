@@ -9,8 +9,8 @@ from typing import Annotated
 
 import msgspec
 import typer
-from sqlalchemy import URL
 
+from zzol_relay.base.database.sqlalchemy_versions import sqlite_url
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.init import contents
@@ -59,7 +59,7 @@ def init(
     settings = options_of(context).settings
     servers = "Look at the URLs, the origins and the streams in the file."
     if not settings.database_url:
-        url = URL.create("sqlite", database=str(folder.resolve() / "relay.db")).render_as_string()
+        url = sqlite_url(folder.resolve() / "relay.db")
         settings = msgspec.structs.replace(settings, database_url=url)
         servers = (
             "Set database_url and redis_url in the file. Until then it uses SQLite, which has no CALL zzol_record."
