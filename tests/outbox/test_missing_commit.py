@@ -103,3 +103,11 @@ async def test_an_async_session_warns(relay, engine, caplog):
         await relay.arecord(session, "room:A", "moved")
     await on.dispose()
     assert WARNING in caplog.text
+
+
+def test_a_statement_that_is_not_a_string_still_runs(relay, engine):
+    with Session(engine) as session:
+        session.commit()
+        assert (
+            session.connection().exec_driver_sql(b"SELECT 7", execution_options={"no_parameters": True}).scalar() == 7
+        )

@@ -40,7 +40,11 @@ class WriteTracker:
     def may_have_data(self) -> bool:
         return self.was_used_before or bool(self.written & ANY_DATA)
 
-    def note(self, statement: str, context: Any) -> None:
+    def note(self, statement: object, context: Any) -> None:
+        if not isinstance(statement, str) or context is None:
+            # Drivers also take bytes, or objects of their own.
+            self.written |= Written.PERHAPS_DATA
+            return
         first_word = _first_word(statement)
         if first_word == "SAVEPOINT":
             self.savepoints[statement.split()[-1]] = self.written
