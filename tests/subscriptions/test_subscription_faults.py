@@ -176,7 +176,7 @@ async def test_sentinel_leads_to_the_new_primary(replicated, publisher, subscrip
     with (
         TcpProxy("127.0.0.1", sentinel.port) as silent,
         # A server that is promoted ends its connections.
-        redis.Redis.from_url(replica.url, retry=Retry(NoBackoff(), 3)) as new,
+        redis.Redis.from_url(replica.url, retry=Retry(NoBackoff(), 3), retry_on_error=[redis.ConnectionError]) as new,
         redis.Redis(port=sentinel.port, decode_responses=True) as watch,
     ):
         # The first Sentinel never answers. There must be time left to ask the second.
