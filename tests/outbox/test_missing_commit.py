@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import pytest
 from sqlalchemy import text
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -90,8 +91,20 @@ def test_an_exception_that_closes_the_session_does_not_warn(relay, engine, caplo
 
 def test_a_session_in_an_outer_transaction_does_not_warn(relay, engine, caplog):
     with engine.begin() as connection:
-        request(relay, Session(connection), "add commit record")
-        assert not connection.dispatch.after_cursor_execute
+        session = Session(connection)
+        session.commit()
+        relay.record(session, "room:A", "moved")
+    session.close()
+    assert WARNING not in caplog.text
+
+
+def test_a_request_whose_write_fails_does_not_warn(relay, engine, caplog):
+    with Session(engine) as session:
+        session.execute(INSERT)
+        session.commit()
+        relay.record(session, "room:A", "moved")
+        with pytest.raises(IntegrityError):
+            session.execute(text("INSERT INTO move (id) VALUES (1)"))
     assert WARNING not in caplog.text
 
 

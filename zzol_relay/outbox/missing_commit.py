@@ -14,6 +14,7 @@ from typing import Any
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
+from zzol_relay.base.database.sqlalchemy_versions import session_binds
 from zzol_relay.base.log import get_logger
 from zzol_relay.outbox.writes import WriteTracker, Written
 
@@ -33,7 +34,7 @@ class _LaterTransaction:
     has_orm_changes: bool = False
     has_explicit_end: bool = False
 
-    def after_statement(
+    def before_statement(
         self, connection: Connection, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
     ) -> None:
         self.trackers[connection].note(statement, context)
@@ -65,9 +66,12 @@ def _after_commit(session: Session) -> None:
 @event.listens_for(Session, "after_begin")
 def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
     state = _state_of(session)
-    if state is not None and connection not in state.trackers:
+    if state is None or connection in state.trackers:
+        return
+    # The application may commit a connection that it has given to the Session.
+    if connection is not session.bind and connection not in session_binds(session).values():
         state.trackers[connection] = WriteTracker(connection)
-        event.listen(connection, "after_cursor_execute", state.after_statement)
+        event.listen(connection, "before_cursor_execute", state.before_statement)
 
 
 @event.listens_for(Session, "after_attach")
@@ -95,7 +99,7 @@ def _after_transaction_end(session: Session, transaction: SessionTransaction) ->
     vars(session)[_STATE] = _LaterTransaction()
     for connection in state.trackers:
         if not connection.closed:
-            event.remove(connection, "after_cursor_execute", state.after_statement)
+            event.remove(connection, "before_cursor_execute", state.before_statement)
     if state.has_lost_only_events() and sys.exception() is None and not _has_warned:
         _has_warned = True
         _log.warning(
