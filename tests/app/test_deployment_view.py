@@ -219,6 +219,24 @@ async def test_direct_events_of_a_process_that_does_not_read_the_database(
     assert channels(redis_client, 4) == each_room(1)
 
 
+async def test_the_number_changes_while_the_first_direct_event_is_queued(make, operator, no_database, redis_client):
+    relay = make(on=no_database, start=False)
+    await asyncio.to_thread(operator.reshard, "room", 4)
+    commands = relay._process.realtime.direct._commands
+    prepare = commands.prepare
+
+    def prepare_and_follow(*arguments):
+        prepared = prepare(*arguments)
+        # As the heartbeat's thread may do at this moment.
+        relay._process.deployment.shards.follow_notes()
+        return prepared
+
+    commands.prepare = prepare_and_follow
+    await relay.publish("room:0", "t")
+    await relay.__aexit__()
+    assert channels(redis_client, 4) == ["room:0"]
+
+
 @pytest.mark.parametrize("paused", [False, True])
 def test_running_processes_note_the_number_again_after_a_loss(paused, make, no_database, redis_client):
     running = make(4)

@@ -114,7 +114,8 @@ class DirectPipeline:
         )
         self._failed_key = key
         self._pipeline_of = pipeline_of
-        self._keys = commands.keys.by_stream
+        # Unknown at first: another thread may have changed the shards since the first event got its key.
+        self._keys: object = None
         self._pending: deque[Prepared] = deque()
         self._sent: deque[_Sent] = deque()
         # Those that have arrived for the oldest pipeline.
