@@ -178,6 +178,21 @@ def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, ret
     assert stored() == {"streams.room.retention": 3600, "streams.room.groups": False}
 
 
+def test_a_late_write_of_a_slow_process_does_not_bring_an_expired_retention_back(start, engine, redis_client):
+    start(Stream(name="room", retention=0), heartbeat_interval=60).stop()
+    app = process_of(start(PLAIN, heartbeat_interval=60)).deployment.agreements
+    expire_pending_values(engine)
+    app.keep(with_redis=True)
+    assert trimmed_after(redis_client) == "600000"
+
+    # The slow process read the database before the retention expired.
+    redis_client.hset(f"{KEY}:shard", "retention_ms", "0")
+    start(name="worker")
+    app.keep(with_redis=True)
+
+    assert trimmed_after(redis_client) == "600000"
+
+
 def test_a_retention_is_raised_lowered_and_left_out(start, stored, engine, redis_client):
     for retention, expected in (("1h", 3600), ("2h", 7200), ("30m", 1800), (None, 1800), ("10m", 600)):
         app = start(PLAIN if retention is None else Stream(name="room", retention=retention))

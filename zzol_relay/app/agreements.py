@@ -43,6 +43,8 @@ _RENEW_SECONDS = 4.0
 """How often the deployment renews a pending value at most. That is once per default heartbeat."""
 _SLOW_RENEW_SECONDS = 60.0
 """The same after its first ten minutes, when gaps no longer matter."""
+_LATE_WRITE_SECONDS = 60.0
+"""For so long after a retention was shortened, its old value in Redis counts as a late write of a slow process."""
 
 
 class Agreements(Part):
@@ -74,6 +76,8 @@ class Agreements(Part):
         self._read_at = -math.inf
         self._told: object = None
         self._tell_at = 0.0
+        self._replaced: dict[str, tuple[int, float]] = {}
+        """By stream: the ``trim_ms`` that this process last replaced in the database, and when."""
         self.undeclared_groups: Mapping[str, float] = {}
         """The retention of each shard that has a consumer group, although no running process says ``groups``."""
 
@@ -174,6 +178,7 @@ class Agreements(Part):
                 if not self._layouts.set_trimming(name, layout, wanted):
                     continue
                 self._told = None
+                self._replaced[name] = (layout.trim_ms, time.monotonic())
             written[name] = trimming
         return written
 
@@ -198,7 +203,11 @@ class Agreements(Part):
         """Only an explicit retention overrides a value that the database does not know."""
         if stream in self._declared and reading.agreement.is_explicit(key_of(stream, "retention")):
             return 0
-        return reading.layouts[stream].trim_ms
+        known = [reading.layouts[stream].trim_ms]
+        replaced, replaced_at = self._replaced.get(stream, (0, -math.inf))
+        if time.monotonic() - replaced_at < _LATE_WRITE_SECONDS:
+            known.append(replaced)
+        return 0 if 0 in known else max(known)
 
     def _adopt_retentions(self, longer: Sequence[ShardTrimming]) -> None:
         """Make these retentions pending, so that they end after ten minutes unless a process names them."""
