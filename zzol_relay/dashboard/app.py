@@ -22,6 +22,7 @@ from zzol_relay.dashboard.clients import client_routes
 from zzol_relay.dashboard.events import EventPages
 from zzol_relay.dashboard.failure_lists import failure_routes
 from zzol_relay.dashboard.headers import HeadCheck, HostCheck, LastResort, SecurityHeaders
+from zzol_relay.dashboard.job_pages import job_routes
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.login import Login
 from zzol_relay.dashboard.overview import OverviewPages
@@ -89,6 +90,7 @@ def make_dashboard(
         Route("/loss", site.page(overview.loss)),
         Route("/loss/dismiss", site.action(overview.dismiss_loss), methods=["POST"]),
         *failure_routes(site),
+        *job_routes(site),
         Route("/pauses", site.page(pauses.list)),
         Route("/pauses/pause", site.action(pauses.pause), methods=["POST"]),
         Route("/pauses/resume", site.action(pauses.resume), methods=["POST"]),

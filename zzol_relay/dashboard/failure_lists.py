@@ -5,9 +5,7 @@ A preview says how many it will be. A background job then moves them, and its pa
 
 from __future__ import annotations
 
-import copy
 import dataclasses
-import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -19,17 +17,14 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.failures.error_groups import ErrorGroup
-from zzol_relay.base.database.failures.failed_attempts import RETRYING
 from zzol_relay.base.database.failures.failure_list import Count, DeadLetterFilter, ListCursor, Order, Page
-from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
-from zzol_relay.dashboard.jobs import Busy, first_entry
+from zzol_relay.dashboard.jobs import Busy
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.disagreements import deployment_settings
@@ -48,7 +43,6 @@ UNDONE = "undone"
 _NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer dead letter", RETRIES: "failing event", UNDONE: "undone event"}
 _AGAIN = {EVENTS: "replay", CONSUMERS: "replay", RETRIES: "retry", UNDONE: None}
 """What an operator can do besides a discard."""
-_BY_AUDIT_PREFIX = {"consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
 
 _PAGE = 50
 _SCANNED = 10_000
@@ -59,10 +53,6 @@ _GROUPS = 8
 _GROUPED = 5000
 """Events that are grouped by error at most. The preview of an action counts the others too."""
 _SELECTED = 500
-_AUDITED = 200
-"""Audit entries that are searched for those of a job. Each covers up to 500 dead letters."""
-_FOLLOWED = 120.0
-"""Seconds after the end of a job in which its page still follows the replayed events."""
 
 
 class Query:
@@ -110,7 +100,7 @@ class ListPages:
         self._again = _AGAIN[kind]
 
     @property
-    def _letters(self) -> Any:
+    def letters(self) -> Any:
         parts = self._site.parts
         lists = {
             EVENTS: parts.dead_letters,
@@ -132,11 +122,11 @@ class ListPages:
         except (ConfigurationError, InvalidEventError) as invalid:
             error = str(invalid)
         else:
-            read = self._letters.store.page
+            read = self.letters.store.page
             page = await self._site.ask(read, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
             has_errors = self._kind != UNDONE
             if has_errors and page.letters and after is None and wanted.group is None:
-                groups = await self._site.ask(self._letters.store.groups, wanted, limit=_GROUPS, scan_limit=_GROUPED)
+                groups = await self._site.ask(self.letters.store.groups, wanted, limit=_GROUPS, scan_limit=_GROUPED)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
             request, "failure_list.html", viewer, status=400 if error else 200, path=self._kind,
@@ -150,7 +140,7 @@ class ListPages:
     async def entry(self, request: Request, viewer: Viewer) -> Response:
         """One entry that a consumer could not handle."""
         id = request.path_params["id"]
-        entry = (await self._site.ask(self._letters.store.find, [id], payloads=True)).get(id)
+        entry = (await self._site.ask(self.letters.store.find, [id], payloads=True)).get(id)
         if entry is None:
             raise HTTPException(404, "This entry does not exist. Settled entries are deleted after the retention.")
         shown = self._site.shows_payload(entry.event_type)
@@ -166,7 +156,7 @@ class ListPages:
     async def undone(self, request: Request, viewer: Viewer) -> Response:
         """One undone event, with its data."""
         id = request.path_params["id"]
-        event = (await self._site.ask(self._letters.store.find, [id], payloads=True)).get(id)
+        event = (await self._site.ask(self.letters.store.find, [id], payloads=True)).get(id)
         if event is None:
             raise HTTPException(404, "This undone event does not exist. The cleanup deletes discarded ones.")
         payload = format_payload(event.payload) if self._site.shows_payload(event.event_type) else None
@@ -175,14 +165,14 @@ class ListPages:
     async def preview(self, request: Request, viewer: Viewer, form: Form) -> Response:
         """Ask for confirmation: how many dead letters, and what will happen to them."""
         choice = self._choice(form)
-        now = await self._site.ask(self._letters.store.now)
+        now = await self._site.ask(self.letters.store.now)
         if choice.selected:
             counted = Count(len(choice.ids), True)
         else:
-            counted = await self._site.ask(self._letters.store.count, choice.query.filter(), scan_limit=_COUNTED)
+            counted = await self._site.ask(self.letters.store.count, choice.query.filter(), scan_limit=_COUNTED)
         example = None
         if not choice.selected and "group" in choice.query.given and counted.number:
-            page = await self._site.ask(self._letters.store.page, choice.query.filter(), limit=1)
+            page = await self._site.ask(self.letters.store.page, choice.query.filter(), limit=1)
             example = page.letters[0].last_error if page.letters else None
         spared = 0
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
@@ -218,7 +208,7 @@ class ListPages:
             # Retries come and go by themselves, so the same number may mean other events by now.
             which = dataclasses.replace(which, failed_before=parse_time(form.get("at")).replace(tzinfo=None))
         actor = f"{viewer.name} (dashboard)"
-        move: Callable[..., int] = getattr(self._letters, choice.action)
+        move: Callable[..., int] = getattr(self.letters, choice.action)
 
         def work(tag: str, progress: Any) -> int:
             return move(which, limit=number, actor=actor, progress=progress, tag=tag)
@@ -234,13 +224,7 @@ class ListPages:
             return self._site.render(request, "busy.html", viewer, status=409, id=busy.id)
         return RedirectResponse(f"{root(request)}/jobs/{job.id}", 303)
 
-    async def results(self, ids: Sequence[Any]) -> Sequence[tuple[Any, Any, str | None]]:
-        """For each id: the dead letter as it is now (None if it was deleted), and its error or its entry in Redis."""
-        parsed = [self._id(id) for id in ids]
-        found = await self._site.ask(self._letters.store.find, parsed)
-        return [(id, found.get(id), _note(found.get(id))) for id in parsed]
-
-    def _id(self, value: Any) -> Any:
+    def parse_id(self, value: Any) -> Any:
         return uuid.UUID(value) if self._kind == EVENTS else int(value)
 
     def _choice(self, form: Form) -> _Choice:
@@ -251,7 +235,7 @@ class ListPages:
         if len(ids) > _SELECTED:
             raise HTTPException(400, f"You can select up to {_SELECTED}. To act on more, use a filter.")
         try:
-            parsed = [self._id(id) for id in ids]
+            parsed = [self.parse_id(id) for id in ids]
         except ValueError:
             raise HTTPException(400, "One of the ids is invalid.") from None
         return _Choice(action, scope == "selected", parsed, Query({name: form.get(name) for name in Query.NAMES}))
@@ -267,57 +251,11 @@ class ListPages:
             return None
 
 
-class JobPages:
-    """The progress of a job, and what became of each dead letter."""
-
-    def __init__(self, site: Site, pages: Mapping[str, ListPages]) -> None:
-        self._site = site
-        self._pages = pages
-
-    async def job(self, request: Request, viewer: Viewer) -> Response:
-        """The page of a job. If another process runs it, the page shows what the audit knows."""
-        id = request.path_params["id"]
-        above = first_entry(id)
-        if above is None:
-            raise HTTPException(404, "There is no such job.")
-        # Copied before the audit is read: if the job is done by now, the audit has all its entries.
-        job = copy.copy(self._site.jobs.get(id))
-        entries = await self._site.ask(self._site.parts.audit.tagged, id, above=above, limit=_AUDITED)
-        if job is None and not entries:
-            raise HTTPException(404, "This process does not know the job, and the audit has no entry of it.")
-        prefix, _, action = entries[0].action.rpartition("-") if entries else ("", "", "")
-        kind = job.kind if job else _BY_AUDIT_PREFIX.get(prefix, EVENTS)
-        ids = _ids(entries)
-        pages = max(1, -(-len(ids) // _PAGE))
-        number = min(parse_number(request.query_params.get("page", "")) or 1, pages)
-        results = await self._pages[kind].results(ids[(number - 1) * _PAGE : number * _PAGE])
-        statuses = [letter.status for _, letter, _ in results if letter is not None]
-        waiting = sum(status in (*UNPUBLISHED, RETRYING) for status in statuses)
-        recent = job is not None and (job.ended is None or time.time() - job.ended < _FOLLOWED)
-        running = job is not None and job.state == "running"
-        return self._site.render(
-            request, "job.html", viewer, job=job, id=id, path=kind, results=results,
-            moved=job.moved if job else sum(entry.affected for entry in entries),
-            title=job.title if job else action.capitalize(),
-            actor=job.actor if job else entries[0].actor,
-            total=len(ids), page=number, pages=pages, polls=running or (waiting > 0 and recent),
-            waiting=waiting, failed=statuses.count(Status.DEAD_LETTER),
-        )  # fmt: skip
-
-    async def stop(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        id = request.path_params["id"]
-        self._site.jobs.stop(id)
-        return RedirectResponse(f"{root(request)}/jobs/{id}", 303)
-
-
 def failure_routes(site: Site) -> list[Route]:
     pages = {kind: ListPages(site, kind) for kind in _NOUNS}
-    jobs = JobPages(site, pages)
     routes = [
         Route(f"/{CONSUMERS}/{{id:int}}", site.page(pages[CONSUMERS].entry)),
         Route(f"/{UNDONE}/{{id:int}}", site.page(pages[UNDONE].undone)),
-        Route("/jobs/{id}", site.page(jobs.job)),
-        Route("/jobs/{id}/stop", site.action(jobs.stop), methods=["POST"]),
     ]
     for kind, each in pages.items():
         routes += [
@@ -339,20 +277,3 @@ def _is_paused(retry: Retry, pauses: Sequence[Pause]) -> bool:
     if retry.consumer:
         return any(pause.covers("consumer", retry.consumer) for pause in pauses)
     return any(pause.covers("stream", retry.channel.partition(":")[0]) for pause in pauses)
-
-
-def _note(letter: Any) -> str | None:
-    if letter is None:
-        return None
-    # A replay resets the attempts. Until one fails, the error is from before the replay.
-    failed_again = letter.status in UNPUBLISHED and getattr(letter, "retry_count", 0) > 0
-    if letter.status in (Status.DEAD_LETTER, RETRYING) or failed_again:
-        return str(letter.last_error)
-    return getattr(letter, "stream_entry_id", None)
-
-
-def _ids(entries: Sequence[AuditEntry]) -> list[Any]:
-    found: dict[Any, None] = {}
-    for entry in entries:
-        found.update(dict.fromkeys(entry.detail.get("ids") or entry.detail.get("event_ids") or ()))
-    return list(found)
