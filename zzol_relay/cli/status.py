@@ -92,6 +92,8 @@ def _counts(backlog: Backlog) -> Iterator[tuple[str, object]]:
         yield name, count
         if name == Status.DEAD_LETTER:
             yield "Consumer dead letters", sum(backlog.consumer_dead_letters.values())
+    if backlog.consumer_replays:
+        yield "Waiting replays", sum(backlog.consumer_replays.values())
 
 
 def _lines(alike: Sequence[Finding]) -> Iterator[tuple[str, object]]:

@@ -13,7 +13,8 @@ _FIRST_PAUSE = 0.02
 _LONGEST_PAUSE = 2.0
 _NOTABLE = 5.0
 """Seconds. When a shard moves to another process, a handler of the former one may still run for a moment."""
-_EXAMPLES = 3
+_EXAMPLES = 32
+"""``status`` checks for each of them whether a replay holds it. Each process replays in one channel at a time."""
 
 
 class HeldLanes:
@@ -79,7 +80,7 @@ class Progress:
             self._since = time.monotonic() if self._running else None
 
     def rest(self) -> None:
-        """No event waits for this process any more, or the consumer is paused."""
+        """No event waits for this process any more, the consumer is paused, or a replay has ended."""
         if not self._running:
             self._since = None
 

@@ -16,6 +16,7 @@ from zzol_relay.base.early.old_settings import OLD_METRICS
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import TelemetryEvent
+from zzol_relay.metrics.durations import durations_of
 from zzol_relay.metrics.families import METRICS, Metric
 from zzol_relay.metrics.samples import Labels, Samples
 
@@ -93,7 +94,8 @@ class Metrics:
         read = self._read(self._relay) if self._relay is not None else {}
         with self._lock:
             values = {**self._samples.values, **read}
-            histograms = {key: (each.buckets(), each.sum) for key, each in self._samples.histograms.items()}
+            measured = self._samples.histograms | durations_of(self._relay)
+            histograms = {key: (each.buckets(), each.sum) for key, each in measured.items()}
         yield from self._families(values, histograms)
 
     def _read(self, relay: Relay) -> Values:

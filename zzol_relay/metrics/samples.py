@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from bisect import bisect_left
 
 from zzol_relay.base import telemetry
-from zzol_relay.metrics.families import BUCKETS, METRICS
+from zzol_relay.base.reporting.histogram import Histogram
+from zzol_relay.metrics.families import METRICS
 
 Labels = tuple[str, ...]
 
@@ -78,27 +78,6 @@ event's fields too."""
 
 _EVERY_TURN = {telemetry.DirectPublished, telemetry.SubscriptionRead, telemetry.HubDelivered, telemetry.LoopSucceeded}
 """A busy hub reports these in each turn of its loop. ``COUNTED`` has all their metrics."""
-
-
-class Histogram:
-    """Counts values by ``BUCKETS``."""
-
-    def __init__(self) -> None:
-        self._counts = [0] * (len(BUCKETS) + 1)
-        self.sum = 0.0
-
-    def add(self, value: float) -> None:
-        self._counts[bisect_left(BUCKETS, value)] += 1
-        self.sum += value
-
-    def buckets(self) -> list[tuple[str, float]]:
-        """The cumulative buckets that Prometheus expects."""
-        total = 0
-        found: list[tuple[str, float]] = []
-        for bound, count in zip((*map(str, BUCKETS), "+Inf"), self._counts, strict=True):
-            total += count
-            found.append((bound, total))
-        return found
 
 
 class Samples:

@@ -11,7 +11,7 @@ from zzol_relay.base.settings import Settings
 from zzol_relay.cleanup.sql.store import longest_hold
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.disagreements import deployment_agreement, deployment_settings
-from zzol_relay.operations.formatting import format_duration
+from zzol_relay.operations.formatting import first_five, format_duration
 
 
 def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
@@ -51,7 +51,7 @@ def short_memory(sample: Sample, settings: Settings, has_sent: Callable[[Sequenc
     if not problems:
         return []
     fix = "give each of these streams a keep that is as long as its retention, or shorten its retention"
-    return [Caution("retention", "warn", "; ".join(problems[:5]), fix)]
+    return [Caution("retention", "warn", first_five(problems, "; "), fix)]
 
 
 def _running(sample: Sample, settings: Settings) -> list[Instance]:

@@ -19,6 +19,7 @@ from zzol_relay.base.settings import Settings
 from zzol_relay.operations.cautions import missing_worker, short_memory
 from zzol_relay.operations.deployment_state import Sample, Sampler
 from zzol_relay.operations.diagnosis import diagnose
+from zzol_relay.operations.formatting import first_five
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.operations.redis.diagnostics import RedisState, early_shards, unknown_formats
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
@@ -40,7 +41,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         operator = Operator(lambda: DashboardTools(source, settings, publisher, lambda: None), settings)
         with closing(operator):
             # In a deployment without consumers, an application's user may not read consumer groups.
-            sample = Sampler(operator, groups=False, all_shards=True).look()
+            sample = Sampler(operator, groups=False).look()
     if sample.overview is None or sample.redis is None:
         error = sample.schema_fault or sample.database_error or sample.redis_error
         *others, last = not_checked(DELIVERY_LINES, str(error))
@@ -53,7 +54,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         found = [each for each in findings if each.name.partition(":")[0] in kinds]
         if not found:
             return Check(name, "ok", if_well)
-        problems = " ".join(each.problem for each in found[:5])
+        problems = first_five([each.problem for each in found], " ")
         return Check(name, "fail" if fails else "warn", problems, found[0].advice)
 
     shared = line("shared streams", ("shared-streams",), "no other deployment of this service uses them")
@@ -88,7 +89,7 @@ def _has_sent(source: Engine | str, settings: Settings, keys: Sequence[str]) -> 
 
 def _intended_waits(sample: Sample) -> str:
     """Pauses, and consumers that may only be restarting. They hold events up, but need no warning."""
-    waits = [str(pause) for pause in sample.pauses[:5]]
+    waits = [str(pause) for pause in sample.pauses]
     if sample.unattended and not sample.is_another_redis:
         waits.append(f"some wait for consumers that no process runs now: {', '.join(sorted(sample.unattended))}")
     return "; ".join(waits)
@@ -99,7 +100,9 @@ def _formats(settings: Settings, redis: RedisState) -> Check:
     search = unknown_formats(settings)
     unknown = list(dict.fromkeys(of_shards + search.found))
     if unknown:
-        return Check("formats", "fail", ". ".join(unknown[:5]), "upgrade all processes, and do not delete these keys")
+        return Check(
+            "formats", "fail", first_five(unknown, ". "), "upgrade all processes, and do not delete these keys"
+        )
     if search.cut_short:
         return not_checked(["formats"], f"{search.cut_short}; the shards in use are fine", _LET_IT_SEARCH)[0]
     return Check("formats", "ok", "none that this release does not know")

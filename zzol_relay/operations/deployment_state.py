@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -26,7 +25,7 @@ from zzol_relay.operations.partner_conflicts import Conflict
 from zzol_relay.operations.process_health import SingleFlight
 from zzol_relay.operations.redis.diagnostics import RedisState
 from zzol_relay.operations.sql.procedure_calls import FailingCalls
-from zzol_relay.operations.sql.statistics import Overview
+from zzol_relay.operations.sql.statistics import CAP, Overview
 from zzol_relay.operations.trends import Trends, quantile
 from zzol_relay.recovery.failover.other_prefixes import prefix_of
 
@@ -34,9 +33,10 @@ T = TypeVar("T")
 
 _log = get_logger("zzol_relay.dashboard")
 
-_SHARDS = 128
 _TIMEOUT = 3.0
 """Seconds that the database and Redis each have to answer, times ``patience``."""
+_SHARDS_PER_TIMEOUT = 256
+"""Redis gets that time once more for so many shards. A silent Redis still fails after ``redis_timeout``."""
 _REFRESH = 30.0
 """Seconds between two reads of what is slow to read and changes nothing for the operator."""
 _HOUR_REFRESH = 30.0
@@ -76,7 +76,6 @@ class Sample:
     counts: Mapping[str, tuple[int, int]]
     now: Point
     hour: LastHour = dataclasses.field(default_factory=LastHour)
-    hidden_shards: int = 0
     pauses: tuple[Pause, ...] = ()
     neighbours: tuple[Deployment, ...] = ()
     keeps: Mapping[str, float] = dataclasses.field(default_factory=dict)
@@ -91,6 +90,10 @@ class Sample:
     """With other databases that feed the same Redis."""
     failing_calls: FailingCalls | None = None
     """Why calls of the stored procedures fail. It may be 30 s old."""
+    held_by_replays: Collection[tuple[str, str]] = ()
+    """Each (consumer, channel) whose live events wait for a replay."""
+    identity_error: str | None = None
+    """Why ``is_another_redis`` is not known."""
 
     @property
     def by_status(self) -> dict[str, int]:
@@ -102,14 +105,10 @@ class Sampler:
     """Takes samples, one at a time, on the thread that asks.
 
     ``groups``: read the streams and their groups even if all consumers run. ``hour``: also read the last hour.
-    ``all_shards``: read all shards, however many there are.
     """
 
-    def __init__(
-        self, operator: Operator, *, groups: bool = True, hour: bool = False, all_shards: bool = False
-    ) -> None:
+    def __init__(self, operator: Operator, *, groups: bool = True, hour: bool = False) -> None:
         self._timeout = _TIMEOUT * patience(operator.settings)
-        self._most_shards = sys.maxsize if all_shards else _SHARDS
         self._groups = groups
         self._neighbours: tuple[Deployment, ...] = ()
         self._ask_neighbours = SingleFlight(lambda: operator.parts.neighbours.find(), "zzol-relay-dashboard-neighbours")
@@ -131,7 +130,7 @@ class Sampler:
         self._refresh_at = float("-inf")
         self._pauses: tuple[Pause, ...] = ()
         self._keys: list[str] = []
-        self._hidden_shards = 0
+        self._held_by_replays: Collection[tuple[str, str]] = ()
         self._foreign: ForeignShards | tuple[()] = ()
         self._absent_consumers: set[str] = set()
         self._keeps: Mapping[str, float] = {}
@@ -146,14 +145,16 @@ class Sampler:
             began = time.monotonic()
             database, database_error = self._try(self._database)
             overview, instances = database or (None, ())
-            answer, redis_error = self._try(self._redis)
+            answer, redis_error = self._try(self._redis, timeouts=1 + len(self._keys) // _SHARDS_PER_TIMEOUT)
             redis, unattended = answer or (None, {})
             neighbours_error = None
+            identity_error = None
             is_another_redis = False
             conflicts = None
             if database is not None and redis is not None:
                 self._instances = instances
-                is_another_redis = bool(self._try(self._ask_which_redis)[0])
+                is_another, identity_error = self._try(self._ask_which_redis)
+                is_another_redis = bool(is_another)
                 neighbours, neighbours_error = self._try(self._ask_neighbours)
                 self._neighbours = tuple(neighbours or ())
                 if neighbours_error is None:
@@ -178,12 +179,13 @@ class Sampler:
                 counts=self._trends.counts(),
                 now=self._point(overview),
                 hour=hour.later(max(0.0, now - hour_read)),
-                hidden_shards=self._hidden_shards,
+                held_by_replays=self._held_by_replays,
                 pauses=self._pauses,
                 neighbours=self._neighbours,
                 keeps=self._keeps,
                 neighbours_error=self._text(neighbours_error),
                 is_another_redis=is_another_redis,
+                identity_error=self._text(identity_error),
                 unattended=unattended,
                 stored=self._stored,
                 conflicts=conflicts or (),
@@ -197,8 +199,9 @@ class Sampler:
         is_since_start = not any(ages)
         if is_since_start:
             ages = self._trends.ages_since_start()
+        unpublished = sum(overview.backlog.by_status.get(status.value, 0) for status in UNPUBLISHED)
         return Point(
-            sum(overview.backlog.by_status.get(status.value, 0) for status in UNPUBLISHED),
+            min(unpublished, CAP + 1),
             overview.backlog.oldest_unpublished_age or 0.0,
             self._trends.rates() if self._trends.has_rates else None,
             (quantile(ages, 0.5), quantile(ages, 0.95), quantile(ages, 0.99)),
@@ -233,6 +236,7 @@ class Sampler:
         running = [each for each in instances if not each.is_silent(self._operator.settings.heartbeat_interval)]
         declared = {name for each in running for name in each.declares("consumers")}
         self._absent_consumers = parts.overview.consumers() - declared
+        self._held_by_replays = parts.overview.held_by_replays(running)
         if time.monotonic() > self._refresh_at:
             self._settled = parts.overview.settled()
             keys = parts.shards()
@@ -251,8 +255,7 @@ class Sampler:
         # If Redis is away, the next call says so.
         with suppress(BrokerUnavailableError):
             keys = [key for key in keys if key not in self._foreign]
-        self._hidden_shards = max(0, len(keys) - self._most_shards)
-        state = inspector.look(keys[: self._most_shards], groups=self._groups or bool(absent))
+        state = inspector.look(keys, groups=self._groups or bool(absent))
         unattended = {}
         for name in absent:
             shards = state.shards_of(name)
@@ -262,9 +265,9 @@ class Sampler:
                 unattended[name] = min(behind, inspector.since_last_read(name, list(shards)))
         return state, unattended
 
-    def _try(self, ask: Callable[[float], T]) -> tuple[T | None, Exception | None]:
+    def _try(self, ask: Callable[[float], T], timeouts: int = 1) -> tuple[T | None, Exception | None]:
         try:
-            return ask(self._timeout), None
+            return ask(self._timeout * timeouts), None
         except Exception as error:
             return None, error
 

@@ -13,13 +13,16 @@ from typing import TYPE_CHECKING, Literal
 
 from zzol_relay.base.database.failures.failed_attempts import Wait, WaitingEvent
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.base.deployment.sql.heartbeat import Failing
-from zzol_relay.base.deployment.sql.instances import Instance
+from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
+from zzol_relay.base.deployment.sql.instances import MAX_INSTANCES, Instance
+from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.settings import Settings
 from zzol_relay.operations.disagreements import deployment_settings, disagreements
-from zzol_relay.operations.formatting import format_count, format_duration
-from zzol_relay.operations.sql.statistics import MAX_RETRIES
+from zzol_relay.operations.formatting import first_five, format_count, format_duration
+from zzol_relay.operations.redis_connections import connection_advice
+from zzol_relay.operations.slow_handlers import slow_handlers
+from zzol_relay.operations.sql.statistics import MAX_BLOCK_CHECKS, MAX_RETRIES, MAX_WAITING
 
 if TYPE_CHECKING:
     from zzol_relay.operations.deployment_state import Sample
@@ -37,6 +40,7 @@ _CLEANUP_OVERDUE = 26 * 3600.0
 _CLEANUP_BUSY = 0.5
 """A cleanup that needs this part of its time falls behind at twice as many events."""
 _MEMORY_FULL = 0.9
+_CLIENTS_FULL = 0.9
 _LONGEST_MOVE = 15 * 60.0
 """A rolling deploy is over by then. Processes that still disagree about their Redis are a mistake."""
 _WORKER_LEFT_BEHIND = 60.0
@@ -75,6 +79,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
     settings = deployment_settings(sample, settings)
     found = [
         *_servers(sample),
+        *_client_limit(sample, settings),
         *_procedures(sample),
         *_streams(sample),
         *_setbacks(sample, settings),
@@ -92,11 +97,15 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_interruptions(sample),
         *_stopped_consumers(sample),
         *_consumers(sample, settings),
+        *_replays(sample, settings),
+        *_held_by_replays(sample),
         *_skipped_versions(sample),
         *_unhandled(sample, settings),
         *_projections(sample, settings),
         *_suspicions(sample, settings),
         *_disagreements(sample, settings),
+        *_unchecked_in_redis(sample),
+        *_unchecked_in_database(sample, settings),
     ]
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
@@ -138,7 +147,7 @@ def _servers(sample: Sample) -> Iterator[Finding]:
             "Bring MySQL back. Until then, your application cannot commit either. Committed events are safe, and the"
             " relay continues without a restart.",
         )  # fmt: skip
-    if sample.redis_error is not None:
+    if sample.redis_error is not None and not is_client_limit(sample.redis_error):
         yield Finding(
             "redis", "critical", f"Redis does not answer: {sample.redis_error.rstrip('.')}.",
             "Bring Redis back. Do not restart anything else. Events wait in the outbox and are then sent in order; none"
@@ -155,6 +164,63 @@ def _servers(sample: Sample) -> Iterator[Finding]:
             "memory", "warning", f"Redis uses {redis.memory / redis.limit:.0%} of its maxmemory.",
             "Give Redis more memory, or shorten the retention of your streams. When its memory is full, Redis refuses"
             " writes, and events wait in the outbox.",
+        )  # fmt: skip
+
+
+def _client_limit(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    if sample.redis_error is not None and is_client_limit(sample.redis_error):
+        problem = f"Redis does not answer: {sample.redis_error.rstrip('.')}."
+        yield Finding("redis", "critical", problem, connection_advice(running))
+    redis = sample.redis
+    if redis is not None and redis.max_clients and redis.clients > _CLIENTS_FULL * redis.max_clients:
+        yield Finding(
+            "maxclients", "warning",
+            f"Redis has {redis.clients:,} connections, and refuses new ones at maxclients {redis.max_clients:,}.",
+            connection_advice(running),
+        )  # fmt: skip
+
+
+def _unchecked_in_redis(sample: Sample) -> Iterator[Finding]:
+    is_info_denied = sample.redis is not None and not sample.redis.version
+    checks = (
+        ("shared-streams", "whether another deployment uses the same streams", sample.neighbours_error),
+        ("other-redis", "whether the processes use this Redis", sample.identity_error),
+        ("memory", "the memory and the connections of Redis", "this user may not run INFO" if is_info_denied else None),
+    )
+    for name, subject, error in checks:
+        if error is not None:
+            yield Finding(
+                f"unchecked:{name}", "warning", f"Not checked: {subject} ({error.rstrip('.')}).",
+                "Try again. If this stays, compare this user's privileges with docs/grants.md.",
+            )  # fmt: skip
+
+
+def _unchecked_in_database(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    overview = sample.overview
+    if overview is None:
+        return
+    if overview.is_blocked_partial and _outbox_blocks(sample, settings):
+        yield Finding(
+            "unchecked:blocked", "warning",
+            f"Not checked: whether the outbox's dead letters after the first {MAX_BLOCK_CHECKS} block their channels.",
+            "Assume that they do. Replay or discard them.", link="dead-letters",
+        )  # fmt: skip
+    if len(sample.instances) >= MAX_INSTANCES and not any(is_silent(each, settings) for each in sample.instances):
+        yield Finding(
+            "unchecked:processes", "warning", f"Not checked: the processes after the first {MAX_INSTANCES:,}.",
+            "Watch the metrics and the health probes of each process.", link="#instances",
+        )  # fmt: skip
+    left_out = []
+    if sum(overview.retrying.values()) >= MAX_RETRIES:
+        left_out.append(f"the retries after the first {MAX_RETRIES:,}")
+    if len(overview.waiting) >= MAX_WAITING:
+        left_out.append(f"the reasons and ages of waiting events after the first {MAX_WAITING:,}")
+    if left_out:
+        yield Finding(
+            "unchecked:retries", "warning", f"Not checked: {', and '.join(left_out)}.",
+            "More consumers may be affected. Look at each with 'zzol-relay retries list --consumer NAME'.",
+            link="retries",
         )  # fmt: skip
 
 
@@ -190,7 +256,8 @@ def _streams(sample: Sample) -> Iterator[Finding]:
     if others:
         yield Finding(
             "shared-streams", "warning",
-            f"Another deployment has used the same streams in this Redis in the last hour: {'; '.join(others[:3])}.",
+            "Another deployment has used the same streams in this Redis in the last hour:"
+            f" {first_five(others, '; ')}.",
             "Each gets the events of the other. Give each deployment its own key_prefix or its own Redis. If they are"
             " services that share streams on purpose, give each its own name in the setting source.",
         )  # fmt: skip
@@ -238,12 +305,7 @@ def _by_redis(processes: Iterable[Instance]) -> str:
         redis = heartbeat.redis_url or f"the Redis with the id {heartbeat.redis or '(unknown)'}"
         current = " (current)" if each.redis_standing == "current" else ""
         names.setdefault(redis + current, []).append(each.name)
-    return "; ".join(f"{redis}: {_first_five(some)}" for redis, some in names.items())
-
-
-def _first_five(names: Sequence[str]) -> str:
-    more = f", and {len(names) - 5} more" if len(names) > 5 else ""
-    return ", ".join(names[:5]) + more
+    return "; ".join(f"{redis}: {first_five(some)}" for redis, some in names.items())
 
 
 def _disagreement(running: Sequence[Instance], now: float) -> float:
@@ -283,7 +345,7 @@ def _redis_move(sample: Sample, settings: Settings) -> Iterator[Finding]:
         )  # fmt: skip
     if not any(each.redis_standing == "next" for each in running):
         return
-    names = _first_five(sorted(each.name for each in current)) or "none"
+    names = first_five(sorted(each.name for each in current)) or "none"
     # Without any old process, the new ones take over with their next heartbeat.
     nobody_polls = bool(current) and not any("worker" in each.role for each in current)
     warning = "The old Redis has no worker, so recorded events may wait. " if nobody_polls else ""
@@ -312,18 +374,18 @@ def _pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     ignoring = [each.name for each in running if not each.heartbeat.respects_pauses]
     if sample.pauses and ignoring:
         yield Finding(
-            "pause-ignored", "critical", f"Some processes ignore pauses: {', '.join(ignoring[:5])}.",
+            "pause-ignored", "critical", f"Some processes ignore pauses: {first_five(ignoring)}.",
             "They run release 0.1. Upgrade them, or stop them.", link="#instances",
         )  # fmt: skip
 
 
 def _retries(sample: Sample) -> Iterator[Finding]:
     retrying = Counter(sample.overview.retrying if sample.overview is not None else {})
+    at_least = "at least " if retrying.total() >= MAX_RETRIES else ""
     # These have not failed, and have their own finding.
-    retrying -= Counter({name: len(events) for name, events in _waiting(sample, Wait.ASKED).items()})
+    retrying -= Counter(_asked_counts(sample))
     total = sum(retrying.values())
     if total:
-        at_least = "at least " if total >= MAX_RETRIES else ""
         yield Finding(
             "retries", "warning" if total >= _FAILURES_IN_A_ROW else "notice",
             f"Events that have failed and will be tried again: {at_least}{total:,}"
@@ -344,12 +406,18 @@ def _waiting(sample: Sample, why: Wait) -> dict[str, list[WaitingEvent]]:
     return found
 
 
+def _asked_counts(sample: Sample) -> dict[str, int]:
+    listed = {name: len(events) for name, events in _waiting(sample, Wait.ASKED).items()}
+    return listed | (sample.overview.asked if sample.overview is not None else {})
+
+
 def _asked_waits(sample: Sample) -> Iterator[Finding]:
+    counts = _asked_counts(sample)
     for name, events in _waiting(sample, Wait.ASKED).items():
         longest = events[0]
         yield Finding(
             f"waiting:{name}", "warning" if longest.seconds > _CONSUMER_BEHIND else "notice",
-            f"Events that wait because the handler of {name} has asked for it: {len(events):,}, the oldest for"
+            f"Events that wait because the handler of {name} has asked for it: {counts[name]:,}, the oldest for"
             f" {format_duration(longest.seconds)}: {longest.reason.rstrip('.')}.",
             "Bring back what the handler waits for. The events then go on by themselves, and never become dead letters"
             " for waiting. Until then, the later events of their channels wait too.",
@@ -400,7 +468,7 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if cut_off and sample.redis_error is None:
         yield Finding(
             "circuit", "critical" if len(cut_off) == len(running) else "warning",
-            f"Some processes cannot write to Redis, although it answers here: {', '.join(cut_off[:5])}.",
+            f"Some processes cannot write to Redis, although it answers here: {first_five(cut_off)}.",
             "Check the network, the credentials and redis_url of these processes. They try again every two seconds and"
             " then send everything that waits.",
         )  # fmt: skip
@@ -453,7 +521,7 @@ def _overload(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if names:
         yield Finding(
             "overload", "warning",
-            f"Overloaded processes have refused inputs or new connections in the last minute: {', '.join(names[:5])}.",
+            f"Overloaded processes have refused inputs or new connections in the last minute: {first_five(names)}.",
             "If many clients have just reconnected, wait. Otherwise add servers, let clients send less, or make your"
             " callbacks cheaper. Recorded events are still delivered.",
             link="#instances",
@@ -485,7 +553,7 @@ def _layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if astray:
         yield Finding(
             "shards-ignored", "critical",
-            f"Some processes use another number of shards than the deployment: {', '.join(astray[:5])}.",
+            f"Some processes use another number of shards than the deployment: {first_five(astray)}.",
             "They run an earlier release, so their readers miss events, and their events get out of order. Stop them,"
             " or upgrade them.",
             link="#instances",
@@ -495,7 +563,7 @@ def _layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if kept and earlier:
         yield Finding(
             "keep-ignored", "warning",
-            f"Some workers ignore keep of the streams {', '.join(kept[:5])}: {', '.join(earlier[:5])}.",
+            f"Some workers ignore keep of the streams {first_five(kept)}: {first_five(earlier)}.",
             "They run an earlier release. Upgrade or stop them before the next cleanup. Otherwise it deletes events"
             " that are older than the setting retention, and clients that have missed these must load their state"
             " again.",
@@ -525,7 +593,7 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             "repaired", "notice",
             f"Recorded events that Redis lost, and that the relay took from the outbox again"
-            f" {format_duration(repaired.age)} ago: {repaired.events:,} ({', '.join(streams[:5])}).",
+            f" {format_duration(repaired.age)} ago: {repaired.events:,} ({first_five(streams)}).",
             "You need not do anything: the worker sends them in order. Direct events of that time are gone. If you did"
             " not expect a restart or a failover of Redis, find out why it happened.",
             link="#streams",
@@ -537,7 +605,7 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
         earlier = _earlier_workers(workers)
         is_critical = backlog.unverified_age > _VERY_LATE and not earlier
         if earlier:
-            advice = f"Upgrade or stop the workers that run an earlier release: {', '.join(earlier[:5])}."
+            advice = f"Upgrade or stop the workers that run an earlier release: {first_five(earlier)}."
         else:
             advice = (
                 "Search the workers' logs for 'loss-check', and run 'zzol-relay check --role worker'. The check then"
@@ -592,14 +660,18 @@ def _events(sample: Sample, settings: Settings) -> Iterator[Finding]:
             "Open them, read the error and fix its cause. Then replay them. Nothing sends them automatically.",
             link="dead-letters",
         )  # fmt: skip
-    policies = {settings.on_dead_letter, *(each.heartbeat.declared.on_dead_letter for each in sample.instances)}
-    if overview.blocked and "block" in policies:
+    if overview.blocked and _outbox_blocks(sample, settings):
         yield Finding(
             "blocked", "critical", f"Channels blocked by a dead letter: {overview.blocked}.",
             "Replay or discard the dead letters of these channels. Their later events wait because on_dead_letter is"
             " \"block\".",
             link="dead-letters",
         )  # fmt: skip
+
+
+def _outbox_blocks(sample: Sample, settings: Settings) -> bool:
+    declared = (each.heartbeat.declared.on_dead_letter for each in sample.instances)
+    return "block" in {settings.on_dead_letter, *declared}
 
 
 def _cleanup(sample: Sample) -> Iterator[Finding]:
@@ -654,7 +726,7 @@ def _stopped_consumers(sample: Sample) -> Iterator[Finding]:
     for name, seconds in sorted(sample.unattended.items()):
         is_paused = any(pause.covers("consumer", name) for pause in sample.pauses)
         if seconds > _LATE and not is_paused:
-            keys = _first_five(list(sample.redis.shards_of(name)))
+            keys = first_five(list(sample.redis.shards_of(name)))
             yield Finding(
                 f"no-consumer:{name}", "critical" if seconds > _VERY_LATE else "warning",
                 f"No process runs the consumer {name}. Its events have waited for {format_duration(seconds)}.",
@@ -695,6 +767,8 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 "Check that a process with this consumer is running. If so, make its handler faster, start more"
                 " processes, or give the stream more shards."
             )
+            if any(consumer == name for consumer, _ in sample.held_by_replays):
+                advice = "Wait for its replay first: it holds up the live events of some channels."
             if name in interrupted or name in _waiting(sample, Wait.ASKED):
                 advice = "Look at its retries first: some of them hold up their channels."
             yield Finding(
@@ -740,16 +814,64 @@ def _held_channels(sample: Sample, settings: Settings) -> Iterator[Finding]:
     running = [each.heartbeat for each in sample.instances if not is_silent(each, settings)]
     for name in sorted({name for each in running for name in each.held}):
         reports = [each.held[name] for each in running if name in each.held]
-        longest = max(reports, key=lambda report: report.seconds)
+        replaying = {channel for consumer, channel in sample.held_by_replays if consumer == name}
+        reports = [_without_channels(report, replaying) for report in reports]
         count = sum(report.count for report in reports)
+        if not count:
+            continue
+        longest = max((report for report in reports if report.count), key=lambda report: report.seconds)
         yield Finding(
             f"held:{name}", "warning",
             f"An open transaction has held channels of the consumer {name} for {format_duration(longest.seconds)}."
-            f" Channels that wait: {format_count(count)} ({', '.join(longest.examples)}).",
+            f" Channels that wait: {format_count(count)} ({', '.join(longest.examples[:3])}).",
             "Its process may have vanished. Find it with 'SELECT trx_mysql_thread_id, trx_started FROM"
             " information_schema.innodb_trx ORDER BY trx_started'. If it is no handler or backup that still runs, end"
             " it with 'KILL <id>'. The events then go on by themselves.",
         )  # fmt: skip
+
+
+def _without_channels(report: HeldChannels, channels: set[str]) -> HeldChannels:
+    examples = [channel for channel in report.examples if channel not in channels]
+    removed = len(report.examples) - len(examples)
+    return HeldChannels(count=report.count - removed, examples=examples, seconds=report.seconds)
+
+
+def _held_by_replays(sample: Sample) -> Iterator[Finding]:
+    waiting = sample.overview.backlog.consumer_replays if sample.overview is not None else {}
+    for name in sorted({consumer for consumer, _ in sample.held_by_replays}):
+        channels = sorted(channel for consumer, channel in sample.held_by_replays if consumer == name)
+        yield Finding(
+            f"replaying:{name}", "warning",
+            f"Live events of the consumer {name} wait for a replay in their channel: {first_five(channels)}."
+            f" Replays that the consumer has left: {waiting.get(name, 0):,}.",
+            "Wait. The events go on by themselves when the replays of their channel are done, and lose no attempt. To"
+            " keep this wait short, replay fewer dead letters of one channel at a time.",
+        )  # fmt: skip
+
+
+def _replays(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    if sample.overview is None:
+        return
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    declared = {name for each in running for name in each.declares("consumers")}
+    for name, count in sorted(sample.overview.backlog.consumer_replays.items()):
+        age = sample.overview.replay_ages.get(name, 0.0)
+        problem = f"Replays that wait for the consumer {name}: {count:,}, the next one for {format_duration(age)}."
+        if name not in declared:
+            yield Finding(
+                f"replays-stopped:{name}", "warning", f"{problem} No process runs this consumer.",
+                "Start your application, or a worker with it: 'zzol-relay worker MODULE:NAME'. It then handles them.",
+                link="#instances",
+            )  # fmt: skip
+        elif any(pause.covers("consumer", name) for pause in sample.pauses):
+            yield Finding(f"replays:{name}", "warning", problem, "They go on when the pause ends.", link="pauses")
+        elif age > _CONSUMER_BEHIND:
+            yield Finding(
+                f"replays:{name}", "warning", problem,
+                "If the number falls, wait: each process handles one replay at a time. If not, look at the consumer's"
+                " retries and its log.",
+                link=f"retries?consumer={name}",
+            )  # fmt: skip
 
 
 def _full_consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
@@ -794,6 +916,8 @@ def _suspicions(sample: Sample, settings: Settings) -> Iterator[Finding]:
     by_name = {suspicion.name: suspicion for each in running for suspicion in each.heartbeat.suspicions}
     for name, suspicion in sorted(by_name.items()):
         yield Finding(name, "warning", suspicion.problem, suspicion.advice)
+    for slow in slow_handlers(running):
+        yield Finding(slow.name, "warning", slow.problem, slow.advice, link="#consumers")
 
 
 def _disagreements(sample: Sample, settings: Settings) -> Iterator[Finding]:

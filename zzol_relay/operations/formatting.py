@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import uuid
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from zzol_relay.base.errors import ConfigurationError
@@ -18,10 +19,16 @@ _STRING_OR_MARK = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(?P<mark>[][{},])', re.DOT
 
 
 def format_count(number: int | None) -> str:
-    """``1,234``, or ``over 100,000``: the database counts no further. ``-`` for None."""
+    """``1,234``, or ``over 100,000`` for 100,001, where a bounded count stops. ``-`` for None."""
     if number is None:
         return "-"
-    return f"over {CAP:,}" if number > CAP else f"{number:,}"
+    return f"over {CAP:,}" if number == CAP + 1 else f"{number:,}"
+
+
+def first_five(texts: Sequence[str], separator: str = ", ") -> str:
+    """Such as ``a, b, c, d, e, and 2 more``."""
+    more = f"{separator}and {len(texts) - 5} more" if len(texts) > 5 else ""
+    return separator.join(texts[:5]) + more
 
 
 def format_rate(number: float | None) -> str:

@@ -19,9 +19,6 @@ from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.redis.counters import ask
 from zzol_relay.recovery.partners import running_partners, shards_by_deployment
 
-_SHARDS = 16
-"""So many shards of a consumer are looked at."""
-
 
 class Conflict(NamedTuple):
     problem: str
@@ -78,8 +75,8 @@ def _same_consumers(
         sharing = {each.id: each.database for each in partners if stream in each.streams}
         if not sharing:
             continue
-        keys = stream_keys(settings.key_prefix, stream, min(shards.get(stream, 0), _SHARDS))
-        readers = {_last_reader(servers, key, name) for key in keys}
+        keys = stream_keys(settings.key_prefix, stream, shards.get(stream, 0))
+        readers = set(_last_readers(servers, keys, name))
         for other in sorted(readers & sharing.keys()):
             yield Conflict(
                 f"The consumer {name} of {stream} runs here and in {sharing[other]}.",
@@ -88,9 +85,15 @@ def _same_consumers(
             )
 
 
-def _last_reader(servers: Servers, stream_key: str, consumer: str) -> str:
-    """The id of the tables with which the consumer has last read this shard. '' if that is not known."""
-    (proof,) = ask(servers, stream_key, [("GET", f"{stream_key}:group:{consumer}:proof")])
+def _last_readers(servers: Servers, stream_keys: Sequence[str], consumer: str) -> Iterator[str]:
+    """For each shard, the id of the tables with which the consumer has last read it. '' if that is not known."""
+    for _, indexes in servers.split(stream_keys):
+        commands = [("GET", f"{stream_keys[index]}:group:{consumer}:proof") for index in indexes]
+        if commands:
+            yield from map(_deployment_of, ask(servers, stream_keys[indexes[0]], commands))
+
+
+def _deployment_of(proof: str | None) -> str:
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(proof or "{}", type=_Proof).deployment
     return ""

@@ -25,7 +25,6 @@ COUNTS = (
 
 _WINDOW = 60.0
 _HEARTBEATS = 32
-_INSTANCES = 1000
 
 
 class _Heartbeat(NamedTuple):
@@ -52,7 +51,7 @@ class Trends:
             self._heartbeats.clear()
         self._fed = now
         present = set()
-        for instance in [each for each in instances if not each.is_silent(self._interval)][:_INSTANCES]:
+        for instance in [each for each in instances if not each.is_silent(self._interval)]:
             key = (instance.name, str(instance.started_at))
             present.add(key)
             kept = self._heartbeats.setdefault(key, deque(maxlen=_HEARTBEATS))

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
+from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.requirements.server_risks import RiskFacts, risks_of
 
 Verdict = Literal["ok", "warn", "fail"]
@@ -172,7 +173,8 @@ def _severity(check: Check) -> tuple[int, bool]:
 
 def _judge_node(facts: RedisFacts) -> list[Check]:
     if facts.error:
-        failed = Check("redis", "fail", facts.error, "start it, or correct redis_url")
+        fix = "raise maxclients" if is_client_limit(facts.error) else "start it, or correct redis_url"
+        failed = Check("redis", "fail", facts.error, fix)
         return [failed, *not_checked(_OF_REDIS, "Redis cannot be read")]
     return [
         _version("redis version", "Valkey" if facts.valkey else "Redis", facts.version),

@@ -31,6 +31,8 @@ from zzol_relay.outbox.redis.publish_script import PUBLISH, PUBLISH_SHA
 
 _SEARCH = 2.0
 """A search of all keys may take so many times ``redis_timeout``."""
+_SHARDS_PER_PIPELINE = 128
+"""Each pipeline must be sent within ``redis_timeout``."""
 _LAST_READ = read_script(__package__, "last_read.lua")
 
 
@@ -64,7 +66,8 @@ class Skipped:
 @dataclasses.dataclass(frozen=True, slots=True)
 class RedisState:
     """Redis and its shards. ``memory`` and ``limit`` are in bytes (0: no limit). ``policy`` says what Redis does at the
-    limit. On a cluster, these are of the fullest node."""
+    limit. ``clients`` counts connections, and ``max_clients`` is their limit (0: unknown). On a cluster, these are of
+    the fullest node. ``version`` is empty if we may not run INFO."""
 
     version: str
     memory: int
@@ -72,6 +75,8 @@ class RedisState:
     policy: str
     streams: tuple[StreamLength, ...]
     skipped: tuple[Skipped, ...] = ()
+    clients: int = 0
+    max_clients: int = 0
 
     def shards_of(self, group: str) -> dict[str, GroupLag]:
         """The group on each shard that has it, by the shard's key."""
@@ -93,7 +98,7 @@ class Inspector:
             infos = [_info(client) for client in self.servers.all()]
             streams: dict[str, StreamLength] = {}
             skipped: list[Skipped] = []
-            for client, indexes in self.servers.split(keys):
+            for client, indexes in self._batches(keys):
                 pipeline = client.pipeline(transaction=False)
                 for index in indexes:
                     pipeline.type(keys[index])
@@ -114,6 +119,7 @@ class Inspector:
             self.servers.refresh()
             raise BrokerUnavailableError(describe(error)) from error
         fullest = max(infos, key=lambda info: info.get("used_memory", 0) / (info.get("maxmemory", 0) or float("inf")))
+        busiest = max(infos, key=lambda info: _clients(info) / (info.get("maxclients", 0) or float("inf")))
         policies = {str(info.get("maxmemory_policy", "")) for info in infos}
         return RedisState(
             version=_version(fullest),
@@ -123,6 +129,8 @@ class Inspector:
             policy=min(policies, key=lambda policy: policy == "noeviction"),
             streams=tuple(streams[key] for key in keys),
             skipped=tuple(skipped),
+            clients=_clients(busiest),
+            max_clients=int(busiest.get("maxclients", 0)),
         )
 
     def since_last_read(self, group: str, keys: Sequence[str]) -> float:
@@ -132,7 +140,7 @@ class Inspector:
         """
         ages_ms: list[int] = []
         try:
-            for client, indexes in self.servers.split(keys):
+            for client, indexes in self._batches(keys):
                 pipeline = client.pipeline(transaction=False)
                 for index in indexes:
                     pipeline.eval(_LAST_READ, 2, keys[index], f"{keys[index]}:group:{group}:turn", group)
@@ -145,6 +153,11 @@ class Inspector:
     def close(self) -> None:
         """Close the connections."""
         self.servers.close()
+
+    def _batches(self, keys: Sequence[str]) -> Iterator[tuple[redis.Redis, Sequence[int]]]:
+        for client, indexes in self.servers.split(keys):
+            for start in range(0, len(indexes), _SHARDS_PER_PIPELINE):
+                yield client, indexes[start : start + _SHARDS_PER_PIPELINE]
 
 
 def read_redis(settings: Settings, role: Role = "app", consumed: Collection[str] | None = ()) -> dict[str, RedisFacts]:
@@ -247,6 +260,11 @@ def _info(client: redis.Redis) -> dict[str, Any]:
         # The streams can still be shown.
         return {}
     return info
+
+
+def _clients(info: dict[str, Any]) -> int:
+    """All connections that count against ``maxclients``."""
+    return sum(int(info.get(name, 0)) for name in ("connected_clients", "connected_slaves", "cluster_connections"))
 
 
 def _version(info: dict[str, Any]) -> str:

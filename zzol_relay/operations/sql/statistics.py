@@ -2,7 +2,7 @@
 
 Every process may ask at every scrape, so the cost must not grow with the tables. Counting all rows takes 0.2 s beside a
 million published rows, and ``MIN(created_at)`` 1.3 s beside 300,000 waiting ones. Each query here therefore reads a
-limited part of an index.
+limited part of an index. Only dead letters and their replays are counted in full, from an index.
 """
 
 from __future__ import annotations
@@ -12,25 +12,29 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Connection, Select, func, literal_column, select
+from sqlalchemy import Connection, func, select
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import seconds_since
-from zzol_relay.base.database.failures.failed_attempts import WaitingEvent, is_retrying, read_waiting
+from zzol_relay.base.database.failures.failed_attempts import Wait, WaitingEvent, is_retrying, read_waiting
 from zzol_relay.base.database.row_status import SETTLED, UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Standing
-from zzol_relay.base.deployment.sql.instances import read_instances
+from zzol_relay.base.deployment.sql.instances import Instance, read_instances
 from zzol_relay.cleanup.pace import Load, pace_in
+from zzol_relay.operations.sql.replay_activity import is_replaying, read_replay_ages
 from zzol_relay.recovery.failover.sql.undone_list import UNDONE
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired, read_loss, read_repaired
 
 CAP = 100_000
 """Counts of a status end here: ``CAP + 1`` means "more than ``CAP``"."""
 _WAITING = (*sorted(UNPUBLISHED), Status.DEAD_LETTER)
-MAX_RETRIES = 1000
+MAX_RETRIES = 20_000
 """The overview counts no more retries than this."""
-_MAX_DEAD_LETTERS = 200
+MAX_WAITING = 1000
+"""The overview reads the details of so many retries that use up no attempts."""
+MAX_BLOCK_CHECKS = 200
+"""So many rows are compared with their neighbour in the channel, to find blocked channels."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -44,6 +48,8 @@ class Backlog:
     ``consumer_dead_letters`` counts by consumer. ``worker_beat_age`` is the age of the newest heartbeat of any worker
     that uses the deployment's current Redis, None if there is none. ``scheduled_late`` is how long the next scheduled
     event is overdue, or 0. ``undone_events`` counts those that no operator has discarded.
+    ``consumer_replays`` counts the replayed dead letters that wait for each consumer. Both counts by consumer are
+    exact, also above 100,000.
     """
 
     by_status: dict[str, int]
@@ -56,14 +62,15 @@ class Backlog:
     repaired: Repaired | None = None
     unverified_age: float = 0.0
     undone_events: int = 0
+    consumer_replays: dict[str, int] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Overview:
     """What the dashboard's first page shows of the database.
 
-    ``backlog`` leaves out published and discarded rows.
-    ``blocked`` counts dead letters (of the first 200) that have an unpublished event behind them in their channel.
+    ``backlog`` leaves out published and discarded rows, and counts all dead letters.
+    ``blocked`` counts dead letters that have an unpublished event behind them in their channel.
     ``cleanup_age`` is in seconds; None if no cleanup has ended yet. ``retrying`` counts the events that will be
     tried again by consumer, with '' for the outbox. ``waiting`` are those of them that use up no attempts.
     ``cleanup_load`` is how long the cleanup takes; None if that has not been measured.
@@ -75,6 +82,12 @@ class Overview:
     retrying: dict[str, int] = dataclasses.field(default_factory=dict)
     waiting: list[WaitingEvent] = dataclasses.field(default_factory=list)
     cleanup_load: Load | None = None
+    replay_ages: dict[str, float] = dataclasses.field(default_factory=dict)
+    """By consumer, the seconds for which its next replay has waited."""
+    asked: dict[str, int] = dataclasses.field(default_factory=dict)
+    """By consumer, the events whose handler has asked to wait. Only counted if ``waiting`` is incomplete."""
+    is_blocked_partial: bool = False
+    """There are too many dead letters and too many unpublished events to check them all."""
 
 
 class StatisticsStore:
@@ -102,14 +115,24 @@ class StatisticsStore:
         def read(connection: Connection) -> Overview:
             backlog = _read_backlog(connection, self._tables, _WAITING)
             cleanup_age, cleanup_load = _read_last_cleanup(connection, self._tables)
+            if backlog.by_status[Status.DEAD_LETTER.value] > CAP:
+                backlog.by_status[Status.DEAD_LETTER.value] = self._count_dead_letters(connection)
+            dead = backlog.by_status[Status.DEAD_LETTER.value]
+            unpublished = sum(backlog.by_status[status.value] for status in UNPUBLISHED)
+            from_dead = unpublished > MAX_BLOCK_CHECKS
+            blocked = self._count_blocking(connection, from_dead=from_dead) if dead and unpublished else 0
             retrying = _count_by_consumer(connection, self._tables.failure, is_retrying(self._tables), MAX_RETRIES)
+            waiting = read_waiting(connection, self._tables, MAX_WAITING) if retrying else []
             return Overview(
-                backlog,
-                self._count_blocking(connection) if backlog.by_status[Status.DEAD_LETTER.value] else 0,
-                cleanup_age,
-                retrying,
-                read_waiting(connection, self._tables, MAX_RETRIES) if retrying else [],
-                cleanup_load,
+                backlog=backlog,
+                blocked=blocked,
+                cleanup_age=cleanup_age,
+                retrying=retrying,
+                waiting=waiting,
+                cleanup_load=cleanup_load,
+                replay_ages=read_replay_ages(connection, self._tables, backlog.consumer_replays),
+                asked=self._count_asked(connection) if len(waiting) >= MAX_WAITING else {},
+                is_blocked_partial=min(dead, unpublished) > MAX_BLOCK_CHECKS,
             )
 
         return self._db.run("overview", read)
@@ -125,25 +148,47 @@ class StatisticsStore:
         names = select(self._tables.checkpoint.c.consumer).distinct()
         return self._db.run("overview", lambda connection: set(connection.execute(names).scalars()))
 
-    def _count_blocking(self, connection: Connection) -> int:
+    def held_by_replays(self, running: Iterable[Instance]) -> set[tuple[str, str]]:
+        """Each (consumer, channel) that these processes report as locked, and where replays explain the lock."""
+        report_ages = {
+            (consumer, channel): instance.beat_age
+            for instance in running
+            for consumer, held in instance.heartbeat.held.items()
+            for channel in held.examples
+        }
+
+        def read(connection: Connection) -> set[tuple[str, str]]:
+            return {held for held, age in report_ages.items() if is_replaying(connection, self._tables, *held, age)}
+
+        return self._db.run("overview", read) if report_ages else set()
+
+    def _count_dead_letters(self, connection: Connection) -> int:
         t = self._tables.outbox
-        chosen = select(t.c.id).where(t.c.status == Status.DEAD_LETTER.value).limit(_MAX_DEAD_LETTERS)
+        dead = select(func.count()).select_from(t).where(t.c.status == Status.DEAD_LETTER.value)
+        return connection.execute(dead).scalar_one()
+
+    def _count_asked(self, connection: Connection) -> dict[str, int]:
+        t = self._tables.failure
+        has_asked = t.c.last_error.startswith(Wait.ASKED.before(""))
+        return _count_by_consumer(connection, t, is_retrying(self._tables) & has_asked, MAX_RETRIES)
+
+    def _count_blocking(self, connection: Connection, *, from_dead: bool) -> int:
+        """Count the pairs of a dead letter and an unpublished event right behind it, starting from either side."""
+        t = self._tables.outbox
+        row = t.alias("checked")
+        other = t.alias("neighbour")
+        neighbour = select(other.c.status).where(other.c.channel == row.c.channel)
+        if from_dead:
+            own, wanted = [Status.DEAD_LETTER], sorted(UNPUBLISHED)
+            neighbour = neighbour.where(other.c.sequence > row.c.sequence).order_by(other.c.sequence)
+        else:
+            own, wanted = sorted(UNPUBLISHED), [Status.DEAD_LETTER]
+            neighbour = neighbour.where(other.c.sequence < row.c.sequence).order_by(other.c.sequence.desc())
+        chosen = select(t.c.id).where(t.c.status.in_(own)).limit(MAX_BLOCK_CHECKS)
         ids = connection.execute(self._tables.by_due(chosen)).scalars().all()
-        if not ids:
-            return 0
-        dead = t.alias("dead")
-        behind = t.alias("behind")
-        next_status = (
-            select(behind.c.status)
-            .where(behind.c.channel == dead.c.channel, behind.c.sequence > dead.c.sequence)
-            .order_by(behind.c.sequence)
-            .limit(1)
-            .correlate(dead)
-            .scalar_subquery()
-        )
-        statement: Select[Any] = select(literal_column("1")).select_from(dead)
-        statement = statement.where(dead.c.id.in_(ids), next_status.in_(sorted(UNPUBLISHED)))
-        return len(connection.execute(statement).all())
+        status = neighbour.limit(1).correlate(row).scalar_subquery()
+        pairs = select(func.count()).select_from(row).where(row.c.id.in_(ids), status.in_(wanted))
+        return connection.execute(pairs).scalar_one()
 
 
 def _read_last_cleanup(connection: Connection, tables: Tables) -> tuple[float | None, Load | None]:
@@ -179,19 +224,25 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
     newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(1)
     published_at = connection.execute(newest).scalar()
     late = connection.execute(select(seconds_since(func.min(tables.scheduled.c.due_at)))).scalar()
-    dead = tables.inbox_dead_letter
     return Backlog(
         counts,
         None if age is None else max(0.0, float(age)),
         published_at,
         read_loss(connection, tables),
-        _count_by_consumer(connection, dead, dead.c.status == "DEAD_LETTER", CAP + 1),
+        _count_consumer_dead_letters(connection, tables, "DEAD_LETTER"),
         _read_worker_beat_age(connection, tables),
         max(0.0, float(late or 0)),
         repaired,
         _read_unverified_age(connection, tables),
         _count_undone(connection, tables),
+        _count_consumer_dead_letters(connection, tables, "PENDING"),
     )
+
+
+def _count_consumer_dead_letters(connection: Connection, tables: Tables, status: str) -> dict[str, int]:
+    c = tables.inbox_dead_letter.c
+    counts = select(c.consumer, func.count()).where(c.status == status).group_by(c.consumer)
+    return {consumer: int(count) for consumer, count in connection.execute(counts)}
 
 
 def _count_undone(connection: Connection, tables: Tables) -> int:

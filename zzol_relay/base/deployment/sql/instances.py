@@ -21,6 +21,9 @@ from zzol_relay.base.deployment.sql.heartbeat import Failing, Heartbeat
 _FORGET_AFTER = 24 * 3600.0
 _FORGET_EVERY = 600.0
 
+MAX_INSTANCES = 1000
+"""The processes with the newest heartbeats are read, up to this many."""
+
 
 def longest_silence(heartbeat_interval: float) -> float:
     """Seconds without a heartbeat after which a process has probably died."""
@@ -127,7 +130,7 @@ def _all(tables: Tables) -> Select[Any]:
     # A heartbeat from the future was written before the clock was set back, and is no sign of life.
     age = func.abs(seconds_since(c.beat_at)).label("beat_age")
     chosen = select(c.name, c.version, c.role, c.circuit, c.counters, c.started_at, age)
-    return chosen.order_by(c.beat_at.desc()).limit(1000)
+    return chosen.order_by(c.beat_at.desc()).limit(MAX_INSTANCES)
 
 
 def _instances(rows: Iterable[Row[Any]]) -> list[Instance]:

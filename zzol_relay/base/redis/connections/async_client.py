@@ -20,6 +20,7 @@ from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
 from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
+from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.connections.cluster import ClusterNodes
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved, is_outage
 from zzol_relay.base.redis.connections.failovers import FailoverWatch
@@ -129,8 +130,14 @@ class Connection(asyncio.Protocol):
         # Names us in CLIENT LIST, if this Redis and our user allow it. Any reply shows that Redis is not hanging,
         # before an event is sent.
         commands.append(("CLIENT", "SETINFO", "LIB-NAME", "zzol-relay"))
-        *replies, _ = await self.ask(commands, timeout)
-        for reply in replies:
+        replies: list[Any] = []
+        try:
+            await self.exchange(pack(commands), len(commands), replies, timeout)
+        except (RedisError, OSError):
+            _raise_at_client_limit(replies)
+            raise
+        _raise_at_client_limit(replies)
+        for reply in replies[:-1]:
             if isinstance(reply, ResponseError):
                 raise RedisConnectionError(describe(reply))
 
@@ -355,7 +362,14 @@ class AsyncClient:
             connection.close()
 
 
+def _raise_at_client_limit(replies: list[Any]) -> None:
+    """The refusal may arrive before our first command, or look like the reply to it."""
+    if replies and isinstance(replies[0], ResponseError) and is_client_limit(replies[0]):
+        raise RedisConnectionError(describe(replies[0]))
+
+
 def _unexpected(replies: list[Any]) -> None:
+    _raise_at_client_limit(replies)
     # The next command would take it for its own reply.
     raise RedisConnectionError("Redis sent an unexpected reply.")
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from redis.exceptions import ResponseError
 
+from zzol_relay.base.redis.client_limit import HINT, is_client_limit
+
 _OUTAGE_CODES = frozenset({
     "LOADING", "READONLY", "CLUSTERDOWN", "MOVED", "ASK", "TRYAGAIN", "OOM", "NOAUTH", "WRONGPASS", "NOPERM",
     "NOREPLICAS", "MISCONF", "BUSY", "MASTERDOWN", "UNKILLABLE", "NOTBUSY", "EXECABORT", "NOMASTERLINK", "UNBLOCKED",
@@ -46,12 +48,14 @@ def is_outage(error: object) -> bool:
 
 
 def describe(error: BaseException) -> str:
-    """The error in one line, with its code, and with a hint if TLS failed."""
+    """The error in one line, with its code, and with a hint if TLS failed or Redis has too many clients."""
     code = error_code(error)
     text = str(error)
     if not text:
         text = "no answer in time" if isinstance(error, TimeoutError) else type(error).__name__
     hint = next((f"; {hint}" for mark, hint in _TLS_HINTS.items() if mark in text), "")
+    if is_client_limit(text) and HINT not in text:
+        hint = f"; {HINT}"
     if not text.startswith(code):
         text = f"{code} {text}"
     return text + hint

@@ -13,9 +13,11 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
-from zzol_relay.base.redis.connections.errors import error_code, is_moved
+from zzol_relay.base.redis.client_limit import is_client_limit
+from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved
 
 
 @dataclasses.dataclass(slots=True)
@@ -103,6 +105,9 @@ def _following(base: Any) -> type:
                 self._watch.note(error)
                 if is_moved(error) or not error_code(error):
                     self._on_lost()
+                if isinstance(error, ResponseError) and is_client_limit(error):
+                    # redis-py ignores a cluster's refusal during its handshake, and then reports a broken pipe.
+                    raise RedisConnectionError(describe(error)) from error
                 raise
 
     return Following

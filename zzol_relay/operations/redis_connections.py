@@ -1,0 +1,28 @@
+"""Estimates how many connections to Redis a deployment needs, from its processes' heartbeats."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zzol_relay.base.deployment.sql.instances import Instance
+from zzol_relay.base.redis.client_limit import PER_CONSUMED_SHARD, PER_PROCESS
+
+
+def connection_advice(running: Sequence[Instance]) -> str:
+    """What to do at or near ``maxclients``."""
+    advice = "Raise maxclients in Redis, or use fewer shards or processes."
+    if not running:
+        return advice
+    of_consumers = PER_CONSUMED_SHARD * sum(map(_consumed_shards, running))
+    total = PER_PROCESS * len(running) + of_consumers
+    return (
+        f"{advice} The running processes need up to about {total:,} connections, {of_consumers:,} of them for"
+        " consumers. Add 1 for each shard of each hub, your other clients, and room for a rolling deploy."
+        " See docs/connections.md."
+    )
+
+
+def _consumed_shards(instance: Instance) -> int:
+    heartbeat = instance.heartbeat
+    shards = {**heartbeat.declared.streams, **heartbeat.layouts}
+    return sum(shards.get(consumer.stream, 1) for consumer in heartbeat.declared.consumers.values())

@@ -1,0 +1,34 @@
+"""Reads how long replayed dead letters have waited for their consumers, and which channels they keep busy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from sqlalchemy import Connection, select
+
+from zzol_relay.base.database.dialect import from_now, seconds_since
+from zzol_relay.base.database.tables import Tables
+
+_RECENT_SECONDS = 30.0
+
+
+def read_replay_ages(connection: Connection, tables: Tables, consumers: Iterable[str]) -> dict[str, float]:
+    """By consumer, the seconds since an operator asked for the replay that is next in its queue."""
+    c = tables.inbox_dead_letter.c
+    ages = {}
+    for consumer in consumers:
+        waiting = select(seconds_since(c.updated_at)).where(c.status == "PENDING", c.consumer == consumer)
+        age = connection.scalar(waiting.order_by(c.id).limit(1))
+        ages[consumer] = max(0.0, float(age or 0))
+    return ages
+
+
+def is_replaying(connection: Connection, tables: Tables, consumer: str, channel: str, report_age: float) -> bool:
+    """Whether a replay in this channel was requested, or has ended, shortly before a report of that age or since.
+
+    A waiting replay alone proves nothing: its process may have vanished with the channel's lock.
+    """
+    c = tables.inbox_dead_letter.c
+    replayed = select(c.id).where(c.consumer == consumer, c.channel == channel, c.status != "DISCARDED", c.replays > 0)
+    recent = replayed.where(c.updated_at > from_now(-_RECENT_SECONDS - report_age))
+    return connection.scalar(recent.limit(1)) is not None
