@@ -57,7 +57,7 @@ def test_no_more_move_than_the_preview_counted(producer, engine, admin):
     record(producer, engine, "B", 5)
     make_dead(engine)
     begun = Visitor(admin.port).post("/dead-letters/act", {**form, "expected": "5"}, Authorization=f"Bearer {TOKEN}")
-    wait_until(lambda: "5 of the events below still wait" in admin.get(begun.place).text)
+    wait_until(lambda: "5 still wait" in admin.get(begun.place).text)
     assert producer.dead_letters.count() == 5
     assert producer.dead_letters.audit()[0].actor == "token (dashboard)"
 
@@ -80,9 +80,9 @@ def test_a_replay_is_done_only_when_its_events_have_gone_through(producer, worke
         return " ".join(admin.get(place).text.partition("</progress>")[2].partition("</p>")[0].split()[1:])
 
     wait_until(lambda: state() != "Running…")
-    assert state() == "Not finished yet: 1 of the events below still waits for its next attempt."
+    assert state() == "Not finished yet: 1 still waits for its next attempt."
     make_dead(engine)
-    assert state() == "1 of the events below has failed again."
+    assert state() == "1 has failed again."
     producer.dead_letters.replay(DeadLetterFilter())
     assert worker.run_once() == 1
     assert state() == "Done."

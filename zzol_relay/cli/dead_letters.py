@@ -37,7 +37,17 @@ from zzol_relay.cli.filters import (
     Payload,
     WithError,
 )
-from zzol_relay.cli.output import print_groups, print_json, print_pairs, print_table, progress, record_fields
+from zzol_relay.cli.output import (
+    MAX_GROUPS,
+    print_groups,
+    print_json,
+    print_note,
+    print_pairs,
+    print_table,
+    progress,
+    record_fields,
+)
+from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.operations.formatting import format_time
 from zzol_relay.outbox.sql.writer import OutboxRecord
@@ -78,8 +88,9 @@ def list_(
     after: After = 0,
     count: Count = False,
     json: Json = False,
+    payload: Payload = False,
 ) -> None:
-    """List dead letters, oldest first, without their payloads."""
+    """List dead letters, oldest first. Payloads are printed only with --payload."""
     wanted = DeadLetterFilter(
         channel=channel,
         type=type,
@@ -98,12 +109,19 @@ def list_(
         if count:
             print(letters.count(wanted))
             return
-        found = letters.list(wanted, limit=limit, after=after)
+        found = letters.list(wanted, limit=limit + 1, after=after)
+    if len(found) > limit:
+        del found[limit:]
+        if not json:
+            print_note(f"more dead letters match. Add --after {found[-1].id} for the next page, or --count.")
     if json:
-        print_json([_fields(letter, json=True) for letter in found])
+        print_json([_fields(letter, payload, json=True) for letter in found])
         return
-    columns = ("No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error")
-    print_table(("Consumer", *columns) if consumers else columns, [_row(letter) for letter in found])
+    columns = ["No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error"]
+    if payload:
+        columns.append("Payload")
+    rows = [(*_row(letter), _payload_text(letter)) if payload else _row(letter) for letter in found]
+    print_table(("Consumer", *columns) if consumers else columns, rows)
 
 
 @app.command()
@@ -117,7 +135,8 @@ def errors(
             point_to_other_kind(relay, consumers, "see")
             point_to_other_consumers(relay, consumer)
         letters = _dead_letters(relay, consumers)
-        print_groups(letters.groups(DeadLetterFilter(consumer=consumer)), json)
+        wanted = DeadLetterFilter(consumer=consumer)
+        print_groups(letters.groups(wanted, limit=MAX_GROUPS + 1), json, count_all=lambda: letters.count(wanted))
 
 
 @app.command()
@@ -167,6 +186,7 @@ def move(
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
     yes: Yes = False,
+    wait: Wait = None,
 ) -> None:
     """Replay or discard the dead letters with these ids, or all that match."""
     wanted = DeadLetterFilter(
@@ -186,6 +206,8 @@ def move(
             "filters need --all. With ids, leave out the filters and --consumers;"
             " the number that list shows is enough for a consumer's dead letter"
         )
+    if wait is not None and context.info_name == "discard":
+        raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
     if len({isinstance(id, int) for id in ids}) > 1:
         raise typer.BadParameter("give either event ids or numbers, not both")
     consumers = consumers or consumer is not None or any(isinstance(id, int) for id in ids)
@@ -196,6 +218,8 @@ def move(
     with open_relay(options_of(context)) as relay:
         letters = _dead_letters(relay, consumers)
         act = letters.replay if replay else letters.discard
+        waiter = None if wait is None else ReplayWaiter(relay, wait)
+        tag = waiter.tag if waiter else None
         if every:
             point_to_other_kind(relay, consumers, command)
             point_to_other_consumers(relay, consumer)
@@ -207,19 +231,21 @@ def move(
             if total:
                 confirm(question.format(total, f" ({filters})" if filters else ""), yes)
             with progress(done, total) as tell:
-                moved = act(wanted, progress=tell)
+                moved = act(wanted, progress=tell, tag=tag)
         else:
             if consumers:
                 point_to_event_ids(relay, ids)
             if not replay:
                 confirm(question.format(len(ids), ""), yes)
-            moved = act(ids)
+            moved = act(ids, tag=tag)
             if moved < len(ids):
                 kind = "dead letters" if consumers else "dead letters of the outbox"
                 print(f"zzol-relay: {len(ids) - moved} of {len(ids)} are not {kind}", file=sys.stderr)
                 if not consumers:
                     point_to_numbers(relay, ids, command)
-    print(f"{done} {moved}")
+        print(f"{done} {moved}", flush=True)
+        if waiter and moved:
+            waiter.report(moved)
     if not moved:
         raise typer.Exit(Exit.FAILED)
 
@@ -265,6 +291,11 @@ def _row(letter: OutboxRecord | ConsumerDeadLetter) -> tuple[object, ...]:
         letter.last_error,
     )
     return row if isinstance(letter, OutboxRecord) else (letter.consumer, *row)
+
+
+def _payload_text(letter: OutboxRecord | ConsumerDeadLetter) -> str | None:
+    data = letter.payload if isinstance(letter, OutboxRecord) else letter.fields.get("data")
+    return None if data is None else data.decode(errors="backslashreplace")
 
 
 def _text(value: object) -> object:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -9,13 +10,17 @@ import orjson
 import typer
 
 from zzol_relay.app import Relay
+from zzol_relay.app.entrance import process_of
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.cli.context import Json, open_relay, options_of
+from zzol_relay.cli.dead_letter_notes import point_to_numbers
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_json, print_pairs, print_table, record_fields, undone_fields
+from zzol_relay.cli.output import print_json, print_note, print_pairs, print_table, record_fields, undone_fields
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, reached_redis_at
 from zzol_relay.operations.formatting import format_duration, format_time, parse_event_id
+from zzol_relay.operations.sql.find_events import EventFinder
 from zzol_relay.outbox.sql.writer import OutboxRecord
 
 
@@ -34,6 +39,7 @@ def find(
 
     TEXT is an event id, a channel (room:ABCD), a key alone (ABCD), a type or a correlation id. Without it, you get the
     newest events. Recorded events are kept for the retention (24 h), and direct events while their stream has them.
+    TEXT can also be the entry id of a consumer's dead letter, as the log shows it.
     The exit code is 1 if nothing was found.
     """
     if sum(map(bool, (text, channel, correlation))) > 1:
@@ -49,7 +55,16 @@ def find(
         elif correlation:
             records = relay.events.of_correlation(correlation, limit=limit)
         else:
+            letters = EventFinder(process_of(relay).database).dead_letters_of_entry(text)
+            for letter in letters:
+                print_note(f"entry {text} is number {letter.id} among the dead letters of {letter.consumer}.")
+            # A key or a correlation id may look like an entry id.
             records = _search(relay, text, limit)
+            if letters and not records:
+                _print_dead_letters(relay, letters, json, payload)
+                return
+        if event_id is not None and not records:
+            point_to_numbers(relay, [event_id], "show")
     if json:
         print_json([record_fields(record, json=True) for record in records])
     elif records:
@@ -57,6 +72,8 @@ def find(
             ("No", "Event id", "Type", "Stream key", "Channel", "Sequence", "Status", "Attempts", "Recorded", "Took"),
             [_row(record) for record in records],
         )
+        if len(records) == limit:
+            print_note(f"these are the newest {limit:,} events. Raise --limit to look for older ones.")
     if not records:
         typer.echo("zzol-relay: no such event was found; it may have been cleaned up", err=True)
         raise typer.Exit(Exit.FAILED)
@@ -79,7 +96,27 @@ def _row(event: OutboxRecord | DirectEvent) -> tuple[object, ...]:
     return (event.id, *row, event.retry_count, format_time(event.created_at), format_duration(_took(event)))
 
 
+def _print_dead_letters(relay: Relay, letters: Sequence[ConsumerDeadLetter], json: bool, payload: bool) -> None:
+    """A dead letter outlasts its event, so there may be no history to print."""
+    if json:
+        rows = [dataclasses.asdict(letter) for letter in letters]
+        print_json([{name: value for name, value in row.items() if name != "fields"} for row in rows])
+        return
+    print_table(
+        ("Consumer", "No", "Event id", "Channel", "Status", "Error"),
+        [(each.consumer, each.id, each.event_id, each.channel, each.status, each.last_error) for each in letters],
+    )
+    for event_id, entry_id in {each.event_id: each.entry_id for each in letters if each.event_id}.items():
+        if history := relay.events.history(event_id, entry_id=entry_id):
+            print()
+            _print_history(history, json, payload)
+
+
 def _print_history(history: EventHistory, json: bool, payload: bool) -> None:
+    if not history.audit_complete:
+        print_note("only the newest audit entries were searched, so older actions of operators may be missing.")
+    if not history.complete and not json:
+        print_note("not all events were searched, so this one may have caused more than are shown.")
     fields = record_fields(history.record, payload=payload, json=json)
     fields |= {"entry": history.entry, "waiting_behind": history.waiting_behind}
     if json:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -21,6 +22,7 @@ from zzol_relay.operations.formatting import format_relative
 from zzol_relay.outbox.sql.writer import OutboxRecord
 from zzol_relay.recovery.failover.sql.undone_list import UndoneEvent
 
+MAX_GROUPS = 20
 _UTC = orjson.OPT_NAIVE_UTC | orjson.OPT_UTC_Z
 _BREAKS_AND_CONTROLS = re.compile("[\\x7f-\\x9f\\u2028\\u2029]")
 """JSON allows them as they are. But a terminal obeys some, and Python's ``splitlines()`` ends a line at others."""
@@ -39,6 +41,11 @@ def print_json_line(value: object) -> None:
 def _printable(json: bytes) -> str:
     """The same value. These characters can only stand within its strings."""
     return _BREAKS_AND_CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", json.decode())
+
+
+def print_note(note: str) -> None:
+    """Print a line on stderr, so that it does not reach a script that reads the result."""
+    print(f"zzol-relay: {note}", file=sys.stderr)
 
 
 def is_terminal() -> bool:
@@ -81,8 +88,12 @@ def print_pairs(pairs: Sequence[tuple[str, object]]) -> None:
             print(f"{name.lower().replace(' ', '_')}\t{_clean(value)}")
 
 
-def print_groups(groups: Sequence[ErrorGroup], json: bool) -> None:
-    """Print groups of equal errors."""
+def print_groups(groups: Sequence[ErrorGroup], json: bool, *, count_all: Callable[[], int]) -> None:
+    """Print the first ``MAX_GROUPS`` groups of equal errors. If there are more, say how many events are left out."""
+    if len(groups) > MAX_GROUPS:
+        groups = groups[:MAX_GROUPS]
+        others = max(0, count_all() - sum(group.count for group in groups))
+        print_note(f"these are the {MAX_GROUPS} largest groups. Events with other errors: {others:,}.")
     if json:
         print_json(groups)
         return

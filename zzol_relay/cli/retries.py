@@ -11,7 +11,8 @@ from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError
-from zzol_relay.cli.output import print_groups, print_json, print_table
+from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
+from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.operations.formatting import format_relative
 
 _DISCARD_HELP = (
@@ -42,7 +43,11 @@ def list_(
     """List what is being retried, with the last error and the next attempt."""
     wanted = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
     with open_relay(options_of(context)) as relay:
-        found = relay.retries.list(wanted, limit=limit)
+        found = relay.retries.list(wanted, limit=limit + 1)
+    if len(found) > limit:
+        del found[limit:]
+        if not json:
+            print_note(f"more than {limit:,} retries match. Raise --limit, or run 'zzol-relay retries errors'.")
     if json:
         print_json(found)
         return
@@ -60,7 +65,9 @@ def list_(
 def errors(context: typer.Context, consumer: OfConsumer = None, json: Json = False) -> None:
     """Group retries by their error. Other commands take a group's number as --group."""
     with open_relay(options_of(context)) as relay:
-        print_groups(relay.retries.groups(DeadLetterFilter(consumer=consumer)), json)
+        wanted = DeadLetterFilter(consumer=consumer)
+        groups = relay.retries.groups(wanted, limit=MAX_GROUPS + 1)
+        print_groups(groups, json, count_all=lambda: relay.retries.count(wanted))
 
 
 @app.command("now", help="Make the next attempt now. It counts like any other.")
@@ -75,15 +82,21 @@ def move(
     error: WithError = None,
     group: InGroup = None,
     yes: Yes = False,
+    wait: Wait = None,
 ) -> None:
     """Retry or discard the events with these numbers, or all that match."""
     wanted = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
     if every == bool(ids) or (ids and wanted.given()):
         raise typer.BadParameter("give either numbers, or --all with any filters")
+    if wait is not None and context.info_name == "discard":
+        raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
     with open_relay(options_of(context)) as relay:
         if context.info_name == "now":
-            moved = relay.retries.retry(ids or wanted)
-            print(f"retried {moved}")
+            waiter = None if wait is None else ReplayWaiter(relay, wait)
+            moved = relay.retries.retry(ids or wanted, tag=waiter.tag if waiter else None)
+            print(f"retried {moved}", flush=True)
+            if waiter and moved:
+                waiter.report(moved)
         else:
             # Nobody confirms what begins to fail while the question is open.
             wanted = dataclasses.replace(wanted, failed_before=relay.retries.store.now())

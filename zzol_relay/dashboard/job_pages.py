@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -12,7 +13,6 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.failures.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.dashboard.auth import Viewer
@@ -21,13 +21,14 @@ from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import first_entry
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.formatting import parse_number
+from zzol_relay.operations.job_results import JobTracker
+from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome
 
 _BY_AUDIT_PREFIX = {"consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
 _PAGE = 50
-_AUDITED = 200
-"""Audit entries that are searched for those of a job. Each covers up to 500 dead letters."""
-_FOLLOWED = 120.0
-"""Seconds after the end of a job in which its page still follows the replayed events."""
+_CACHED_TRACKERS = 50
+_IDLE_TIMEOUT_SECONDS = 600.0
+"""A page stops updating itself if its counts have not changed for so long."""
 
 
 class JobPages:
@@ -35,6 +36,7 @@ class JobPages:
 
     def __init__(self, site: Site) -> None:
         self._site = site
+        self._tracker = functools.lru_cache(_CACHED_TRACKERS)(self._new_tracker)
 
     async def job(self, request: Request, viewer: Viewer) -> Response:
         """The page of a job. If another process runs it, the page shows what the audit knows."""
@@ -42,34 +44,41 @@ class JobPages:
         above = first_entry(id)
         if above is None:
             raise HTTPException(404, "There is no such job.")
+        only = _parse_outcome(request.query_params.get("only", ""))
         # Copied before the audit is read: if the job is done by now, the audit has all its entries.
         job = copy.copy(self._site.jobs.get(id))
-        entries = await self._site.ask(self._site.parts.audit.tagged, id, above=above, limit=_AUDITED)
-        if job is None and not entries:
+        tracker = self._tracker(id, above)
+        result = await self._site.ask(tracker.refresh)
+        if job is None and result.is_complete and not result.action:
             raise HTTPException(404, "This process does not know the job, and the audit has no entry of it.")
-        prefix, _, action = entries[0].action.rpartition("-") if entries else ("", "", "")
+        prefix, _, action = result.action.rpartition("-")
         kind = job.kind if job else _BY_AUDIT_PREFIX.get(prefix, EVENTS)
-        ids = _ids(entries)
-        pages = max(1, -(-len(ids) // _PAGE))
+        total = result.counts[only] if only else result.selected
+        pages = max(1, -(-total // _PAGE))
         number = min(parse_number(request.query_params.get("page", "")) or 1, pages)
-        results = await self._results(kind, ids[(number - 1) * _PAGE : number * _PAGE])
-        statuses = [letter.status for _, letter, _ in results if letter is not None]
-        waiting = sum(status in (*UNPUBLISHED, RETRYING) for status in statuses)
-        recent = job is not None and (job.ended is None or time.time() - job.ended < _FOLLOWED)
-        running = job is not None and job.state == "running"
+        ids = await self._site.ask(tracker.ids, only, offset=(number - 1) * _PAGE, limit=_PAGE)
+        moved = max(job.moved if job else 0, result.moved)
+        is_replay = result.action in REPLAY_ACTIONS
+        is_running = job is not None and job.state == "running"
+        # Another process may still add batches.
+        may_change = job is None or not result.is_finished or result.oldest_count_at is not None
+        is_idle = result.is_complete and time.time() - result.changed_at >= _IDLE_TIMEOUT_SECONDS
         return self._site.render(
-            request, "job.html", viewer, job=job, id=id, path=kind, results=results,
-            moved=job.moved if job else sum(entry.affected for entry in entries),
-            title=job.title if job else action.capitalize(),
-            actor=job.actor if job else entries[0].actor,
-            total=len(ids), page=number, pages=pages, polls=running or (waiting > 0 and recent),
-            waiting=waiting, failed=statuses.count(Status.DEAD_LETTER),
+            request, "job.html", viewer, job=job, id=id, path=kind, results=await self._results(kind, ids),
+            title=job.title if job else action.capitalize() or "Job",
+            actor=job.actor if job else result.actor,
+            moved=moved, unchecked=max(0, moved - (result.counts.total() if is_replay else result.moved)),
+            result=result, is_replay=is_replay, only=only, total=total, page=number, pages=pages,
+            polls=is_running or (may_change and not is_idle), may_change=may_change,
         )  # fmt: skip
 
     async def stop(self, request: Request, viewer: Viewer, form: Form) -> Response:
         id = request.path_params["id"]
         self._site.jobs.stop(id)
         return RedirectResponse(f"{root(request)}/jobs/{id}", 303)
+
+    def _new_tracker(self, id: str, above: int) -> JobTracker:
+        return JobTracker(self._site.parts.audit.database, id, above=above)
 
     async def _results(self, kind: str, ids: Sequence[Any]) -> Sequence[tuple[Any, Any, str | None]]:
         """For each id: the dead letter as it is now (None if it was deleted), and its error or its entry in Redis."""
@@ -97,8 +106,8 @@ def _note(letter: Any) -> str | None:
     return getattr(letter, "stream_entry_id", None)
 
 
-def _ids(entries: Sequence[AuditEntry]) -> list[Any]:
-    found: dict[Any, None] = {}
-    for entry in entries:
-        found.update(dict.fromkeys(entry.detail.get("ids") or entry.detail.get("event_ids") or ()))
-    return list(found)
+def _parse_outcome(text: str) -> Outcome | None:
+    try:
+        return Outcome(text) if text else None
+    except ValueError:
+        raise HTTPException(400, f"'only' must be one of: {', '.join(Outcome)}.") from None

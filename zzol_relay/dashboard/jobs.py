@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import secrets
 import threading
 import time
 from collections import OrderedDict
@@ -11,6 +10,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from zzol_relay.base.log import get_logger
+from zzol_relay.operations.job_results import new_tag
 
 _log = get_logger("zzol_relay.dashboard")
 
@@ -62,7 +62,7 @@ class Jobs:
             for other in self._jobs.values():
                 if other.state == "running":
                     raise Busy(other.id)
-            job = BulkAction(f"{above}-{secrets.token_hex(6)}", title, kind, actor, expected, time.time())
+            job = BulkAction(new_tag(above), title, kind, actor, expected, time.time())
             self._jobs[job.id] = job
             while len(self._jobs) > _REMEMBERED:
                 self._jobs.popitem(last=False)

@@ -82,7 +82,7 @@ class EventHistory:
     ``waiting_behind`` counts later events of the channel that are not published yet. ``audit`` lists what operators did
     to the event, oldest first. ``caused`` are events with its id as their ``causation_id``; without ``complete``, there
     may be more. ``undone`` is not empty if the database has lost a commit of this event. If the outbox has it all the
-    same, it was recorded again.
+    same, it was recorded again. Without ``audit_complete``, older actions of operators may be missing.
     """
 
     record: OutboxRecord | DirectEvent
@@ -94,6 +94,7 @@ class EventHistory:
     caused: list[OutboxRecord | DirectEvent]
     complete: bool
     undone: list[UndoneEvent] = dataclasses.field(default_factory=list)
+    audit_complete: bool = True
 
     def steps(self) -> list[Step]:
         """All of this in the order of time."""

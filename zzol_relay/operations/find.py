@@ -150,6 +150,7 @@ class Events:
             caused=caused,
             complete=complete,
             undone=undone,
+            audit_complete=self._audit.reaches_back(record.created_at, audited),
         )
 
     def _find_direct(self, event_id: uuid.UUID, entry_id: str, seconds: float) -> DirectEvent | None:

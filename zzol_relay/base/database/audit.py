@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -46,15 +46,31 @@ class AuditStore:
         self._db = database
         self._t = database.tables.audit
 
+    @property
+    def database(self) -> Database:
+        return self._db
+
     def page(self, *, below: int | None = None, limit: int = 50) -> list[AuditEntry]:
         """Entries with an id under ``below``, or the newest; newest first."""
         chosen = select(self._t).order_by(self._t.c.id.desc()).limit(limit)
         return self._read(chosen if below is None else chosen.where(self._t.c.id < below))
 
-    def tagged(self, tag: str, *, above: int, limit: int = 1000) -> list[AuditEntry]:
-        """The entries with this tag, oldest first, among the ``limit`` entries after the id ``above``."""
-        after = self._read(select(self._t).where(self._t.c.id > above).order_by(self._t.c.id).limit(limit))
-        return [entry for entry in after if entry.detail.get("tag") == tag]
+    def get(self, id: int) -> AuditEntry | None:
+        """None if the entry does not exist."""
+        return next(iter(self._read(select(self._t).where(self._t.c.id == id))), None)
+
+    def scan_for_tag(self, tag: str, *, above: int, limit: int) -> Sequence[tuple[int, int, bool]]:
+        """For the ``limit`` entries after the id ``above``: ``id``, ``affected``, and whether it has this tag."""
+        c = self._t.c
+        is_tagged = func.instr(c.detail, b'"tag":' + orjson.dumps(tag)) > 0
+        chosen = select(c.id, c.affected, is_tagged).where(c.id > above).order_by(c.id).limit(limit)
+        return self._db.read("audit", chosen)
+
+    def reaches_back(self, since: datetime, among: int) -> bool:
+        """Whether the ``among`` newest entries include all that were written since this time."""
+        c = self._t.c
+        older = select(c.at).where(c.id <= self.last_id() - among).order_by(c.id.desc()).limit(1)
+        return all(row.at < since for row in self._db.read("audit", older))
 
     def last_id(self) -> int:
         """The id of the newest entry; 0 if there is none."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import re
 import sys
 import time
 import uuid
@@ -15,12 +16,14 @@ from sqlalchemy import Row, func, or_, select
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter, to_dead_letter
 from zzol_relay.operations.sql.statistics import CAP
 from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
 
 PIECE = 10_000
 """Rows that one query of a search reads."""
-_MAX_CONSUMERS = 100
+_ENTRY_ID = re.compile("[0-9]{1,20}-[0-9]{1,20}")
+_MAX_ENTRY_ID_LENGTH = 41
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -102,14 +105,30 @@ class EventFinder:
         # The index begins with the consumer, so the server jumps from one to the next.
         consumers: list[str] = []
         following = select(c.consumer).order_by(c.consumer).limit(1)
-        while len(consumers) < _MAX_CONSUMERS:
-            rows = self._read(following.where(c.consumer > max(consumers, default="")))
-            if not rows:
-                break
+        while rows := self._read(following.where(c.consumer > max(consumers, default=""))):
             consumers.append(rows[0].consumer)
         chosen = select(c.consumer, c.outcome, c.reason, c.processed_at)
         rows = self._read(chosen.where(c.consumer.in_(consumers), c.event_id == event_id.bytes))
         return [Delivered(row.consumer, row.outcome, row.reason, row.processed_at) for row in rows]
+
+    def dead_letters_of_entry(self, text: str) -> list[ConsumerDeadLetter]:
+        """The consumer dead letters with this entry id, in any status, without payloads. Empty for other text.
+
+        There can be several, because consumers share a stream, and an entry id is unique only within its shard.
+        """
+        if not _ENTRY_ID.fullmatch(text):
+            return []
+        t = self._db.tables.inbox_dead_letter
+        # If Redis has used an id again, ``DeadLetterQueue.add`` stores it with leading zeros.
+        spellings = [text.replace("-", "-" + "0" * zeros) for zeros in range(_MAX_ENTRY_ID_LENGTH - len(text) + 1)]
+        # The index begins with these two columns, so the server jumps from one pair to the next.
+        shards = self._read(select(t.c.consumer, t.c.stream_key).distinct())
+        chosen = select(*(column for column in t.c if column.name != "fields")).where(t.c.entry_id.in_(spellings))
+        rows: list[Row[Any]] = []
+        for consumer in sorted({shard.consumer for shard in shards}):
+            keys = [shard.stream_key for shard in shards if shard.consumer == consumer]
+            rows += self._read(chosen.where(t.c.consumer == consumer, t.c.stream_key.in_(keys)))
+        return [to_dead_letter(row, payload=False) for row in rows]
 
     def predecessor(self, record: OutboxRecord) -> OutboxRecord | None:
         """The event before this one in its channel, without its payload. None if the outbox does not have it."""

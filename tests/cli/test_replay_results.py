@@ -1,0 +1,82 @@
+"""The command line in an incident: the result of a replay, the entry id from the log, and what a list leaves out."""
+
+import string
+from typing import Any
+
+import msgspec
+import pytest
+
+from tests.support.cli import run_cli
+from tests.support.consumers import FAST, ORDERS, add_entry
+from tests.support.outbox import add_consumer_dead_letter
+from tests.support.waiting import wait_until
+from zzol_relay import RetryLater
+
+
+@pytest.fixture
+def run(cli_env):
+    return lambda command: run_cli(*command.split(), **cli_env)
+
+
+@pytest.mark.parametrize("command", ["dead-letters replay --consumers", "retries now"])
+def test_wait_prints_the_result_of_a_real_consumer(run, sqlite_engine, make_relay, redis_client, command):
+    broken = {"A", "B", "C"}
+    is_retry = command == "retries now"
+    relay = make_relay(sqlite_engine, [ORDERS], start=False, max_attempts=1, **FAST)
+
+    @relay.consumer("billing", stream="orders")
+    def handle(session: Any, event: Any) -> None:
+        if event.key in broken:
+            raise RetryLater(after=300) if is_retry else ValueError("no")
+
+    relay.start()
+    for key in "ABC":
+        add_entry(redis_client, key, 1)
+    failed = relay.retries if is_retry else relay.consumer_dead_letters
+    wait_until(lambda: failed.count() == 3)
+    broken -= {"A", "B"}
+    answer = run(f"{command} --all --yes --wait 1m")
+    assert (answer.code, answer.out.splitlines()[1:]) == (1, ["succeeded 2", "failed again 1", "still waiting 0"])
+    assert f"failed again: {failed.list()[0].id}." in answer.err
+    broken.clear()
+    answer = run(f"{command} --all --yes --wait 1m")
+    assert (answer.code, answer.out.splitlines()[1:]) == (0, ["succeeded 1", "failed again 0", "still waiting 0"])
+
+
+def test_the_wait_for_a_stopped_consumer_ends(run, sqlite_engine):
+    add_consumer_dead_letter(sqlite_engine, 1)
+    for command in ("dead-letters", "retries"):
+        assert run(f"{command} discard 1 --yes --wait 1s").code == 2
+    assert run("dead-letters replay 1 --wait inf").code == 2
+    answer = run("dead-letters replay 1 --wait 0.1")
+    assert (answer.code, answer.out) == (1, "replayed 1\nsucceeded 0\nfailed again 0\nstill waiting 1\n")
+    assert "stopped waiting" in answer.err
+
+
+def test_find_knows_the_entry_id_of_a_dead_letter(run, sqlite_engine):
+    add_consumer_dead_letter(sqlite_engine, 1, entry_id="17-0")
+    add_consumer_dead_letter(sqlite_engine, 2, entry_id="17-00", consumer="mail", event_id=None)
+    add_consumer_dead_letter(sqlite_engine, 3, entry_id="17-1")
+    answer = run("find 17-0")
+    assert (answer.code, [row[:2] for row in answer.rows[1:]]) == (0, [["billing", "1"], ["mail", "2"]])
+    assert [letter["id"] for letter in run("find 17-1 --json").json] == [3]
+    assert run("find 17-2").code == 1
+
+
+def test_lists_say_what_they_leave_out(run, sqlite_engine):
+    for number, letter in enumerate(string.ascii_uppercase[:23], 1):
+        add_consumer_dead_letter(sqlite_engine, number, last_error=f"Wrong{letter}Thing: no")
+    answer = run("dead-letters errors --consumers")
+    assert len(answer.rows[1:]) == 20
+    assert "Events with other errors: 3." in answer.err
+    assert "--after 22" in run("dead-letters list --consumers --limit 22").err
+    assert run("dead-letters list --consumers --limit 23").err == ""
+
+
+def test_a_list_has_payloads_only_on_request(run, sqlite_engine):
+    add_consumer_dead_letter(sqlite_engine, 1, fields=msgspec.msgpack.encode({"data": b"iban\x1b"}))
+    header, row = run("dead-letters list --consumers").rows
+    assert run("dead-letters list --consumers --payload").rows == [[*header, "payload"], [*row, "iban\\x1b"]]
+    for command in ("dead-letters list --consumers", "dead-letters errors --consumers", "find 1-0"):
+        assert "iban" not in run(command).out + run(f"{command} --json").out
+    assert "iban" in run("dead-letters list --consumers --json --payload").out

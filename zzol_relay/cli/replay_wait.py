@@ -1,0 +1,77 @@
+"""``--wait``: waits for the result of a replay or retry, and prints it."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated
+
+import typer
+
+from zzol_relay.app import Relay
+from zzol_relay.app.entrance import process_of
+from zzol_relay.base.database.audit import AuditStore
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.output import print_note, progress
+from zzol_relay.operations.formatting import parse_duration
+from zzol_relay.operations.job_results import JobResult, JobTracker, new_tag
+from zzol_relay.operations.sql.replay_outcomes import Outcome
+
+_POLL_INTERVAL_SECONDS = 0.5
+_NAMED_FAILURES = 5
+
+Wait = Annotated[
+    float | None,
+    typer.Option(
+        parser=parse_duration,
+        metavar="DURATION",
+        help="Wait up to this long for the result: 30s, 5m. Exits with 1 if events fail again or still wait."
+        " Not for discard.",
+    ),
+]
+
+
+class ReplayWaiter:
+    """Create it before the replay, and pass its ``tag`` to the replay."""
+
+    def __init__(self, relay: Relay, timeout: float) -> None:
+        database = process_of(relay).database
+        above = AuditStore(database).last_id()
+        self.tag = new_tag(above)
+        self._tracker = JobTracker(database, self.tag, above=above)
+        self._timeout = timeout
+
+    def report(self, moved: int) -> None:
+        """Wait, and print the totals. Exits with 1 if events have failed again or still wait."""
+        result = self._wait(moved)
+        for outcome, number in result.totals().items():
+            print(f"{outcome.label} {number}")
+        failed = result.counts[Outcome.FAILED]
+        waiting = result.counts[Outcome.WAITING]
+        missing = moved - result.moved
+        if failed:
+            ids = self._tracker.ids(Outcome.FAILED, offset=0, limit=_NAMED_FAILURES)
+            more = f" and {failed - len(ids):,} more" if failed > len(ids) else ""
+            print_note(
+                f"failed again: {', '.join(map(str, ids))}{more}."
+                f" The dashboard lists them at /jobs/{self.tag}?only=failed"
+            )
+        if waiting:
+            print_note(
+                f"stopped waiting after {self._timeout:g} s. The remaining events stay queued."
+                " Run 'zzol-relay status' to see whether their consumer or worker is running."
+            )
+        if missing:
+            print_note(f"the result of {missing:,} event(s) is unknown, because the audit no longer has them.")
+        if failed or waiting or missing:
+            raise typer.Exit(Exit.FAILED)
+
+    def _wait(self, moved: int) -> JobResult:
+        deadline = time.monotonic() + self._timeout
+        with progress("finished", moved) as tell:
+            while (remaining := deadline - time.monotonic()) > 0:
+                result = self._tracker.refresh()
+                if result.is_finished:
+                    break
+                tell(result.counts.total() - result.counts[Outcome.WAITING])
+                time.sleep(min(remaining, _POLL_INTERVAL_SECONDS))
+        return self._tracker.refresh(everything=True)

@@ -1,0 +1,147 @@
+"""The result of a whole replay, retry or discard.
+
+Each batch of such a job has an audit entry with the job's tag and the ids of its events. So any process can count the
+result, also after a restart.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import secrets
+import threading
+import time
+from collections import Counter
+from typing import Any
+
+from zzol_relay.base.database.audit import AuditEntry, AuditStore
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, count_outcomes, ids_with_outcome
+
+_BATCHES_PER_REFRESH = 20
+_AUDIT_SCAN_LIMIT = 1000
+
+
+def new_tag(above: int) -> str:
+    """The tag of a job whose audit entries will have ids above ``above``."""
+    return f"{above}-{secrets.token_hex(6)}"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class JobResult:
+    """Of ``selected`` events, ``moved`` have moved. A discard has no ``counts``. Times are Unix time."""
+
+    action: str
+    actor: str
+    selected: int
+    moved: int
+    counts: Counter[Outcome]
+    is_complete: bool
+    """Whether the audit was searched to its end, and each batch was counted."""
+    oldest_count_at: float | None
+    """None if all counts are current."""
+    changed_at: float
+
+    @property
+    def is_finished(self) -> bool:
+        return self.is_complete and not self.counts[Outcome.WAITING]
+
+    def totals(self) -> dict[Outcome, int]:
+        """The three main outcomes, and the others if they have occurred."""
+        main = (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.WAITING)
+        return {outcome: self.counts[outcome] for outcome in Outcome if outcome in main or self.counts[outcome]}
+
+
+@dataclasses.dataclass(slots=True)
+class _Batch:
+    audit_id: int
+    moved: int
+    selected: int = 0
+    counts: Counter[Outcome] = dataclasses.field(default_factory=Counter)
+    counted_at: float = 0.0
+
+    @property
+    def may_change(self) -> bool:
+        return not self.counted_at or self.counts[Outcome.WAITING] > 0 or self.counts[Outcome.FAILED] > 0
+
+
+class JobTracker:
+    """Counts the result of one job incrementally. It keeps a few numbers per batch, and no ids. Thread-safe."""
+
+    def __init__(self, database: Database, tag: str, *, above: int) -> None:
+        self._db = database
+        self._audit = AuditStore(database)
+        self._tag = tag
+        self._searched_to = above
+        self._batches: list[_Batch] = []
+        self._action = ""
+        self._actor = ""
+        self._changed_at = time.time()
+        self._lock = threading.Lock()
+
+    def refresh(self, *, everything: bool = False) -> JobResult:
+        """Count the 20 batches with the oldest counts, or ``everything``. Batches with a final result are skipped."""
+        with self._lock:
+            has_all_batches = self._find_batches()
+            while everything and not has_all_batches:
+                has_all_batches = self._find_batches()
+            due = sorted((batch for batch in self._batches if batch.may_change), key=lambda batch: batch.counted_at)
+            limit = len(due) if everything else _BATCHES_PER_REFRESH
+            for batch in due[:limit]:
+                self._count(batch)
+            return JobResult(
+                action=self._action,
+                actor=self._actor,
+                selected=sum(batch.selected for batch in self._batches),
+                moved=sum(batch.moved for batch in self._batches),
+                counts=sum((batch.counts for batch in self._batches), Counter()),
+                is_complete=has_all_batches and all(batch.counted_at for batch in self._batches),
+                oldest_count_at=min((batch.counted_at for batch in due[limit:] if batch.counted_at), default=None),
+                changed_at=self._changed_at,
+            )
+
+    def ids(self, outcome: Outcome | None, *, offset: int, limit: int) -> list[Any]:
+        """A page of the ids with this outcome, or of all that were selected. Reads at most ``limit`` batches."""
+        with self._lock:
+            sizes = {each.audit_id: each.counts[outcome] if outcome else each.selected for each in self._batches}
+        found: list[Any] = []
+        for audit_id, size in sizes.items():
+            wanted = min(size - offset, limit)
+            if wanted > 0 and (entry := self._audit.get(audit_id)):
+                ids = ids_with_outcome(self._db, entry, outcome) if outcome else _selected_ids(entry)
+                found += ids[offset : offset + wanted]
+                limit -= wanted
+            offset = max(0, offset - size)
+        return found
+
+    def _find_batches(self) -> bool:
+        """Search the next part of the audit. Returns whether it ends there."""
+        rows = self._audit.scan_for_tag(self._tag, above=self._searched_to, limit=_AUDIT_SCAN_LIMIT)
+        for audit_id, affected, is_tagged in rows:
+            if is_tagged:
+                self._batches.append(_Batch(audit_id, affected))
+                self._searched_to = audit_id
+        if len(rows) < _AUDIT_SCAN_LIMIT:
+            return True
+        # The searches overlap, because a batch may commit later than an entry with a higher id.
+        self._searched_to = max(self._searched_to, rows[len(rows) // 2][0])
+        return False
+
+    def _count(self, batch: _Batch) -> None:
+        entry = self._audit.get(batch.audit_id)
+        counts: Counter[Outcome] = Counter()
+        if entry is None:
+            counts[Outcome.DELETED] = batch.moved
+        else:
+            self._action = entry.action
+            self._actor = entry.actor
+            batch.selected = len(_selected_ids(entry))
+            if entry.action in REPLAY_ACTIONS:
+                counts = count_outcomes(self._db, entry)
+        batch.counted_at = time.time()
+        if counts != batch.counts:
+            batch.counts = counts
+            self._changed_at = batch.counted_at
+
+
+def _selected_ids(entry: AuditEntry) -> list[Any]:
+    return list(dict.fromkeys(entry.detail.get("ids") or entry.detail.get("event_ids") or ()))

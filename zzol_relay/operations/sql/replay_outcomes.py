@@ -1,0 +1,118 @@
+"""Reads what became of the events in one batch of a replay or retry. The batch's audit entry names them."""
+
+from __future__ import annotations
+
+import enum
+import uuid
+from collections import Counter
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy import Select, case, func, literal_column, select
+
+from zzol_relay.base.database.audit import AuditEntry
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.failures.failed_attempts import RETRYING, outcome_columns
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import Tables
+
+REPLAY_ACTIONS = ("replay", "consumer-replay", "retries-retry")
+"""The actions in the audit that another attempt follows."""
+
+
+class Outcome(enum.StrEnum):
+    """The present state of a replayed event."""
+
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    WAITING = "waiting"
+    REJECTED = "rejected"
+    DISCARDED = "discarded"
+    DELETED = "deleted"
+    """The cleanup has deleted the row, so its result is unknown."""
+
+    @property
+    def label(self) -> str:
+        return {"failed": "failed again", "waiting": "still waiting"}.get(self.value, self.value)
+
+
+def count_outcomes(database: Database, entry: AuditEntry) -> Counter[Outcome]:
+    """How many events of the batch have each outcome."""
+    rows = _select_outcomes(database.tables, entry)
+    grouped = rows.with_only_columns(rows.selected_columns.result, func.count()).group_by(literal_column("result"))
+    counts = Counter({Outcome(name): number for name, number in database.read("dead_letters", grouped)})
+    counts[Outcome.DELETED] += max(0, entry.affected - counts.total())
+    return counts
+
+
+def ids_with_outcome(database: Database, entry: AuditEntry, outcome: Outcome) -> list[int | str]:
+    """The ids of the batch that have this outcome, in the format of the audit."""
+    rows = database.read("dead_letters", _select_outcomes(database.tables, entry))
+    ids = sorted(id for id, result in rows if result == outcome)
+    return [id if isinstance(id, int) else str(uuid.UUID(bytes=bytes(id))) for id in ids]
+
+
+def _select_outcomes(tables: Tables, entry: AuditEntry) -> Select[Any]:
+    rows: Select[Any]
+    if entry.action == "replay":
+        c = tables.outbox.c
+        rows = select(c.event_id, _of_outbox(c.status, Outcome.WAITING.value).label("result"))
+        return rows.where(c.event_id.in_(_event_ids(entry)))
+    if entry.action == "consumer-replay":
+        c = tables.inbox_dead_letter.c
+        result = _of_consumer(tables)
+    else:
+        c = tables.failure.c
+        result = _of_retry(tables, entry.at)
+    ids = entry.detail.get("ids", ())
+    rows = select(c.id, result.label("result")).where(c.id.in_(ids))
+    if entry.affected < len(ids):
+        # "ids" has all rows that were selected. "event_ids" has only the events of those that have moved.
+        has_moved = c.event_id.in_(_event_ids(entry))
+        has_invalid_entries = entry.affected > len(entry.detail["event_ids"])
+        rows = rows.where(has_moved | c.event_id.is_(None) if has_invalid_entries else has_moved)
+    return rows
+
+
+def _event_ids(entry: AuditEntry) -> list[bytes]:
+    return [uuid.UUID(text).bytes for text in entry.detail["event_ids"]]
+
+
+def _of_outbox(status: Any, if_unpublished: Any) -> Any:
+    return case(
+        (status == Status.PUBLISHED.value, Outcome.SUCCEEDED.value),
+        (status == Status.DEAD_LETTER.value, Outcome.FAILED.value),
+        (status == Status.DISCARDED.value, Outcome.DISCARDED.value),
+        (status.is_(None), Outcome.DELETED.value),
+        else_=if_unpublished,
+    )
+
+
+def _of_consumer(tables: Tables) -> Any:
+    c = tables.inbox_dead_letter.c
+    inbox = tables.inbox.c
+    # A row is also DONE if the handler has rejected the event, or if it was discarded while the replay waited.
+    unapplied = select(inbox.outcome).where(inbox.consumer == c.consumer, inbox.event_id == c.event_id)
+    unapplied = unapplied.where(inbox.outcome.in_((Outcome.REJECTED.value, Outcome.DISCARDED.value)))
+    return case(
+        (c.status == Status.PENDING.value, Outcome.WAITING.value),
+        (c.status == Status.DEAD_LETTER.value, Outcome.FAILED.value),
+        (c.status == Status.DISCARDED.value, Outcome.DISCARDED.value),
+        else_=func.coalesce(unapplied.correlate(tables.inbox_dead_letter).scalar_subquery(), Outcome.SUCCEEDED.value),
+    )
+
+
+def _of_retry(tables: Tables, retried_at: datetime) -> Any:
+    """A retry asks for one attempt. If that fails, the event has failed again, even though more attempts follow."""
+    c = tables.failure.c
+    outbox_status, inbox_outcome = outcome_columns(tables)
+    is_untried = (c.status == RETRYING) & (c.last_at <= retried_at)
+    unfinished = case((is_untried, Outcome.WAITING.value), else_=Outcome.FAILED.value)
+    finished = {
+        "applied": Outcome.SUCCEEDED.value,
+        "rejected": Outcome.REJECTED.value,
+        "dead": Outcome.FAILED.value,
+        **dict.fromkeys(("discarded", "stale", "declined"), Outcome.DISCARDED.value),
+    }
+    of_consumer = case(finished, value=inbox_outcome, else_=unfinished)
+    return case((c.consumer == "", _of_outbox(outbox_status, unfinished)), else_=of_consumer)
