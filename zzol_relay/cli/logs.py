@@ -15,6 +15,7 @@ import orjson
 
 from zzol_relay.base.log import Message, get_logger
 from zzol_relay.base.reporting.masking import mask_url
+from zzol_relay.base.reporting.repeated_tracebacks import summary_of_repeat
 from zzol_relay.base.reporting.tracebacks import format_without_data
 
 OF_IMPORT = "zzol_relay.cli.import"
@@ -128,7 +129,7 @@ class JsonFormatter(logging.Formatter):
         }
         line |= {name: value for name, value in _extra(record).items() if name not in line}
         if record.exc_info:
-            line["exception"] = _traceback(self, record)
+            line["exception"] = summary_of_repeat(record) or _traceback(self, record)
         return orjson.dumps(_writable(line, _MAX_DEPTH)).decode().translate(_LINE_ENDS)
 
 
@@ -137,7 +138,9 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         line = f"{_time(record)} {record.levelname} {record.name}: {record.getMessage()}"
-        if record.exc_info:
+        if summary := summary_of_repeat(record):
+            line = f"{line} {summary}"
+        elif record.exc_info:
             line = f"{line}\n{_traceback(self, record)}"
         return mask_url(line)
 

@@ -19,6 +19,7 @@ An entry's way from Redis to the commit of your handler, file by file:
    have it too. ``mistakes`` recognizes a handler whose work never runs, and warns of skipped versions. ``watch`` keeps
    its span.
 
+``timeouts`` cancels a handler that takes too long. ``blocked_loop`` warns of one that blocks the event loop.
 ``webhooks`` has the consumers that send their events to a URL.
 
 ``failure_notes`` tells operators of failed attempts, and ``replays`` follows the dead letters that they replay.

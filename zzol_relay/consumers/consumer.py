@@ -33,6 +33,7 @@ UnknownPolicy = Literal["ack", "leave"]
 
 _LingerSeconds = Annotated[float, Meta(ge=0, le=1, extra={"unit": "s"})]
 """The upper bound catches a value in milliseconds, as Kafka's ``linger.ms`` has it."""
+_TimeoutSeconds = Annotated[float, Meta(gt=0, le=86_400, extra={"unit": "s"})]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +57,7 @@ class Consumer:
     max_attempts: int | None = None
     own_transaction: bool = False
     linger: float = 0.0
+    timeout: float | None = None
     begin: Callable[[], AbstractContextManager[Scope]] | None = None
     """If it is set, it begins each transaction, in place of a session: the handler uses another ORM."""
 
@@ -79,6 +81,8 @@ class Consumer:
             )
         linger = read(f"consumer {self.name!r}: linger, in seconds", self.linger, _LingerSeconds)
         object.__setattr__(self, "linger", linger)
+        if self.timeout is not None:
+            self._apply_timeout()
         if self.linger and self.own_transaction:
             raise ConfigurationError(
                 f"consumer {self.name!r}: linger waits for events to share a transaction, and own_transaction=True"
@@ -98,6 +102,18 @@ class Consumer:
                 f"consumer {self.name!r}: declare Stream(name={self.stream.name!r}, groups=True) in every process;"
                 " otherwise entries can be trimmed before the consumer has read them"
             )
+
+    def _apply_timeout(self) -> None:
+        if not self.is_async:
+            raise timeout_needs_async(self.name)
+        if self.linger:
+            raise ConfigurationError(
+                f"consumer {self.name!r}: linger waits for events to share a transaction, and with a timeout each"
+                " event has its own; remove one of them"
+            )
+        timeout = read(f"consumer {self.name!r}: timeout, in seconds", self.timeout, _TimeoutSeconds)
+        object.__setattr__(self, "timeout", timeout)
+        object.__setattr__(self, "own_transaction", True)
 
     @property
     def is_async(self) -> bool:
@@ -126,6 +142,14 @@ class Consumer:
             return False
         newest = self.versions.get(event.type)
         return newest is None or event.schema_version <= newest
+
+
+def timeout_needs_async(name: str) -> ConfigurationError:
+    """The error for ``timeout=`` with a ``def`` handler."""
+    return ConfigurationError(
+        f"consumer {name!r}: timeout works only for an async def handler, because Python cannot interrupt a thread;"
+        " remove it, and give each call in the handler its own timeout, as in requests.get(url, timeout=5)"
+    )
 
 
 def known_types(types: Collection[str] | None) -> frozenset[str] | None:

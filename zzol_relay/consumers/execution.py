@@ -6,7 +6,7 @@ transaction fails, each entry is tried in one of its own, so that only the entry
 
 | An entry's handler | Costs an attempt | Stands in ``retries`` |
 |---|---|---|
-| raises | yes | yes, and in the end it is a dead letter |
+| raises, or exceeds its ``timeout`` | yes | yes, and in the end it is a dead letter |
 | raises ``RetryLater`` | no | yes |
 | meets an outage, or causes what looks like one | no | yes, if the database answers the relay |
 | cannot begin | no | no: the event has no part in that |
@@ -38,6 +38,7 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError, Paused
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import without_data
+from zzol_relay.base.reporting.repeated_tracebacks import RepeatedTracebacks
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.retry_policy import backoff, is_last_attempt
 from zzol_relay.base.settings import Settings
@@ -59,12 +60,14 @@ from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.sql.routing import Routing
+from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
 from zzol_relay.consumers.transaction import Transaction, received_again
 from zzol_relay.consumers.watch import SpanOf, Watch
 
 T = TypeVar("T")
 
 _log = get_logger("zzol_relay.consumer")
+_log.logger.addFilter(RepeatedTracebacks())
 
 _FIRST_ALONE = 2
 """The first delivery that can be noted beforehand, and made alone. The one before it only says that it was read."""
@@ -222,6 +225,7 @@ class Execution:
                 if is_retryable(error) and self._may_repeat(f"replay {found[0].id}"):
                     return False
                 about = {"consumer": self._consumer.name, "dead_letter": found[0].id}
+                about |= self._notes.event_fields(received_again(found[0]))
                 logged = hiding(error, self._notes.data(received_again(found[0])))
                 _log.warning("replaying a dead letter failed", extra=about, exc_info=logged)
                 await self._fail_replay(found[0], error)
@@ -324,9 +328,16 @@ class Execution:
         def call_handler(event: InboundEvent) -> object:
             return await_(handler(session, event))
 
+        seconds = self._consumer.timeout
+        timeout = None if seconds is None else HandlerTimeout(self._consumer.name, seconds)
         with tracing():
-            async with self._share.async_place(), session:
-                return await session.run_sync(self._transact, call_handler, work, watch)
+            async with self._share.async_place():
+                try:
+                    async with session:
+                        return await session.run_sync(self._transact, call_handler, work, watch, timeout)
+                finally:
+                    if timeout is not None:
+                        await timeout.release_locks(self._settings.database_timeout)
 
     async def _without_session(self, work: Callable[[Transaction[Any]], T]) -> T:
         """Run work that calls no handler. The session's class or listeners may be the reason why the entry failed."""
@@ -363,20 +374,27 @@ class Execution:
         call_handler: Callable[[InboundEvent], object],
         work: Callable[[Transaction[Any]], T],
         watch: Watch,
+        timeout: HandlerTimeout | None = None,
     ) -> T:
         with watch, keep_thread_alive(), _hiding_parameters(), session.begin():
             try:
                 with checking_out(self._settings.database_timeout):
                     scope = SessionScope(session, call_handler, self._routing)
-                return self._work_in(scope, work, watch)
+                return self._work_in(scope, work, watch, timeout)
             except StatementError as error:
                 if is_read_only(error):
                     # Otherwise the application's pool would keep this connection to a server that became read-only.
                     session.invalidate()
                 raise
 
-    def _work_in(self, scope: Scope, work: Callable[[Transaction[HandlerCalls]], T], watch: Watch) -> T:
-        handlers = HandlerCalls(scope, self._books.inbox, self._results, watch, shares=self._shares)
+    def _work_in(
+        self,
+        scope: Scope,
+        work: Callable[[Transaction[HandlerCalls]], T],
+        watch: Watch,
+        timeout: HandlerTimeout | None = None,
+    ) -> T:
+        handlers = HandlerCalls(scope, self._books.inbox, self._results, watch, shares=self._shares, timeout=timeout)
         transaction = Transaction(self._consumer, self._books, scope.connection, handlers)
         with _hiding_parameters():
             result = work(transaction)
@@ -440,7 +458,7 @@ class Execution:
         result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, error))
         if result.trouble is Trouble.DEAD:
             about = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
-            _log.error("entry is a dead letter", extra={**about, "error": error})
+            _log.error("entry is a dead letter", extra={**about, "error": error, **self._notes.event_fields(received)})
         return result
 
     def _may_share(self, transaction: Transaction[HandlerCalls], deadline: float) -> bool:
@@ -534,9 +552,10 @@ class Execution:
             "stream_key": received.key,
             "deliveries": received.deliveries,
         }
+        event = self._notes.event_fields(received)
         if isinstance(error, RejectedError):
             reason = without_data(self._notes.data(received), str(error))
-            _log.info("event rejected", extra={**about, "reason": reason})
+            _log.info("event rejected", extra={**about, "reason": reason, **event})
             return await self._record(batch, lambda transaction: transaction.reject(batch, reason))
         text = self._notes.text(received, error)
         logged = hiding(error, self._notes.data(received))
@@ -547,9 +566,14 @@ class Execution:
             await self._notes.note(received, error, None)
             result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
             if result.trouble is Trouble.DEAD:
-                _log.error("entry is a dead letter", extra=about, exc_info=logged)
+                _log.error("entry is a dead letter", extra={**about, **event}, exc_info=logged)
             else:
-                _log.warning("handling an entry failed", extra={**about, "again_in": result.retry_in}, exc_info=logged)
+                _log.warning(
+                    "handling an entry failed", extra={**about, "again_in": result.retry_in, **event}, exc_info=logged
+                )
+            if result.trouble is Trouble.HELD and isinstance(error, HandlerTimeoutError):
+                # Its own statement still holds the channel. Count the attempt, or it would time out for ever.
+                return BatchResult(batch, Trouble.FAILED, text, alone=True, retry_in=_RETRY_STOPPED)
             return result
         base = self._settings.retry_delay
         cap = self._settings.retry_delay_max
@@ -557,7 +581,7 @@ class Execution:
         if not await self._notes.note(received, error, pause):
             # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
             return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
-        _log.warning("handling an entry failed", extra={**about, "again_in": round(pause, 3)}, exc_info=logged)
+        _log.warning("handling an entry failed", extra={**about, "again_in": round(pause, 3), **event}, exc_info=logged)
         return BatchResult(batch, Trouble.FAILED, text, alone=True, retry_in=pause)
 
     async def _wait(self, batch: Batch, error: RetryLater) -> BatchResult:

@@ -74,6 +74,11 @@ class FailureNotes:
         """The error as operators see it."""
         return self._report(received, error).text
 
+    def event_fields(self, received: Received) -> dict[str, str | None]:
+        """The log fields that identify the event. An invalid entry has none."""
+        event = decode_or_none(self._consumer, received)
+        return {} if event is None else {"event_id": str(event.event_id), "channel": event.channel}
+
     def data(self, received: Received) -> object:
         """What no text about this entry may contain."""
         event = decode_or_none(self._consumer, received)

@@ -14,6 +14,7 @@ from zzol_relay.consumers.mistakes import ResultCheck
 from zzol_relay.consumers.sessions import Scope
 from zzol_relay.consumers.sharing import NotUndoneError
 from zzol_relay.consumers.sql.inbox import Inbox, LaneProgress
+from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.watch import Watch
 
 _TIME_SLICE = 0.5
@@ -62,12 +63,22 @@ class HandlerCalls:
     ``needs_commit``: no other handler may follow the last one; see ``sharing``.
     """
 
-    def __init__(self, scope: Scope, inbox: Inbox, results: ResultCheck, watch: Watch, *, shares: bool) -> None:
+    def __init__(
+        self,
+        scope: Scope,
+        inbox: Inbox,
+        results: ResultCheck,
+        watch: Watch,
+        *,
+        shares: bool,
+        timeout: HandlerTimeout | None = None,
+    ) -> None:
         self._scope = scope
         self._inbox = inbox
         self._results = results
         self._watch = watch
         self._shares = shares
+        self._timeout = timeout
         self._slice_ends = time.monotonic() + _TIME_SLICE
         self._last_seconds = 0.0
         self.applied = 0
@@ -107,8 +118,9 @@ class HandlerCalls:
         began = time.monotonic()
         self._watch.begin(event)
         try:
-            self._call(event)
-            self._scope.flush()
+            with self._timeout.enforce(self._scope.connection) if self._timeout else contextlib.nullcontext():
+                self._call(event)
+                self._scope.flush()
         finally:
             self._last_seconds = time.monotonic() - began
             self.seconds += self._last_seconds

@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
 from zzol_relay.base.errors import RelayError
 from zzol_relay.consumers.sql.savepoints import send_to_driver
+from zzol_relay.consumers.timeouts import HandlerTimeoutError
 
 _ROLLED_BACK = (
     "the transaction was rolled back while the handler ran: by a deadlock, or by the handler itself;"
@@ -46,6 +47,9 @@ def run_in_savepoint(
         handler()
         while (left_open := session.get_nested_transaction()) is not None:
             left_open.commit()
+    except HandlerTimeoutError as timeout:
+        # Its closed connection is no outage. The handler was alone in the transaction, so no other work is lost.
+        return Ending(timeout, committed=False)
     except Exception as raised:
         error = raised
     if connection.invalidated:

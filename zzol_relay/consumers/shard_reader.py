@@ -24,6 +24,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded, Observer
+from zzol_relay.consumers.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.lanes import Lanes, lane_of
@@ -77,6 +78,7 @@ class ShardReader:
         self._thread = OwnThreads("shard")
         self._pause = min(_PAUSE, settings.consumer_lease / 10)
         self._about = {"consumer": consumer.name, "stream_key": group.key}
+        self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._about)
         self._lease_number = 0
         """The number of leases that this process has asked for."""
         self._has_lease = False
@@ -140,6 +142,7 @@ class ShardReader:
                 await self.refund(self._lanes.idle_entries(self.group.key, running=1))
         self._has_lease = False
         self._deliveries |= self._lanes.drop_shard(self.group.key)
+        self._loop_monitor.stop()
         await self.group.release_lease(self._token, self._lease_number)
 
     async def _resume(self) -> None:
@@ -265,6 +268,7 @@ class ShardReader:
 
     async def leave(self) -> None:
         """Release the shard, its entries and the member name, so that other processes can take over at once."""
+        self._loop_monitor.stop()
         if self.group.member:
             await self.group.leave(self._token, self._lease_number)
             await self.group.release_name(self._token)
@@ -303,19 +307,25 @@ class ShardReader:
             await asyncio.sleep(self._pause)
 
     async def _take_lease(self) -> bool:
+        asked_at = time.monotonic()
         lease = await self.group.take_lease(self._token, self._lease_number, self._number)
         self._has_lease = lease.ours
         self._should_read = lease.due
+        if lease.ours:
+            self._loop_monitor.renewed(asked_at)
         return lease.ours
 
     async def _keep_lease(self) -> None:
         asked = self._lease_number
+        asked_at = time.monotonic()
         lease = await self.group.keep_lease(self._token, asked, self._number)
         if asked != self._lease_number or not self._has_lease:
             return
         self._has_lease = lease.ours
         self._should_read = lease.due
-        if not lease.ours:
+        if lease.ours:
+            self._loop_monitor.renewed(asked_at)
+        else:
             _log.warning("the lease on a shard ended too early; asking for a new one", extra=self._about)
 
     async def _take_over(self, idle: float) -> None:

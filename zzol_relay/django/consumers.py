@@ -41,6 +41,7 @@ def consumer(
     max_attempts: int | None = None,
     own_transaction: bool = False,
     linger: float = 0.0,
+    timeout: None = None,
 ) -> Callable[[H], H]:
     """Handle each event of a stream once, in ``transaction.atomic()``. Put it into ``consumers.py`` of an app.
 
@@ -52,6 +53,7 @@ def consumer(
 
     What the handler changes in the database ``using`` is committed together with the note that the event is done. By
     default, that is the database whose outbox has the stream. ``Relay.consumer`` explains the other arguments.
+    A ``timeout`` is refused, because Python cannot interrupt the handler's thread.
     """
 
     def declare(handler: H) -> H:
@@ -92,6 +94,7 @@ def consumer(
             max_attempts=max_attempts,
             own_transaction=own_transaction,
             linger=linger,
+            timeout=timeout,
         )  # fmt: skip
         return handler
 

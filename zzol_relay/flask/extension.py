@@ -16,7 +16,7 @@ from zzol_relay.app import Relay
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.settings import ENV_PREFIX, Settings, Stream
-from zzol_relay.consumers.consumer import Handler
+from zzol_relay.consumers.consumer import Handler, timeout_needs_async
 from zzol_relay.flask.contexts import in_app_context, session_class_of
 from zzol_relay.flask.lifecycle import DeclaredListener, Lifecycle
 from zzol_relay.outbox.target import Target
@@ -134,6 +134,8 @@ class FlaskRelay:
             raise ConfigurationError(
                 f"consumer {name!r}: remove {fixed[0]}; with Flask, each event has its own transaction of db.session"
             )
+        if options.get("timeout") is not None:
+            raise timeout_needs_async(name)
         upcast = options.pop("upcast", None)
 
         def decorate(handler: H) -> H:

@@ -45,6 +45,16 @@ def format_without_data(exc_info: Sequence[object]) -> str:
     return "".join(_parts(error, data, set())).rstrip("\n")
 
 
+def summary_without_data(exc_info: Sequence[object]) -> str:
+    """One line with the type and the message of a log record's error. For a group, it is the first member's."""
+    error = exc_info[1]
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    assert isinstance(error, BaseException)
+    known = exc_info.data if isinstance(exc_info, _ExcInfo) else ()
+    return f"{_name_of(type(error))}: {message_of(error, *map(_decoded, known))}"
+
+
 def _decoded(data: object) -> object:
     if not isinstance(data, bytes):
         return data

@@ -1,0 +1,57 @@
+"""The log names each event that fails, and does not repeat its traceback."""
+
+import logging
+import uuid
+
+import pytest
+
+from tests.support.consumers import add_entry, group_is_done
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.waiting import wait_until
+from zzol_relay.base.log import Message
+from zzol_relay.base.reporting.repeated_tracebacks import RepeatedTracebacks
+from zzol_relay.cli.logs import JsonFormatter, TextFormatter
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_each_failure_has_one_line_and_each_cause_one_traceback(start_consumer, redis_client, caplog, monkeypatch):
+    monkeypatch.setattr("zzol_relay.base.reporting.repeated_tracebacks._INTERVAL_SECONDS", 3600)
+
+    def handler(session, event):
+        if event.key == "A":
+            raise LookupError("no such game")
+        raise LookupError(f"no wallet for {event.data} in game {event.key}")
+
+    ids = {key: str(uuid.uuid4()) for key in "ABCDE"}
+    for key, id_ in ids.items():
+        add_entry(redis_client, key, b'"secret"', id=id_)
+    start_consumer(handler, max_attempts=2, consumer_lease=60.0)
+    wait_until(lambda: group_is_done(redis_client))
+    for message in ("handling an entry failed", "entry is a dead letter"):
+        records = [record for record in caplog.records if record.getMessage().startswith(message)]
+        assert {record.channel: record.event_id for record in records} == {f"orders:{key}": ids[key] for key in ids}
+        assert [record.exc_info[0] for record in records] == [LookupError] * 5, "error trackers need the exception"
+        for formatter in (TextFormatter(), JsonFormatter(), logging.Formatter()):
+            assert sum("Traceback" in formatter.format(record) for record in records) == 2
+        single_lines = [line for line in map(TextFormatter().format, records) if "\n" not in line]
+        assert ["LookupError: no wallet for <data> in game" in line for line in single_lines] == [True] * 3
+
+
+def test_a_traceback_is_printed_again_after_a_minute_and_memory_is_bounded():
+    now = 0.0
+    repeats = RepeatedTracebacks(lambda: now)
+
+    def is_printed(consumer="billing", cause=None):
+        error = ValueError()
+        error.__cause__ = cause
+        message = Message("failed", {"consumer": consumer})
+        record = logging.makeLogRecord({"msg": message, "exc_info": (ValueError, error, None)})
+        assert repeats.filter(record)
+        return record.exc_text is None
+
+    assert [is_printed(), is_printed(), is_printed(cause=KeyError())] == [True, False, True]
+    now = 60.0
+    assert [is_printed(), is_printed()] == [True, False]
+    assert all(is_printed(str(number)) for number in range(2000))
+    assert len(repeats._printed_at) <= 1000

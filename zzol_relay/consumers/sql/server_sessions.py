@@ -1,0 +1,82 @@
+"""Kills the server's session of an asyncio connection that we have closed. A user needs no privilege for its own.
+
+After a failover or a restart, or behind a proxy, the same id can belong to another session. So the client's address
+and the server's uptime must match too. Call these functions in SQLAlchemy's greenlet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from typing import Any
+
+from sqlalchemy import Connection, Engine, text
+from sqlalchemy.exc import DBAPIError
+
+from zzol_relay.base.database.connections.errors import error_code, is_outage
+from zzol_relay.base.database.sqlalchemy_versions import await_
+
+_INFO_KEY = "zzol_relay.server_session"
+_UNKNOWN_THREAD = 1094
+_POLL_SECONDS = 0.02
+_OWN_ADDRESS = text("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID = :id AND ID = CONNECTION_ID()")
+_ADDRESS = text("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID = :id AND ID <> CONNECTION_ID()")
+_UPTIME = text("SHOW GLOBAL STATUS LIKE 'Uptime'")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ServerSession:
+    """``address`` is the client's host and port as the server sees them. ``seen_at`` is a monotonic time."""
+
+    engine: Engine
+    id: int
+    address: str
+    seen_at: float
+
+
+def identify_session(connection: Connection) -> ServerSession | None:
+    """Costs one query per pooled connection. Returns None behind a proxy that has its own connection ids."""
+    if _INFO_KEY not in connection.info:
+        connection.info[_INFO_KEY] = _read_session(connection)
+    session: ServerSession | None = connection.info[_INFO_KEY]
+    return session
+
+
+def kill_session(session: ServerSession) -> None:
+    """Kill the session if it still exists, and wait for its rollback. The caller must limit the time."""
+    with session.engine.connect() as connection:
+        if not _exists(connection, session) or _has_restarted(connection, session):
+            return
+        try:
+            connection.exec_driver_sql(f"KILL {session.id:d}")
+        except DBAPIError as error:
+            if error_code(error) != _UNKNOWN_THREAD:
+                raise
+        while _exists(connection, session):
+            await_(asyncio.sleep(_POLL_SECONDS))
+
+
+def _read_session(connection: Connection) -> ServerSession | None:
+    driver: Any = connection.connection.driver_connection
+    id_ = driver.thread_id()
+    try:
+        address = connection.scalar(_OWN_ADDRESS, {"id": id_})
+    except DBAPIError as error:
+        if is_outage(error):
+            raise
+        # A proxy may refuse the process list.
+        return None
+    return None if address is None else ServerSession(connection.engine, id_, address, time.monotonic())
+
+
+def _exists(connection: Connection, session: ServerSession) -> bool:
+    return bool(connection.scalar(_ADDRESS, {"id": session.id}) == session.address)
+
+
+def _has_restarted(connection: Connection, session: ServerSession) -> bool:
+    """On a Unix socket, all clients have the same address."""
+    age = time.monotonic() - session.seen_at
+    _, uptime = connection.execute(_UPTIME).one()
+    # The server counts whole seconds.
+    return int(uptime) + 1 < age

@@ -1,0 +1,107 @@
+"""Cancels an ``async def`` handler that exceeds its consumer's ``timeout``, and releases its locks.
+
+The timeout covers the handler and the flush of its changes. It never covers the commit, whose result would be unknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from sqlalchemy import Connection
+from sqlalchemy.util import greenlet_spawn
+
+from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.database.connections.errors import format_error
+from zzol_relay.base.errors import RelayError
+from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.sql.server_sessions import ServerSession, identify_session, kill_session
+
+_log = get_logger("zzol_relay.consumer")
+
+_CANCEL_AGAIN_SECONDS = 1.0
+"""How long a cancelled handler may clean up."""
+
+
+class HandlerTimeoutError(RelayError):
+    """The handler exceeded its timeout. Its connection is closed, so the transaction cannot commit."""
+
+
+class HandlerTimeout:
+    """One instance per transaction. Create it in the task that runs the handler."""
+
+    def __init__(self, consumer: str, seconds: float) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._consumer = consumer
+        self._seconds = seconds
+        self._timer: asyncio.TimerHandle
+        self._own_cancellations = 0
+        self._earlier_cancellations = 0
+        self._session: ServerSession | None = None
+        # An interrupt fails only if the connection is closed already.
+        self._interrupts = TaskSet(on_error=lambda error: None)
+
+    @contextmanager
+    def enforce(self, connection: Connection) -> Iterator[None]:
+        """Once the time is up, raises ``HandlerTimeoutError``, whatever the handler does with its cancellation."""
+        is_sqlite = connection.dialect.name == "sqlite"
+        self._session = None if is_sqlite else identify_session(connection)
+        sqlite = connection.connection.driver_connection if is_sqlite else None
+        self._timer = self._task.get_loop().call_later(self._seconds, self._expire, sqlite)
+        traceback = None
+        try:
+            yield
+        except (Exception, asyncio.CancelledError) as error:
+            if not self._own_cancellations:
+                raise
+            # It shows the line where the handler waited.
+            traceback = error.__traceback__
+        finally:
+            self._timer.cancel()
+        if not self._own_cancellations:
+            return
+        for _ in range(self._own_cancellations):
+            self._task.uncancel()
+        if not connection.closed:
+            # A ROLLBACK could wait behind a statement that another task of the handler has sent.
+            connection.invalidate()
+        is_stopping = self._task.cancelling() > self._earlier_cancellations
+        if is_stopping:
+            raise asyncio.CancelledError
+        message = f"the handler exceeded its timeout of {self._seconds:g} s, and was cancelled"
+        raise HandlerTimeoutError(message).with_traceback(traceback) from None
+
+    async def release_locks(self, timeout: float) -> None:
+        """Call it after the transaction. The server goes on with a statement even if its connection is closed."""
+        if not self._own_cancellations or self._session is None:
+            return
+        try:
+            async with asyncio.timeout(timeout):
+                await greenlet_spawn(kill_session, self._session)
+        except Exception as error:
+            _log.warning(
+                "could not end the database session of a handler that timed out; its channel waits until it ends",
+                extra={
+                    "consumer": self._consumer,
+                    "connection_id": self._session.id,
+                    "error": format_error(error) or repr(error),
+                },
+            )
+
+    def _expire(self, sqlite: Any) -> None:
+        # Before Python 3.13, a TaskGroup whose task has failed can leave this count above zero.
+        self._earlier_cancellations = self._task.cancelling()
+        if sqlite is not None:
+            # Closing the connection waits for its statement.
+            self._interrupts.start(sqlite.interrupt(), name="zzol-relay-interrupt")
+        self._cancel()
+
+    def _cancel(self) -> None:
+        """Unlike ``asyncio.timeout``, this repeats: a retry loop in the handler may swallow a cancellation."""
+        self._own_cancellations += 1
+        self._task.cancel()
+        self._timer = self._task.get_loop().call_later(_CANCEL_AGAIN_SECONDS, self._cancel)
