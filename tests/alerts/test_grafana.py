@@ -71,7 +71,7 @@ async def test_each_query_finds_data_with_the_labels_of_its_legend(start, promet
 
     app = start("app", [Stream(name="room", groups=True)], handle)
     prometheus.hold(1)
-    async with serving(app) as server:
+    async with serving(app, render=lambda entry: entry.data) as server:
         peer = await server.peer("A")
         await peer.subscribe("B", token="forged")
         record(app, engine)

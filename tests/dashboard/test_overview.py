@@ -205,3 +205,27 @@ def test_the_statements_of_an_advice_can_be_copied(visit, monkeypatch):
     before, block, after = re.search(r"<p>([^<]*)</p>\s*<code [^>]*>([^<]*)</code>\s*<p>([^<]*)</p>", page).groups()
     assert (before, after) == ("Run these:", "Then try again.")
     assert unescape(block) == grants.replace("; ", ";\n")
+
+
+def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engine, visit):
+    declared = {"consumers": {"mail": {"stream": "room"}}}
+    bucket = AGE_BOUNDS.index(0.1)
+    for name, window in (("one", 60), ("two", 30)):
+        activity = {"window": window, "handled": 600, "failed": 4, "buckets": [[bucket, 100]], "seconds": 8.0}
+        slow = {"count": 2, "seconds": window, "event_id": f"of-{name}", "location": "shop/mail.py:7 in send"}
+        beat(database, name, declared=declared, activity={"mail": activity}, slow={"mail": slow})
+    beat(database, "old", declared=declared)
+    add_consumer_dead_letter(engine, 2)
+    add_consumer_dead_letter(engine, 3)
+    with engine.begin() as connection:
+        connection.execute(database.tables.inbox_dead_letter.update().values(status="PENDING"))
+    add_consumer_dead_letter(engine, 1)
+    visitor = visit()
+    visitor.log_in()
+    page = visitor.get("/").text
+    table = page.partition('<section id="consumers">')[2].partition("</section>")[0]
+    stopped, running = map(text_of, table.partition("</tbody>")[0].split("<tr>")[2:])
+    assert stopped == "billing not running 0 - - - - 1 2"
+    assert "2 replays wait" in page
+    assert running == "mail 4 slow calls 3 (1 not measured) 30.0 8 80 ms 98 ms 0 0"
+    assert "of-one, in the process one. It is at shop/mail.py:7 in send. This is the oldest of 4 slow calls." in page

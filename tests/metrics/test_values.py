@@ -169,8 +169,9 @@ def test_every_metric_and_every_telemetry_event_is_tested():
     assert {type(event) for event, *_ in COUNTED} == kinds - {t.TelemetryEvent}
     lines = [*READ.split(), *(line for _, *changed in COUNTED for line in changed)]
     tested = {re.sub(r"(_total|_count|_sum)?(\{.*)? .*", "", f"{line} ") for line in lines}
-    # tests/metrics/test_running_relays.py tests the last one.
-    assert {metric.name.removeprefix("zzol_") for metric in METRICS} - tested == {"gauges_failures"}
+    # tests/metrics/test_running_relays.py and test_durations.py test these.
+    elsewhere = {"gauges_failures", "consumer_handler_seconds", "hub_callback_seconds"}
+    assert {metric.name.removeprefix("zzol_") for metric in METRICS} - tested == elsewhere
 
 
 def exposed(name: str, kind: str) -> str:

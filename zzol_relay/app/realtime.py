@@ -20,11 +20,13 @@ from zzol_relay.base.errors import ConfigurationError, PausedError, UnknownStrea
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import key_among, logical_stream
+from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.direct.redis.guard import Guards
 from zzol_relay.direct.redis.publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.direct.requests import Requests
+from zzol_relay.hub.callback_timer import with_timers
 from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.sql.visits import VisitStore
 from zzol_relay.projections import Projection
@@ -65,6 +67,7 @@ class RealTime(Part):
         self._event_types = event_types
         self._follow_hub = follow_hub
         self._projections: list[Projection[Any]] = []
+        self.callback_durations: dict[str, Histogram] = {}
         self.direct = DirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.direct_sync = SyncDirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.guards = Guards(settings, observe)
@@ -141,6 +144,7 @@ class RealTime(Part):
         private = {stream: each.per_user for stream, each in options["rules"].by_stream.items() if each.per_user}
         doubts = {stream: self._check_per_user(stream, field, callbacks) for stream, field in private.items()}
         callbacks = dataclasses.replace(callbacks, inputs=self._input_readers(inputs, callbacks, options["rules"]))
+        callbacks = with_timers(callbacks, self.callback_durations)
         per_user = {feed.stream: private.get(feed.stream, "") for feed in feeds}
         hub = hubs.Hub(
             feeds, authenticator, callbacks, observe=self._observe,

@@ -28,13 +28,16 @@ from zzol_relay.base.errors import START_ONCE_IN_TESTS, ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import stream_keys
+from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.base.telemetry import ConsumerBehind, Observer
+from zzol_relay.consumers.activity import ActivityWindow
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.crash_isolation import CrashIsolation
 from zzol_relay.consumers.execution import Execution
+from zzol_relay.consumers.handler_timer import HandlerTimer
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.mistakes import warn_of_flask_session, warn_of_impossible_types
 from zzol_relay.consumers.redis.group import Group
@@ -46,6 +49,7 @@ from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.consumers.sql.inbox import Inbox
 from zzol_relay.consumers.undone import UndoneCheck
+from zzol_relay.consumers.watch import SpanOf, nested
 from zzol_relay.consumers.webhooks.execution import WebhookExecution
 from zzol_relay.recovery.failover.timeline import Identity
 from zzol_relay.tracing import handler_span
@@ -97,6 +101,8 @@ class Consumers(Part):
         self.async_engine: Callable[[], AsyncEngine] | None = None
         """For the relay of the pytest plugin, which has an ``Engine``: the engine of ``async def`` handlers."""
         self._running: dict[str, ConsumerRunner] = {}
+        self._timers: dict[str, HandlerTimer] = {}
+        self._activity: dict[str, ActivityWindow] = {}
         self._own_engine: Engine | None = None
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -113,6 +119,7 @@ class Consumers(Part):
             raise ConfigurationError(
                 f"consumer {consumer.name!r}: an async def handler needs an AsyncEngine; this relay was given a URL"
             )
+        self._reset_measurements(consumer)
         if consumer.webhook is not None:
             # Raises now if aiohttp is missing.
             self._make_runner(consumer, self._database.engine)
@@ -139,6 +146,11 @@ class Consumers(Part):
         found = {runner.name: runner.held() for runner in list(self._running.values())}
         return {name: held for name, held in found.items() if held is not None}
 
+    def durations(self) -> dict[str, Histogram]:
+        """By consumer, those of its handler's calls. A webhook has no handler."""
+        with_handler = {name for name, each in self.declared.copy().items() if not each.webhook}
+        return {name: timer.durations for name, timer in self._timers.copy().items() if name in with_handler}
+
     def warnings(self) -> list[str]:
         found = [runner.problem() for runner in list(self._running.values())]
         return [problem for problem in found if problem is not None]
@@ -148,11 +160,14 @@ class Consumers(Part):
             each.name: DeclaredConsumer(stream=each.stream.name, on_dead_letter=each.on_dead_letter)
             for each in self.declared.values()
         }
+        now = time.monotonic()
         return replace(
             heartbeat,
             declared=replace(heartbeat.declared, consumers=declared),
             failing=self.failing(),
             held=self.held(),
+            slow={name: calls for name, timer in self._timers.copy().items() if (calls := timer.report_slow())},
+            activity={name: recent for name, window in self._activity.copy().items() if (recent := window.report(now))},
             full={runner.name: count for runner in list(self._running.values()) if (count := runner.filled_by())},
         )
 
@@ -178,6 +193,8 @@ class Consumers(Part):
             # Not at the declaration: the application may set up its logging after that.
             if consumer.name not in self._checked:
                 self._checked.add(consumer.name)
+                # After a fork, ``declare`` has not run on this object.
+                self._reset_measurements(consumer)
                 warn_of_impossible_types(consumer)
                 warn_of_flask_session(consumer)
             self._start_runner(consumer, engine)
@@ -267,6 +284,11 @@ class Consumers(Part):
         self._liveness.expect(runner.loops, _ROUND + self._settings.liveness_grace)
         runner.start()
 
+    def _reset_measurements(self, consumer: Consumer) -> None:
+        timer = HandlerTimer(consumer)
+        self._timers[consumer.name] = timer
+        self._activity[consumer.name] = ActivityWindow(timer.durations, self._observe, time.monotonic())
+
     def _shards(self, consumer: Consumer) -> int:
         return self._streams[consumer.stream.name].shards
 
@@ -305,14 +327,17 @@ class Consumers(Part):
             repaired=RepairedEntries(as_declared, store, memory),
             undone=UndoneCheck(saved, bookmarks, self._used, self._redis_id, memory),
         )
+        observe = self._activity[consumer.name].observe
         execution: Execution
         if consumer.webhook:
             execution = WebhookExecution(
-                consumer, self._database, lanes=lanes, books=books, settings=settings, observe=self._observe
+                consumer, self._database, lanes=lanes, books=books, settings=settings, observe=observe
             )
         else:
             share = self._share
-            span_of = functools.partial(handler_span, consumer.name) if settings.tracing else None
+            span_of: SpanOf = self._timers[consumer.name].measure
+            if settings.tracing:
+                span_of = nested(functools.partial(handler_span, consumer.name), span_of)
             if consumer.is_async and self.async_engine is not None:
                 engine = self.async_engine()
                 share = PoolShare(engine.pool)
@@ -323,7 +348,7 @@ class Consumers(Part):
                 books=books,
                 settings=settings,
                 share=share,
-                observe=self._observe,
+                observe=observe,
                 is_paused=lambda: self._pauses.of("consumer", consumer.name) is not None,
                 span_of=span_of,
             )
@@ -339,5 +364,5 @@ class Consumers(Part):
             pauses=self._pauses,
             refresh_deployment=self._refresh_deployment,
             settings=settings,
-            observe=self._observe,
+            observe=observe,
         )

@@ -438,6 +438,9 @@ class ConsumerRunner:
                 self._batch_done.set()
             if waits_ended != self._waits_ended:
                 self._execution.waiting_replays.forget()
+            if replayed and not self._execution.waiting_replays.channels:
+                # Live events may wait behind a long replay. That is no stall.
+                self._progress.rest()
             if not replayed:
                 await asyncio.sleep(_REPLAY_INTERVAL)
 

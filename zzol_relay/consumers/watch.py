@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 from zzol_relay.base.events.inbound_event import InboundEvent
 
 SpanOf = Callable[[InboundEvent], AbstractContextManager[object]]
 
 
+def nested(outer: SpanOf, inner: SpanOf) -> SpanOf:
+    """Opens both for each event."""
+
+    @contextmanager
+    def span_of(event: InboundEvent) -> Iterator[None]:
+        with outer(event), inner(event):
+            yield
+
+    return span_of
+
+
 class Watch:
-    """Knows whether a handler has begun, and keeps its span open until ``end``. ``span_of`` is None without tracing.
+    """Knows whether a handler has begun, and keeps its span open until ``end``. The span times and traces the call.
 
     Put it around the transaction with ``with``. That ends the span of a handler whose work goes on in the commit.
     """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from datetime import UTC, datetime
 from typing import Any
@@ -15,6 +15,7 @@ from starlette.responses import RedirectResponse, Response, StreamingResponse
 
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.charts import charts
+from zzol_relay.dashboard.consumer_rows import consumer_rows
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.live import Crowded
 from zzol_relay.dashboard.menu import DeadLetterCounts
@@ -23,10 +24,12 @@ from zzol_relay.hub.wire.asgi_server import ServerSide
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.diagnosis import diagnose, group_alike, is_well, process_state
 from zzol_relay.operations.disagreements import deployment_settings
+from zzol_relay.operations.redis.diagnostics import StreamLength
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
 
 NO_STREAMING = "zzol_relay.no_streaming"
 """This key in a request's scope says that the server cannot keep the answer open. The browser then asks again."""
+_MAX_SHARDS_SHOWN = 128
 
 
 class OverviewPages:
@@ -122,10 +125,19 @@ class OverviewPages:
             "well": is_well(findings),
             "groups": group_alike(findings),
             "consumers": [group for stream in sample.redis.streams for group in stream.groups] if sample.redis else [],
+            "consumer_rows": consumer_rows(sample, settings.heartbeat_interval),
+            "shards": _shown_shards(sample.redis.streams if sample.redis else ()),
             "max_retries": MAX_RETRIES,
             "charts": charts(sample.hour),
             "state": lambda instance: process_state(instance, settings),
         }
+
+
+def _shown_shards(shards: Sequence[StreamLength]) -> list[StreamLength]:
+    """Those whose consumers are furthest behind, in the given order."""
+    by_delay = sorted(shards, key=lambda shard: -max((group.behind for group in shard.groups), default=0.0))
+    shown = {shard.key for shard in by_delay[:_MAX_SHARDS_SHOWN]}
+    return [shard for shard in shards if shard.key in shown]
 
 
 async def _next_unless_stopping(watching: AsyncGenerator[Sample], server: ServerSide) -> Sample:

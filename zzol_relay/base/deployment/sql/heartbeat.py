@@ -44,6 +44,27 @@ class HeldChannels(msgspec.Struct, frozen=True):
     seconds: float = 0.0
 
 
+class SlowCalls(msgspec.Struct, frozen=True):
+    """The ``count`` of a handler's calls that have been running for a long time. The rest describes the oldest."""
+
+    count: int = 0
+    seconds: float = 0.0
+    event_id: str = ""
+    location: str = ""
+
+
+class Activity(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The events that a consumer has ``handled``, and its ``failed`` attempts, in the last ``window`` seconds."""
+
+    window: float = 0.0
+    handled: int = 0
+    failed: int = 0
+    buckets: Sequence[tuple[int, int]] = ()
+    """The durations of the handler's calls, as pairs of an index into ``AGE_BOUNDS`` and a count."""
+    seconds: float = 0.0
+    """The sum of those durations."""
+
+
 class ReportedHealth(msgspec.Struct, frozen=True):
     """See ``Health``."""
 
@@ -105,6 +126,10 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """By consumer."""
     full: Mapping[str, int] = {}
     """By consumer, the number of channels that wait, if they leave no room to read more."""
+    slow: Mapping[str, SlowCalls] = {}
+    """By consumer."""
+    activity: Mapping[str, Activity] | None = None
+    """By consumer, without idle ones. None for a release that does not measure its handlers."""
     misfits: Mapping[str, ReportedMisfits] = {}
     """By projection."""
     suspicions: Sequence[Suspicion] = ()

@@ -1,0 +1,36 @@
+"""A histogram of durations."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left
+
+from zzol_relay.base.reporting.observers import AGE_BOUNDS
+
+
+class Histogram:
+    """Counts seconds by ``AGE_BOUNDS``. The last bucket has no bound. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._counts = [0] * (len(AGE_BOUNDS) + 1)
+        self.sum = 0.0
+
+    def add(self, value: float) -> None:
+        with self._lock:
+            self._counts[bisect_left(AGE_BOUNDS, value)] += 1
+            self.sum += value
+
+    def snapshot(self) -> tuple[list[int], float]:
+        """The count of each bucket, and the sum of the same values."""
+        with self._lock:
+            return self._counts.copy(), self.sum
+
+    def buckets(self) -> list[tuple[str, float]]:
+        """The cumulative buckets that Prometheus expects."""
+        total = 0
+        found: list[tuple[str, float]] = []
+        for bound, count in zip((*map(str, AGE_BOUNDS), "+Inf"), self._counts, strict=True):
+            total += count
+            found.append((bound, total))
+        return found

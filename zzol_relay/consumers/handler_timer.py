@@ -1,0 +1,115 @@
+"""Measures the calls of a handler, and finds out where a slow one waits."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import time
+import traceback
+from types import FrameType, TracebackType
+from typing import Any
+
+from zzol_relay.base.deployment.sql.heartbeat import SlowCalls
+from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.reporting.error_report import report_error
+from zzol_relay.base.reporting.histogram import Histogram
+from zzol_relay.consumers.consumer import Consumer
+
+_log = get_logger("zzol_relay.consumer")
+
+_SLOW_SECONDS = 30.0
+
+
+class HandlerTimer:
+    """One instance per consumer. Thread-safe."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._is_async = consumer.is_async
+        self._running: set[_Call] = set()
+        self.durations = Histogram()
+
+    def measure(self, event: InboundEvent) -> _Call:
+        """A context manager for one call. Use it on the thread or task of the handler."""
+        task = asyncio.current_task() if self._is_async else None
+        return _Call(event, task, self._running, self.durations)
+
+    def report_slow(self) -> SlowCalls | None:
+        """The calls that have run for too long. Logs each one once.
+
+        The heartbeat's thread calls this, so it also works while a handler blocks the event loop.
+        """
+        now = time.monotonic()
+        slow = [call for call in self._running.copy() if now - call.began >= _SLOW_SECONDS]
+        reports = []
+        for call in sorted(slow, key=lambda call: call.began):
+            location = _location(call.frames(), self._consumer.package)
+            # If it has ended meanwhile, the frames may be those of another event.
+            if call not in self._running:
+                continue
+            report = SlowCalls(
+                count=len(slow),
+                seconds=round(now - call.began),
+                event_id=str(call.event.event_id or call.event.entry_id),
+                location=location,
+            )
+            reports.append(report)
+            if not call.is_logged:
+                call.is_logged = True
+                self._log(report, call.event.channel)
+        return reports[0] if reports else None
+
+    def _log(self, report: SlowCalls, channel: str) -> None:
+        _log.warning(
+            "a handler is slow or hangs, and later events wait for it; give the call at this location a timeout",
+            extra={
+                "consumer": self._consumer.name,
+                "event_id": report.event_id,
+                "channel": channel,
+                "seconds": report.seconds,
+                "location": report.location,
+            },
+        )
+
+
+class _Call:
+    def __init__(
+        self, event: InboundEvent, task: asyncio.Task[Any] | None, running: set[_Call], durations: Histogram
+    ) -> None:
+        self._task = task
+        self._thread_id = threading.get_ident()
+        self._running = running
+        self._durations = durations
+        self.event = event
+        self.began = time.monotonic()
+        self.is_logged = False
+
+    def __enter__(self) -> None:
+        self._running.add(self)
+
+    def __exit__(self, *error: object) -> None:
+        self._running.remove(self)
+        self._durations.add(time.monotonic() - self.began)
+
+    def frames(self) -> list[FrameType]:
+        """Its stack, the innermost frame first."""
+        coroutine: Any = None if self._task is None else self._task.get_coro()
+        if coroutine is None or getattr(coroutine, "cr_running", False):
+            innermost = sys._current_frames().get(self._thread_id)
+            return [] if innermost is None else [frame for frame, _ in traceback.walk_stack(innermost)]
+        # Task.get_stack() returns only the outermost frame of a suspended task.
+        frames = []
+        while frame := getattr(coroutine, "cr_frame", None):
+            frames.append(frame)
+            coroutine = coroutine.cr_await
+        return frames[::-1]
+
+
+def _location(frames: list[FrameType], package: str) -> str:
+    """The line of the application that a dead letter would name, if the innermost frame raised an error now."""
+    stack = None
+    for frame in frames:
+        stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)
+    return report_error(Exception().with_traceback(stack), package=package).location
