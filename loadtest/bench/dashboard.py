@@ -39,7 +39,7 @@ _ROWS_READ = """SHOW GLOBAL STATUS WHERE Variable_name IN ('Handler_read_first',
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Size:
     """``dead`` of the ``rows`` are dead letters. In a round, commits take ``commit_seconds``, and a backlog of
-    ``drained`` rows is published."""
+    ``drained`` rows is published. At the end, both lists grow to ``incident`` dead letters."""
 
     rows: int
     dead: int
@@ -47,10 +47,11 @@ class _Size:
     rounds: int
     commit_seconds: float
     drained: int
+    incident: int = 100_000
 
 
 _FULL = _Size(rows=1_000_000, dead=10_000, repeats=20, rounds=8, commit_seconds=5.0, drained=20_000)
-_QUICK = _Size(rows=2_000, dead=120, repeats=1, rounds=1, commit_seconds=0.1, drained=200)
+_QUICK = _Size(rows=2_000, dead=120, repeats=1, rounds=1, commit_seconds=0.1, drained=200, incident=240)
 
 
 class _Dashboard:
@@ -180,6 +181,51 @@ def _fill(engine: Engine, tables: Tables, size: _Size) -> None:
             connection.execute(text(statement))
 
 
+def _add_incident(engine: Engine, tables: Tables, number: int) -> None:
+    """Add so many dead letters to both lists. Each error has a text of its own, which names the event's key."""
+    add_rows(engine, tables, Rows(number, Status.DEAD_LETTER, channels=1000, name="I"))
+    outbox = tables.outbox.name
+    added = "WHERE status = 'DEAD_LETTER' AND channel LIKE 'room:I%'"
+    # Hexadecimal keys differ in their letters, as room codes do.
+    key = "CONCAT('G', HEX(CRC32(channel)))"
+    error = f"CONCAT('LookupError: player ', id, ' has no wallet in game ', {key})"
+    # In MessagePack: {"data": payload}
+    fields = "CONCAT(X'81A464617461C6', UNHEX(LPAD(HEX(LENGTH(payload)), 8, '0')), payload)"
+    with engine.begin() as connection:
+        for statement in (
+            f"UPDATE {outbox} SET last_error = CONCAT('WRONGTYPE, row ', id, ' of ', channel) {added}",
+            f"INSERT INTO {tables.inbox_dead_letter.name} (consumer, stream_key, entry_id, event_id, event_type,"
+            " channel, fields, status, deliveries, replays, last_error, created_at, updated_at) SELECT 'wallets',"
+            f" stream_key, id, event_id, event_type, CONCAT('room:', {key}), {fields}, status, 10, 0, {error},"
+            f" due_at, due_at FROM {outbox} {added}",
+        ):
+            connection.execute(text(statement))
+
+
+def _incident_requests(dashboard: _Dashboard, quick: bool) -> dict[str, Callable[[], float]]:
+    """The requests whose cost grows with the number of dead letters."""
+    path = "/consumer-dead-letters"
+    group = re.findall(r'name="group" value="(\d+)"', dashboard.get(path))[0]
+    usual = _requests(dashboard, quick)
+    return {
+        **{f"incident_{name}": usual[name] for name in ("overview_fresh", "dead_letters", "consumers", "event")},
+        "incident_group": lambda: dashboard.time(f"{path}?group={group}"),
+        "incident_payload": lambda: dashboard.time(path, [("payload", "a")]),
+        "incident_preview": lambda: dashboard.time(f"{path}/preview", [("do", "replay-matching"), ("group", group)]),
+    }
+
+
+def _measure(engine: Engine, requests: dict[str, Callable[[], float]], repeats: int) -> dict[str, dict[str, float]]:
+    variants = {}
+    for name, request in requests.items():
+        request()
+        before = _rows_read(engine)
+        took = [request() for _ in range(repeats)]
+        rows = (_rows_read(engine) - before) / repeats
+        variants[name] = {"median_ms": statistics.median(took), "p95_ms": percentile(took, 0.95), "rows": rows}
+    return variants
+
+
 def _requests(dashboard: _Dashboard, quick: bool) -> dict[str, Callable[[], float]]:
     """A function for each kind of request, which returns its milliseconds."""
     first_page = "/dead-letters?order=newest"
@@ -245,12 +291,7 @@ def _run(services: Services, options: Options) -> Findings:
     with contextlib.closing(_Dashboard(services)) as dashboard, work.relay:
         for number in range(2 * size.dead):
             work.relay.publish_sync(f"room:T{number % 100}", "tap", number)
-        for name, request in _requests(dashboard, options.quick).items():
-            request()
-            before = _rows_read(engine)
-            took = [request() for _ in range(repeats)]
-            rows = (_rows_read(engine) - before) / repeats
-            variants[name] = {"median_ms": statistics.median(took), "p95_ms": percentile(took, 0.95), "rows": rows}
+        variants |= _measure(engine, _requests(dashboard, options.quick), repeats)
         slowest = max(figures["median_ms"] for figures in variants.values())
         assert services.database is not None
         processes = [psutil.Process(pid) for pid in (dashboard.pid, services.database.pid)]
@@ -276,12 +317,16 @@ def _run(services: Services, options: Options) -> Findings:
                 f"{name}_watched": functools.partial(with_dashboard, what),
             }
             samples |= interleave(both, rounds=options.rounds or size.rounds, warmup=options.choose(0, 1))
+        _add_incident(engine, tables, max(size.incident - size.dead, _QUICK.dead))
+        incident = _measure(engine, _incident_requests(dashboard, options.quick), repeats)
+    variants |= incident
     variants |= {name: {"median_ms": statistics.median(each)} for name, each in samples.items()}
     return Findings(
         settings=dataclasses.asdict(size) | {"repeats": repeats, "rounds": options.rounds or size.rounds},
         variants=variants,
         aims={
             "slowest_ms": Aim(slowest, "at most", 250.0),
+            "incident_slowest_ms": Aim(max(each["median_ms"] for each in incident.values()), "at most", 1000.0),
             # In CPUs. It cannot be less than what the CPU clock can measure.
             "open_cost": Aim(max(opened - closed, _CLOCK_TICK / seconds), "at most", 0.05),
         },
@@ -315,6 +360,13 @@ BENCHMARK = Benchmark(
         "pauses": "the pauses",
         "audit": "the audit log, empty",
         "preview_matching": "how many dead letters a replay would take",
+        "incident_overview_fresh": "with 100,000 dead letters in each list: the overview with new figures",
+        "incident_dead_letters": "then, the first page of the outbox's dead letters",
+        "incident_consumers": "then, the first page of the consumers' dead letters",
+        "incident_event": "then, one event's history",
+        "incident_group": "then, the events of the largest group",
+        "incident_payload": "then, a search in the payloads",
+        "incident_preview": "then, how many dead letters a replay of that group would take",
         "commit": "record() and commit, one event a transaction",
         "commit_watched": "the same while the overview is open",
         "drain": "Relay.run_once() on a backlog, per thousand rows",

@@ -4,8 +4,8 @@
 
 To read the code, begin with ``app``, which has the routes. A request passes ``headers``, and then ``auth`` and
 ``origins`` on its way through ``pages``. Each page has a module: ``overview`` (with ``live`` and ``charts``),
-``failure_lists`` (with ``jobs`` and ``job_pages``), ``events``, ``scheduled``, ``pauses``, ``clients``, and ``login`` (with
-``rate_limit``). ``forms`` reads what browsers send.
+``failure_lists`` (with ``payloads``), ``job_pages`` (with ``jobs``), ``events``, ``scheduled``, ``pauses``,
+``clients``, and ``login`` (with ``rate_limit``). ``forms`` reads what browsers send.
 """
 
 import sys

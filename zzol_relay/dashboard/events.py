@@ -75,7 +75,10 @@ class EventPages:
                     found[kind] = await self._site.ask(search, wanted, limit=_FOUND, after=after, seconds=seconds)
                 except BrokerUnavailableError:
                     found[kind] = None
-        return self._site.render(request, "find.html", viewer, wanted=wanted, found=found, limit=_FOUND)
+        entries = await self._site.ask(self._site.parts.finder.dead_letters_of_entry, wanted)
+        return self._site.render(
+            request, "find.html", viewer, entries=entries, wanted=wanted, found=found, limit=_FOUND
+        )
 
     def _has_row(self, event_id: uuid.UUID) -> bool:
         parts = self._site.parts

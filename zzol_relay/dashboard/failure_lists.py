@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.base.database.failures.error_groups import ErrorGroup
+from zzol_relay.base.database.failures.error_groups import ErrorSummary
 from zzol_relay.base.database.failures.failure_list import Count, DeadLetterFilter, ListCursor, Order, Page
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.early.lazy_adapters import load
@@ -26,6 +26,7 @@ from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.dashboard.payloads import Payloads
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time
@@ -50,7 +51,7 @@ _SCANNED = 10_000
 _COUNTED = 100_000
 """Dead letters that the preview reads at most to count those that match."""
 _GROUPS = 8
-_GROUPED = 5000
+_GROUPED = 10_000
 """Events that are grouped by error at most. The preview of an action counts the others too."""
 _SELECTED = 500
 
@@ -88,6 +89,8 @@ class _Choice:
     selected: bool
     ids: list[Any]
     query: Query
+    spared: int = 0
+    """Results of a payload search that the action leaves alone."""
 
 
 class ListPages:
@@ -110,28 +113,59 @@ class ListPages:
         }
         return lists[self._kind]
 
+    @property
+    def _payloads(self) -> Payloads:
+        return Payloads(self.letters.store, self._site.shows_payload)
+
     async def list(self, request: Request, viewer: Viewer) -> Response:
-        query = Query(request.query_params)
-        order: Order = "oldest" if request.query_params.get("order") == "oldest" else "newest"
-        after = self._position(request.query_params.get("after", ""))
+        return await self._show(request, viewer, request.query_params, text="")
+
+    async def search(self, request: Request, viewer: Viewer, form: Form) -> Response:
+        """The filter's form. It is a POST, because access logs would keep the payload text of an address."""
+        values = {name: form.get(name) for name in (*Query.NAMES, "order", "after", "offset")}
+        text = form.get("payload").strip()
+        if not text:
+            address = Query(values).address(order=values["order"])
+            return RedirectResponse(f"{root(request)}/{self._kind}?{address}", 303)
+        await self._site.read_header(request)
+        return await self._show(request, viewer, values, text=text)
+
+    async def _show(self, request: Request, viewer: Viewer, values: Mapping[str, str], *, text: str) -> Response:
+        ask = self._site.ask
+        store = self.letters.store
+        query = Query(values)
+        order: Order = "oldest" if values.get("order") == "oldest" else "newest"
+        after = self._position(values.get("after", ""))
+        offset = parse_number(values.get("offset", "")) or 0
         page: Page[Any] = Page([], None, True)
-        groups: Sequence[ErrorGroup] = ()
+        summary = ErrorSummary([])
+        matches = None
         error = ""
         try:
             wanted = query.filter()
         except (ConfigurationError, InvalidEventError) as invalid:
             error = str(invalid)
         else:
-            read = self.letters.store.page
-            page = await self._site.ask(read, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
-            has_errors = self._kind != UNDONE
-            if has_errors and page.letters and after is None and wanted.group is None:
-                groups = await self._site.ask(self.letters.store.groups, wanted, limit=_GROUPS, scan_limit=_GROUPED)
+            if text:
+                matches = await ask(self._payloads.search, text, wanted, order=order, after=after, scan_limit=_SCANNED)
+                letters = await ask(store.numbered, matches.numbers[offset : offset + _PAGE])
+                page = Page(letters, matches.next, complete=matches.next is None)
+            else:
+                page = await ask(store.page, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
+                has_errors = self._kind != UNDONE
+                if has_errors and page.letters and after is None and wanted.group is None:
+                    summary = await ask(store.summary, wanted, limit=_GROUPS, scan_limit=_GROUPED)
+        # These lists are sorted by consumer, so the scan limit can leave out whole consumers.
+        may_miss_consumers = summary.unchecked and self._by_consumer and "consumer" not in query.given
+        by_consumer = await ask(store.count_by_consumer) if may_miss_consumers else {}
+        previews = await ask(self._payloads.previews, page.letters)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
             request, "failure_list.html", viewer, status=400 if error else 200, path=self._kind,
             again=self._again, page=page, query=query, order=order, error=error, scanned=_SCANNED,
-            groups=groups, grouped=_GROUPED, is_paused=_is_paused,
+            summary=summary, grouped=_GROUPED, by_consumer=by_consumer, is_paused=_is_paused,
+            previews=previews, searchable=self._site.shows_payloads, text=text, matches=matches,
+            offset=offset, page_size=_PAGE, cursor=values.get("after", ""), next_cursor=next_,
             begins=after is None, first=query.address(order=order),
             next=query.address(order=order, after=next_) if next_ else None,
             other=query.address(order="newest" if order == "oldest" else "oldest"),
@@ -164,17 +198,19 @@ class ListPages:
 
     async def preview(self, request: Request, viewer: Viewer, form: Form) -> Response:
         """Ask for confirmation: how many dead letters, and what will happen to them."""
-        choice = self._choice(form)
+        choice = await self._choice(form)
         now = await self._site.ask(self.letters.store.now)
         if choice.selected:
             counted = Count(len(choice.ids), True)
         else:
-            counted = await self._site.ask(self.letters.store.count, choice.query.filter(), scan_limit=_COUNTED)
+            is_indexed = self._kind != RETRIES and choice.query.given.keys() <= {"consumer"}
+            scan_limit = None if is_indexed else _COUNTED
+            counted = await self._site.ask(self.letters.store.count, choice.query.filter(), scan_limit=scan_limit)
         example = None
         if not choice.selected and "group" in choice.query.given and counted.number:
             page = await self._site.ask(self.letters.store.page, choice.query.filter(), limit=1)
             example = page.letters[0].last_error if page.letters else None
-        spared = 0
+        spared = choice.spared
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
             count_spared = self._site.parts.retries.store.count_spared
             spared = await self._site.ask(count_spared, choice.query.filter(), scan_limit=_COUNTED)
@@ -190,22 +226,27 @@ class ListPages:
             ("at", now.isoformat()),
             *choice.query.given.items(),
         ]
+        if form.get("do").endswith("-found"):
+            fields.append(("found", form.get("found")))
+        else:
+            fields += [("id", id) for id in choice.ids]
         return self._site.render(
             request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice, example=example,
-            counted=counted, spared=spared, fields=[*fields, *(("id", id) for id in choice.ids)],
+            counted=counted, spared=spared, fields=fields,
             worker=has_worker, redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
         )  # fmt: skip
 
     async def act(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        choice = self._choice(form)
+        choice = await self._choice(form)
         # No more than the preview counted: nobody has confirmed what died since then.
         number = len(choice.ids) if choice.selected else parse_number(form.get("expected")) or 0
         if not number:
             raise HTTPException(400, "There is nothing to do: nothing is selected.")
         which = choice.ids if choice.selected else choice.query.filter()
-        if self._kind == RETRIES and isinstance(which, DeadLetterFilter):
-            # Retries come and go by themselves, so the same number may mean other events by now.
+        has_cutoff = self._kind == RETRIES or (self._kind == CONSUMERS and form.get("at"))
+        if has_cutoff and isinstance(which, DeadLetterFilter):
+            # These lists are not sorted by time, so the same number may mean other events by now.
             which = dataclasses.replace(which, failed_before=parse_time(form.get("at")).replace(tzinfo=None))
         actor = f"{viewer.name} (dashboard)"
         move: Callable[..., int] = getattr(self.letters, choice.action)
@@ -227,10 +268,15 @@ class ListPages:
     def parse_id(self, value: Any) -> Any:
         return uuid.UUID(value) if self._kind == EVENTS else int(value)
 
-    def _choice(self, form: Form) -> _Choice:
+    async def _choice(self, form: Form) -> _Choice:
         action, _, scope = form.get("do").partition("-")
-        if action not in (self._again, "discard") or scope not in ("selected", "matching"):
+        if action not in (self._again, "discard") or scope not in ("selected", "matching", "found"):
             raise HTTPException(400, "This form asks for an unknown action.")
+        query = Query({name: form.get(name) for name in Query.NAMES})
+        if scope == "found":
+            return await self._choose_found(action, form.get("found"), query)
+        if scope == "matching" and form.get("payload"):
+            raise HTTPException(400, "Search for the payload text first, then act on the results.")
         ids = form.all("id") if scope == "selected" else []
         if len(ids) > _SELECTED:
             raise HTTPException(400, f"You can select up to {_SELECTED}. To act on more, use a filter.")
@@ -238,7 +284,16 @@ class ListPages:
             parsed = [self.parse_id(id) for id in ids]
         except ValueError:
             raise HTTPException(400, "One of the ids is invalid.") from None
-        return _Choice(action, scope == "selected", parsed, Query({name: form.get(name) for name in Query.NAMES}))
+        return _Choice(action, scope == "selected", parsed, query)
+
+    async def _choose_found(self, action: str, found: str, query: Query) -> _Choice:
+        """The results of a payload search. The form has their row numbers: a second search could find others."""
+        numbers = [parse_number(each) for each in found.split()]
+        if None in numbers:
+            raise HTTPException(400, "One of the ids is invalid.")
+        ids = await self._site.ask(self.letters.store.ids_of, numbers, action)
+        listed = await self._site.ask(self.letters.store.ids_of, numbers) if self._kind == RETRIES else ids
+        return _Choice(action, selected=True, ids=ids, query=query, spared=max(0, len(listed) - len(ids)))
 
     def _position(self, text: str) -> ListCursor | None:
         """The place that ``after`` in an address names. None for anything invalid."""
@@ -260,6 +315,7 @@ def failure_routes(site: Site) -> list[Route]:
     for kind, each in pages.items():
         routes += [
             Route(f"/{kind}", site.page(each.list)),
+            Route(f"/{kind}", site.action(each.search, readers=True), methods=["POST"]),
             Route(f"/{kind}/preview", site.action(each.preview), methods=["POST"]),
             Route(f"/{kind}/act", site.action(each.act), methods=["POST"]),
         ]

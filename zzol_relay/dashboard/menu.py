@@ -9,9 +9,6 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.operator import OperatorTools
 
-_MOST = 999
-"""Every page counts dead letters, so it stops behind this many."""
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DeadLetterCounts:
@@ -24,8 +21,8 @@ class DeadLetterCounts:
     def read(cls, tools: OperatorTools) -> DeadLetterCounts:
         every = DeadLetterFilter()
         return cls(
-            outbox=tools.dead_letters.store.count(every, scan_limit=_MOST + 1).number,
-            consumers=tools.consumer_dead_letters.store.count(every, scan_limit=_MOST + 1).number,
+            outbox=tools.dead_letters.store.count(every).number,
+            consumers=tools.consumer_dead_letters.store.count(every).number,
         )
 
     @classmethod
@@ -49,4 +46,4 @@ class DeadLetterCounts:
 
 
 def format_badge(number: int) -> str:
-    return f"{_MOST}+" if number > _MOST else str(number)
+    return f"{number:,}"

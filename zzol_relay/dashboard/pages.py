@@ -51,7 +51,7 @@ class Site:
         self.sessions = sessions
         self.live = live
         self.jobs = Jobs()
-        self._payloads = payloads
+        self.shows_payloads = payloads
         self._hidden = hidden_types
         self._limiter: anyio.CapacityLimiter | None = None
         self._templates = Environment(
@@ -77,8 +77,8 @@ class Site:
         """Whether viewers may see the data of this event type. None is the type of an entry that is not a valid event:
         its data could belong to any type, so it is hidden if any type is hidden."""
         if event_type is None:
-            return self._payloads and not self._hidden
-        return self._payloads and not any(fnmatch.fnmatchcase(event_type, each) for each in self._hidden)
+            return self.shows_payloads and not self._hidden
+        return self.shows_payloads and not any(fnmatch.fnmatchcase(event_type, each) for each in self._hidden)
 
     async def ask(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a query of the database or Redis on a thread. Two run at once, 30 wait, and more are refused."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
+import msgspec
 from sqlalchemy import Row, select
 
 from zzol_relay.base.database.connections.connection import Database
@@ -36,6 +38,22 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         is_wanted = self._t.c.event_id.in_([event_id.bytes for event_id in event_ids])
         chosen = searched.with_only_columns(*self._columns(payloads=False)).where(is_wanted).limit(limit)
         return [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
+
+    def payloads(self, numbers: Sequence[int]) -> dict[int, bytes]:
+        """The field ``data`` of the entries that have one."""
+        found = {}
+        for number, fields in super().payloads(numbers).items():
+            with suppress(KeyError, msgspec.DecodeError):
+                found[number] = msgspec.msgpack.decode(fields, type=dict[str, bytes])["data"]
+        return found
+
+    def _payload_column(self) -> Any:
+        return self._t.c.fields
+
+    def _location_column(self) -> Any:
+        failure = self._db.tables.failure.c
+        same = (failure.consumer == self._t.c.consumer, failure.event_id == self._t.c.event_id)
+        return select(failure.location).where(*same).correlate(self._t).scalar_subquery()
 
     def _letter(self, row: Row[Any], payload: bool) -> ConsumerDeadLetter:
         return to_dead_letter(row, payload=payload)

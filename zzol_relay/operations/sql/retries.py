@@ -87,6 +87,16 @@ class RetryStore(FailureList[Retry, int]):
             return []
         return [~waits_for_release_or_outage(self._db.tables)]
 
+    def _payload_column(self) -> Any:
+        """NULL for a direct event, which only Redis has."""
+        outbox = self._db.tables.outbox.c
+        # The type decides whether a payload is hidden, and another event may have used the id.
+        same = (outbox.event_id == self._t.c.event_id, outbox.event_type == self._t.c.event_type)
+        return select(outbox.payload).where(*same).correlate(self._t).scalar_subquery()
+
+    def _location_column(self) -> Any:
+        return self._t.c.location
+
     def _columns(self, payloads: bool) -> list[Any]:
         status, outcome = outcome_columns(self._db.tables)
         c = self._t.c

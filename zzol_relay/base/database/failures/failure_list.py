@@ -12,13 +12,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Generic, Literal, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Row, Select, and_, func, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Row, Select, and_, func, literal, or_, select, update
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.dialect import error_group, from_now, utc_now
-from zzol_relay.base.database.failures.error_groups import ErrorGroup, read_groups
+from zzol_relay.base.database.dialect import from_now, utc_now
+from zzol_relay.base.database.failures.error_groups import ErrorGroup, ErrorSummary, in_group, read_groups
 from zzol_relay.base.database.failures.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream
@@ -162,11 +162,7 @@ class FailureList(Generic[Letter, Id]):
             chosen: Select[Any] = dead.with_only_columns(*self._columns(payloads), self._sorted_by.label("sorted_by"))
             stopped_at: ListCursor | None = None
             if scan_limit is not None and matching:
-                # The last row to read, and the first one not to read.
-                boundary = connection.execute(dead.offset(scan_limit - 1).limit(2)).all()
-                if len(boundary) == 2:
-                    stopped_at = _position(boundary[0])
-                    chosen = chosen.where(self._before(_position(boundary[1]), order))
+                chosen, stopped_at = self._limit_scan(connection, dead, chosen, order, scan_limit)
             # One row more than wanted tells whether there is another page.
             rows = connection.execute(chosen.where(*matching).limit(limit + 1)).all()
             letters = [self._letter(row, payloads) for row in rows[:limit]]
@@ -175,6 +171,51 @@ class FailureList(Generic[Letter, Id]):
             return Page(letters, stopped_at, complete=stopped_at is None)
 
         return self._db.run("dead_letters", read)
+
+    def _limit_scan(
+        self, connection: Connection, listed: Select[Any], chosen: Select[Any], order: Order, scan_limit: int
+    ) -> tuple[Select[Any], ListCursor | None]:
+        """Restrict ``chosen`` to the first rows of ``listed``. Also returns the last of them, if more follow."""
+        # The last row to read, and the first one not to read.
+        boundary = connection.execute(listed.offset(scan_limit - 1).limit(2)).all()
+        if len(boundary) < 2:
+            return chosen, None
+        return chosen.where(self._before(_position(boundary[1]), order)), _position(boundary[0])
+
+    def payload_sizes(
+        self, wanted: DeadLetterFilter, *, order: Order, after: ListCursor | None, scan_limit: int
+    ) -> tuple[Sequence[Row[Any]], ListCursor | None]:
+        """``id``, ``sorted_by``, ``event_type`` and ``size`` of the rows that match, and where the scan stopped."""
+        listed = self._listed(wanted, order, after)
+        sizes = listed.add_columns(self._t.c.event_type, func.length(self._payload_column()).label("size"))
+
+        def read(connection: Connection) -> tuple[Sequence[Row[Any]], ListCursor | None]:
+            chosen, stopped_at = self._limit_scan(connection, listed, sizes, order, scan_limit)
+            return connection.execute(chosen.where(*self._matching(wanted))).all(), stopped_at
+
+        return self._db.run("dead_letters", read)
+
+    def payloads(self, numbers: Sequence[int]) -> dict[int, bytes]:
+        """The payloads of these rows, as far as the database has them."""
+        rows = self._read_numbered(select(self._t.c.id, self._payload_column()), numbers)
+        return {number: bytes(payload) for number, payload in rows if payload is not None}
+
+    def numbered(self, numbers: Sequence[int]) -> list[Letter]:
+        """The rows with these numbers, in the same order."""
+        rows = {row.id: row for row in self._read_numbered(select(*self._columns(payloads=False)), numbers)}
+        return [self._letter(rows[number], payload=False) for number in numbers if number in rows]
+
+    def ids_of(self, numbers: Sequence[int], action: Action | None = None) -> list[Any]:
+        """The ids of those rows that are still listed, oldest first; without those that ``action`` spares."""
+        # The condition is a column, so that the server can only use the primary key.
+        is_wanted = and_(self._is_listed, *(self._movable(action) if action else ()))
+        chosen = select(self._id, is_wanted.label("is_wanted")).order_by(self._t.c.id)
+        ids = [id for id, wanted in self._read_numbered(chosen, sorted(set(numbers))) if wanted]
+        return [id if isinstance(id, int) else uuid.UUID(bytes=bytes(id)) for id in ids]
+
+    def _read_numbered(self, chosen: Any, numbers: Sequence[int]) -> Iterator[Any]:
+        for batch in batched(numbers, BATCH):
+            yield from self._db.read("dead_letters", chosen.where(self._t.c.id.in_(batch)))
 
     def now(self) -> datetime:
         """The time for ``failed_before`` that leaves out all that fails from now on."""
@@ -196,9 +237,30 @@ class FailureList(Generic[Letter, Id]):
 
     def groups(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> list[ErrorGroup]:
         """The most frequent errors of those that match. With ``scan_limit``, only the newest rows are searched."""
-        rows, _ = self._searched(wanted, "newest", scan_limit)
-        times = self._failed_at, self._failed_last_at
-        return self._db.run("dead_letters", lambda connection: read_groups(connection, self._t, rows, *times, limit))
+        return self.summary(wanted, limit=limit, scan_limit=scan_limit).groups
+
+    def summary(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> ErrorSummary:
+        """As ``groups``, with the numbers of events that the groups leave out."""
+        rows, is_complete = self._searched(wanted, "newest", scan_limit)
+
+        def read(connection: Connection) -> ErrorSummary:
+            return read_groups(
+                connection, self._t, rows, first_at=self._failed_at, last_at=self._failed_last_at,
+                location=self._location_column(), limit=limit,
+            )  # fmt: skip
+
+        summary = self._db.run("dead_letters", read)
+        if scan_limit is None or is_complete:
+            return summary
+        listed = self.count(DeadLetterFilter(consumer=wanted.consumer)).number
+        return dataclasses.replace(summary, unchecked=max(0, listed - scan_limit))
+
+    def count_by_consumer(self) -> dict[str, int]:
+        """How many rows each consumer has. Only for lists that have consumers."""
+        consumer = self._t.c.consumer
+        listed = self._listed(DeadLetterFilter(), "oldest", None).order_by(None)
+        counts = listed.with_only_columns(consumer, func.count()).group_by(consumer).order_by(consumer)
+        return {name: number for name, number in self._db.read("dead_letters", counts) if name}
 
     def _searched(self, wanted: DeadLetterFilter, order: Order, scan_limit: int | None) -> tuple[Select[Any], bool]:
         """Selects those of the first ``scan_limit`` rows that match. Also returns whether the list ends there."""
@@ -310,8 +372,15 @@ class FailureList(Generic[Letter, Id]):
     def _letter(self, row: Row[Any], payload: bool) -> Letter:
         raise NotImplementedError
 
+    def _payload_column(self) -> Any:
+        return self._t.c.payload
+
+    def _location_column(self) -> Any:
+        """The line of the application that raised a row's error."""
+        return literal("")
+
     def _columns(self, payloads: bool) -> list[Any]:
-        # Lists do not show payloads, which may have 256 KiB each.
+        # Payloads may have 256 KiB each.
         return [column for column in self._t.c if payloads or column.name not in ("payload", "fields")]
 
     def _listed(self, wanted: DeadLetterFilter, order: Order, after: ListCursor | None) -> Select[Any]:
@@ -356,7 +425,7 @@ class FailureList(Generic[Letter, Id]):
         if wanted.error is not None:
             conditions.append(func.instr(func.lower(c.last_error), wanted.error.lower()) > 0)
         if wanted.group is not None:
-            conditions.append(error_group(c.last_error) == wanted.group)
+            conditions.append(in_group(self._t, wanted.group))
         if wanted.failed_before is not None:
             conditions.append(self._failed_at <= wanted.failed_before)
         if wanted.older_than is not None:

@@ -1,0 +1,144 @@
+"""The lists of failed events: what their groups leave out, and the preview and search of payloads."""
+
+import html
+import re
+
+import msgspec
+import pytest
+from sqlalchemy import event
+
+from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import TABLES, add_consumer_dead_letter, column, make_dead, record
+from tests.support.waiting import wait_until
+from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
+from zzol_relay.base.reporting.error_report import ErrorReport
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+LIST = "/consumer-dead-letters"
+REPLAYED = "SELECT id FROM zzol_inbox_dead_letter WHERE status = 'PENDING' ORDER BY id"
+
+
+def add(engine, number, data, **values):
+    add_consumer_dead_letter(engine, number, fields=msgspec.msgpack.encode({"data": data}), **values)
+
+
+def words(page):
+    return " ".join(html.unescape(re.sub("<[^>]+>", "", page.text)).split())
+
+
+def fields(page, marker):
+    """The hidden fields of the form whose tag contains ``marker``."""
+    form = page.text.partition(marker)[2].partition("</form>")[0]
+    return {name: html.unescape(value) for name, value in re.findall(r'"hidden" name="(\w+)" value="([^"]*)"', form)}
+
+
+def listed(page):
+    return [int(id) for id in re.findall(r'name="id" value="(\d+)"', page.text)]
+
+
+def confirm(admin, path, preview):
+    job = admin.post(f"{path}/act", fields(preview, '/act"'))
+    assert job.status == 303
+    wait_until(lambda: 'data-state="running"' not in admin.get(job.place).text)
+
+
+def test_the_last_row_counts_all_that_the_groups_leave_out(engine, admin, monkeypatch):
+    for number, error in enumerate("abcdefghijkl", 1):
+        add_consumer_dead_letter(engine, number, last_error=error, consumer="mail" if number > 3 else "billing")
+    assert "4 with other errors" in words(admin.get(LIST))
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._GROUPED", 9)
+    page = words(admin.get(LIST))
+    assert "4 not shown above: 1 with other errors, and 3 not checked" in page
+    assert "billing (3), mail (9)" in page
+
+
+def test_a_replay_takes_what_the_search_found_and_the_database_never_sees_the_text(engine, admin):
+    add(engine, 2, rb'{"name":"Zo\u00eb Secret"}')
+    add(engine, 3, b'{"name":"Bob"}')
+    add(engine, 4, '{"name":"zoë secret<script>"}'.encode())
+    sent = []
+
+    def note(connection, cursor, statement, parameters, *rest):
+        if connection.engine is not engine:
+            sent.append(f"{statement} {parameters}".lower())
+
+    event.listen(type(engine), "before_cursor_execute", note)
+    try:
+        page = admin.post(LIST, {"payload": '"name": "ZOË secret'})
+        add(engine, 1, '{"name":"zoë secret"}'.encode())
+        preview = admin.post(f"{LIST}/preview", fields(page, 'id="letters"') | {"do": "replay-found"})
+        confirm(admin, LIST, preview)
+    finally:
+        event.remove(type(engine), "before_cursor_execute", note)
+    assert listed(page) == [4, 2]
+    assert "secret&lt;script&gt;" in page.text
+    assert not re.search('(href|action)="[^"]*secret', page.text + preview.text)
+    assert column(engine, REPLAYED) == [2, 4]
+    assert any("insert into zzol_relay_audit" in each for each in sent)
+    assert not any("ë secret" in each for each in sent)
+    assert admin.post(f"{LIST}/act", {"do": "discard-matching", "payload": "Bob", "expected": "9"}).status == 400
+    assert admin.post(f"{LIST}/act", {"do": "discard-found", "found": "", "expected": "9"}).status == 400
+
+
+def test_a_dead_letter_from_after_the_preview_replaces_none_that_was_counted(engine, admin):
+    add_consumer_dead_letter(engine, 1, consumer="mail")
+    preview = admin.post(f"{LIST}/preview", {"do": "replay-matching"})
+    add_consumer_dead_letter(engine, 2, consumer="billing")
+    confirm(admin, LIST, preview)
+    assert column(engine, REPLAYED) == [1]
+
+
+@pytest.mark.parametrize(("options", "visible"), [({"hidden_types": ["card.*"]}, [1]), ({"payloads": False}, [])])
+def test_hidden_payloads_are_neither_shown_nor_searched(producer, engine, options, visible):
+    for number, type in enumerate(("paid", "card.added", None), 1):
+        add(engine, number, b'"private%d"' % number, event_type=type)
+    with served(producer.dashboard(password=PASSWORD, readonly_password=READONLY, **options)) as port:
+        reader = Visitor(port)
+        reader.log_in(READONLY)
+        assert [int(each) for each in re.findall(r"private(\d)", reader.get(LIST).text)] == visible
+        page = words(reader.post(LIST, {"payload": "private"}))
+    assert f"Found {len(visible)} in {len(visible)} payload" in page
+    assert f"hidden or not in the database: {3 - len(visible)}." in page
+
+
+@pytest.mark.parametrize(("limit", "value"), [("failure_lists._SCANNED", 3), ("payloads._MAX_SEARCHED_BYTES", 30)])
+def test_a_search_says_where_it_stopped_and_continues_there(engine, admin, monkeypatch, limit, value):
+    monkeypatch.setattr(f"zzol_relay.dashboard.{limit}", value)
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._PAGE", 2)
+    for number in range(1, 6):
+        add(engine, number, b'"x"')
+    first = admin.post(LIST, {"payload": "x"})
+    second = admin.post(LIST, fields(first, 'id="next"'))
+    third = admin.post(LIST, fields(second, 'id="further"'))
+    assert [listed(page) for page in (first, second, third)] == [[5, 4], [3], [2, 1]]
+    assert "was not searched" in first.text
+    assert "was not searched" not in third.text
+
+
+def test_the_outbox_and_the_retries_are_searched_too(producer, engine, admin):
+    events = record(producer, engine, "A", 12)
+    attempts = []
+    for number, each in enumerate(events):
+        error = ErrorReport("Interrupted: outage" if number == 10 else "no")
+        attempts.append(FailedAttempt(each.event_id.bytes, "key", "room:A", number + 1, "t", error, retry_in=60))
+    with engine.begin() as connection:
+        note_attempts(connection, TABLES, "mail", attempts)
+    make_dead(engine)
+    for path in ("/retries", "/dead-letters"):
+        page = admin.post(path, {"payload": "1"})
+        assert "Found 3 in 12 payloads" in words(page)
+        preview = admin.post(f"{path}/preview", fields(page, 'id="letters"') | {"do": "discard-found"})
+        assert ("This spares 1" in preview.text) == (path == "/retries")
+        confirm(admin, path, preview)
+    assert (producer.retries.count(), producer.dead_letters.count()) == (10, 9)
+
+
+def test_a_filter_without_payload_text_has_an_address(admin):
+    assert admin.post(LIST, {"type": "paid", "payload": " "}).place == f"{LIST}?type=paid"
+
+
+def test_find_knows_the_entry_id_of_a_dead_letter(engine, admin):
+    add_consumer_dead_letter(engine, 7, entry_id="1700000000000-0")
+    assert f'href="{LIST}/7"' in admin.get("/find?q=1700000000000-0").text

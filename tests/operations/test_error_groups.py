@@ -1,0 +1,72 @@
+"""Groups of errors that name the event's channel or key."""
+
+import uuid
+import zlib
+
+import pytest
+from sqlalchemy import create_engine
+
+from tests.support.outbox import STREAMS, TABLES, add_consumer_dead_letter
+from zzol_relay import DeadLetterFilter
+from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
+from zzol_relay.base.reporting.error_report import ErrorReport
+
+KEYS = ("ABCD", "a", "all", "E1", "7", "x.*(\\E", "방😀", "a:b", str(uuid.UUID(int=2**127 - 1)))
+
+
+def add_errors(engine, errors):
+    for number, (key, error) in enumerate(errors, 1):
+        add_consumer_dead_letter(engine, number, channel=f"room:{key}", last_error=error)
+
+
+def check_groups(relay, engine):
+    errors = [(key, f"E170: no wallet in game {key}") for key in KEYS]
+    errors += [(key, f"room:{key} is closed") for key in KEYS[:4]]
+    # Here a key is a word of the error by chance.
+    errors += [(key, "not a number") for key in KEYS[:3]]
+    errors += [("A", None), ("B", "")]
+    errors += [("other", "E170: no wallet in game ABCD")]
+    add_errors(engine, errors)
+    letters = relay.consumer_dead_letters
+    groups = letters.groups()
+    assert [(group.error, group.count) for group in groups] == [
+        ("E#: no wallet in game #", 9),
+        ("# is closed", 4),
+        ("not a number", 3),
+        ("", 2),
+        ("E170: no wallet in game ABCD", 1),
+    ]
+    assert [letters.count(DeadLetterFilter(group=group.id)) for group in groups] == [9, 4, 3, 2, 1]
+    # The ids that scripts have kept are checksums of the error without its numbers.
+    assert groups[2].id == zlib.crc32(b"not a number")
+    kept = DeadLetterFilter(group=zlib.crc32(b"E: no wallet in game "))
+    assert [each.channel for each in letters.list(kept)] == ["room:7", f"room:{KEYS[-1]}"]
+    assert letters.discard(DeadLetterFilter(group=groups[0].id)) == 9
+    assert letters.groups()[:3] == groups[1:4]
+
+
+@pytest.mark.usefixtures("relay_tables")
+def test_keys_are_ignored_and_kept_ids_select_the_same_events(producer, engine):
+    check_groups(producer, engine)
+
+
+def test_sqlite_has_the_same_groups(make_relay, tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/relay.db")
+    relay = make_relay(engine, STREAMS)
+    relay.migrate()
+    check_groups(relay, engine)
+    engine.dispose()
+
+
+@pytest.mark.usefixtures("relay_tables")
+def test_a_group_names_its_consumers_and_their_code(producer, engine):
+    for number, consumer in enumerate(("billing", "mail", "mail"), 1):
+        add_consumer_dead_letter(engine, number, consumer=consumer)
+        error = ErrorReport("no", f"{consumer}.py:7 in handle")
+        attempt = FailedAttempt(uuid.UUID(int=number).bytes, "key", "orders:o", None, "paid", error, retry_in=60)
+        with engine.begin() as connection:
+            note_attempts(connection, TABLES, consumer, [attempt])
+    for letters in (producer.consumer_dead_letters, producer.retries):
+        (group,) = letters.groups()
+        assert group.consumers == ("mail", "billing")
+        assert group.locations == ("mail.py:7 in handle", "billing.py:7 in handle")

@@ -1,0 +1,82 @@
+"""Previews and searches the payloads of a list of failed events.
+
+The search runs in this process. Its text never reaches the database, whose logs may quote statements.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList, ListCursor, Order
+
+_PREVIEW_CHARACTERS = 160
+_MAX_SEARCHED_BYTES = 16 * 2**20
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Matches:
+    """The row ``numbers`` that match among ``searched`` payloads. ``skipped`` more are hidden or not stored.
+
+    ``next`` is where the search can continue; None at the end of the list.
+    """
+
+    numbers: list[int]
+    searched: int
+    skipped: int
+    next: ListCursor | None
+
+
+class Payloads:
+    """Reads only the payloads of those event types for which ``is_visible`` is true."""
+
+    def __init__(self, store: FailureList[Any, Any], is_visible: Callable[[str | None], bool]) -> None:
+        self._store = store
+        self._is_visible = is_visible
+
+    def previews(self, letters: Sequence[Any]) -> dict[int, str]:
+        """The start of each payload, by row number."""
+        visible = [letter.id for letter in letters if self._is_visible(letter.event_type)]
+        return {number: _shorten(_text(payload)) for number, payload in self._store.payloads(visible).items()}
+
+    def search(
+        self, text: str, wanted: DeadLetterFilter, *, order: Order, after: ListCursor | None, scan_limit: int
+    ) -> Matches:
+        """Look for ``text``, in upper or lower case, in up to ``scan_limit`` rows and about 16 MiB."""
+        rows, next_ = self._store.payload_sizes(wanted, order=order, after=after, scan_limit=scan_limit)
+        candidates = []
+        size = 0
+        visited = 0
+        for row in rows:
+            visited += 1
+            if row.size is not None and self._is_visible(row.event_type):
+                candidates.append(row.id)
+                size += row.size
+            if size >= _MAX_SEARCHED_BYTES and visited < len(rows):
+                next_ = ListCursor(row.id, row.sorted_by)
+                break
+        payloads = self._store.payloads(candidates)
+        needle = _normalize(text)
+        numbers = [each for each in candidates if each in payloads and needle in _normalize(_text(payloads[each]))]
+        return Matches(numbers, searched=len(payloads), skipped=visited - len(payloads), next=next_)
+
+
+def _text(payload: bytes) -> str:
+    if b"\\u" in payload:
+        # Some producers escape all characters outside ASCII.
+        with suppress(ValueError, RecursionError, msgspec.MsgspecError):
+            payload = msgspec.json.encode(msgspec.json.decode(payload))
+    return payload.decode(errors="replace")
+
+
+def _normalize(text: str) -> str:
+    # The page of an event puts a space after each key, and people copy from there.
+    return text.casefold().replace('": ', '":')
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= _PREVIEW_CHARACTERS else f"{text[:_PREVIEW_CHARACTERS]}…"
