@@ -3,6 +3,7 @@
 import json
 import re
 from html import unescape
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from tests.support.waiting import wait_until
 from zzol_relay.base.database.dialect import from_now
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.reporting.observers import AGE_BOUNDS
+from zzol_relay.dashboard.overview import _shown_shards
 from zzol_relay.operations.sql.procedure_calls import FailingCalls
 from zzol_relay.outbox.sql.procedure_grants import grant_statements
 
@@ -82,7 +84,7 @@ def entrance(page):
     return address, text_of(label)
 
 
-def test_the_menu_counts_both_kinds_of_dead_letters_and_leads_to_the_longer_list(producer, engine, admin, monkeypatch):
+def test_the_menu_counts_both_kinds_of_dead_letters_and_leads_to_the_longer_list(producer, engine, admin):
     assert entrance(admin.get("/audit").text) == ("/dead-letters", "Dead letters")
     add_consumer_dead_letter(engine, 1)
     for path in ("/", "/audit", "/dead-letters"):
@@ -92,8 +94,6 @@ def test_the_menu_counts_both_kinds_of_dead_letters_and_leads_to_the_longer_list
     page = admin.get("/consumer-dead-letters").text
     assert entrance(page) == ("/dead-letters", "Dead letters 5")
     assert "In the outbox 4 Of consumers 1" in text_of(page)
-    monkeypatch.setattr("zzol_relay.dashboard.menu._MOST", 2)
-    assert "In the outbox 2+ Of consumers 1" in text_of(admin.get("/dead-letters").text)
 
 
 def unfolded(page):
@@ -229,3 +229,9 @@ def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engi
     assert "2 replays wait" in page
     assert running == "mail 4 slow calls 3 (1 not measured) 30.0 8 80 ms 98 ms 0 0"
     assert "of-one, in the process one. It is at shop/mail.py:7 in send. This is the oldest of 4 slow calls." in page
+
+
+def test_a_shard_that_is_behind_is_shown_however_many_there_are():
+    shards = [SimpleNamespace(key=number, groups=[]) for number in range(200)]
+    shards[-1].groups.append(SimpleNamespace(behind=40.0))
+    assert [each.key for each in _shown_shards(shards)] == [*range(127), 199]

@@ -10,6 +10,7 @@ from tests.support.web import answers
 from zzol_relay.embedded import free_port
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.disagreements import disagreements
+from zzol_relay.operations.slow_handlers import slow_handlers
 
 
 def test_the_dashboard_inside_an_application(page, run_program, engine, relay_tables):
@@ -24,8 +25,9 @@ def test_the_dashboard_inside_an_application(page, run_program, engine, relay_ta
 
 
 def test_every_finding_is_explained():
-    source = "".join(Path(each.__code__.co_filename).read_text(encoding="utf-8") for each in (diagnose, disagreements))
-    findings = set(re.findall(r'(?:Finding|Problem)\(\s*f?"([a-z-]+:?)', source))
+    checks = (diagnose, disagreements, slow_handlers)
+    source = "".join(Path(each.__code__.co_filename).read_text(encoding="utf-8") for each in checks)
+    findings = set(re.findall(r'(?:Finding|Problem|Suspicion)\(\s*f?"([a-z-]+:?)', source))
     table = Page("metrics.md").text.partition("| Finding |")[2].partition("\n\n")[0]
     first_column = " ".join(re.findall(r"^\| ([^|]+) \|", table, re.MULTILINE))
     assert set(re.findall(r"`([a-z-]+:?)…?`", first_column)) == findings

@@ -1,7 +1,7 @@
 """Prometheus metrics of a relay. docs/metrics.md describes each one. They need the extra ``metrics``.
 
 To read the code, begin with ``families``, the list of all metrics. ``samples`` turns telemetry into their values, and
-``collector`` hands these to Prometheus.
+``collector`` hands these to Prometheus, with the ``durations`` of handlers and callbacks.
 """
 
 from zzol_relay.base.early.lazy_adapters import add_arguments, add_names
