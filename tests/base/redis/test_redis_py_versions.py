@@ -6,6 +6,7 @@ import pytest
 import redis
 
 from zzol_relay import ConfigurationError
+from zzol_relay.base.redis.client_limit import HINT
 from zzol_relay.base.redis.connections.async_client import Connector
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_outage
 from zzol_relay.base.redis.connections.sync_client import connect, exchange
@@ -43,7 +44,8 @@ def test_error_replies_keep_their_code_and_do_not_end_a_pipeline(redis_server):
     with connect(redis_server.url, timeout=30) as client:
         *errors, last = exchange(client, [*commands, ("PING",)])
     assert [error_code(error) for error in errors] == [message.split()[0] for message in messages]
-    assert [describe(error) for error in errors] == messages
+    with_hint = {"ERR max number of clients reached": f"ERR max number of clients reached; {HINT}"}
+    assert [describe(error) for error in errors] == [with_hint.get(each, each) for each in messages]
     assert [describe(error) for error in errors if is_outage(error)] == OUTAGES
     assert last == "PONG"
 
