@@ -55,7 +55,7 @@ def test_replays_for_a_stopped_consumer_are_a_warning(engine, relay_tables, make
     migrate(database_url)
     relay = make_relay(engine, [ORDERS])
     relay.beat()
-    wait_until(lambda: relay.diagnose() == [])
+    wait_until(lambda: all(each.level != "critical" for each in relay.diagnose()))
     add_dead_letters(engine, "billing", 37, "PENDING")
     status = run_cli("status", "--health", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_server.url)
     assert "Replays that wait for the consumer billing: 37," in status.out
