@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from tests.support.outbox import STREAMS, TABLES, add_consumer_dead_letter
-from zzol_relay import DeadLetterFilter
+from zzol_relay import DeadLetterFilter, migrate
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
@@ -52,8 +52,8 @@ def test_keys_are_ignored_and_kept_ids_select_the_same_events(producer, engine):
 
 def test_sqlite_has_the_same_groups(make_relay, tmp_path):
     engine = create_engine(f"sqlite:///{tmp_path}/relay.db")
+    migrate(engine)
     relay = make_relay(engine, STREAMS)
-    relay.migrate()
     check_groups(relay, engine)
     engine.dispose()
 
