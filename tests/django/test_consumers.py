@@ -326,6 +326,8 @@ def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_ur
         consumer("billing", stream="room")(print)
     with pytest.raises(UnknownStreamError):
         consumer("billing", stream="order")(print)
+    with pytest.raises(ConfigurationError, match="cannot interrupt a thread"):
+        consumer("billing", stream="orders", timeout=5)(lambda event: None)
     consumer("billing", stream="orders")(lambda event: None)
     with pytest.raises(ConfigurationError, match="twice"):
         consumer("billing", stream="orders")(lambda event: None)

@@ -154,6 +154,7 @@ def test_mistakes_are_explained(db, relay):
         r"call db\.init_app": lambda: relay.init_app(Flask(__name__)),
         "no application yet": relay.start,
         "remove linger": lambda: relay.consumer("billing", stream="orders", linger=0.1),
+        "cannot interrupt a thread": lambda: relay.consumer("billing", stream="orders", timeout=5),
         "'billing' must be a plain def": lambda: relay.consumer("billing", stream="orders")(awaited),
         "listener must be a plain def": lambda: relay.listener("room")(awaited),
         "two arguments": lambda: relay.listener("room")(lambda entry: None),

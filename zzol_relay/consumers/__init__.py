@@ -17,7 +17,8 @@ An entry's way from Redis to the commit of your handler, file by file:
 8. ``handler_calls``: calls your handler. ``savepoint`` undoes one that fails, and notices if the transaction has ended
    under it. ``sessions`` has the session that a handler gets, and ``sharing`` decides whether the next handler may
    have it too. ``mistakes`` recognizes a handler whose work never runs, and warns of skipped versions. ``watch`` keeps
-   its span.
+   its span. ``handler_timer`` times each call and reports slow ones. ``activity`` sums up the last minute for the
+   heartbeat.
 
 ``timeouts`` cancels a handler that takes too long. ``blocked_loop`` warns of one that blocks the event loop.
 ``webhooks`` has the consumers that send their events to a URL.

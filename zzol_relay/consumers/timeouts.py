@@ -42,8 +42,8 @@ class HandlerTimeout:
         self._own_cancellations = 0
         self._earlier_cancellations = 0
         self._session: ServerSession | None = None
-        # An interrupt fails only if the connection is closed already.
-        self._interrupts = TaskSet(on_error=lambda error: None)
+        # These fail if the connection is closed already.
+        self._sqlite_steps = TaskSet(on_error=lambda error: None)
 
     @contextmanager
     def enforce(self, connection: Connection) -> Iterator[None]:
@@ -96,9 +96,16 @@ class HandlerTimeout:
         # Before Python 3.13, a TaskGroup whose task has failed can leave this count above zero.
         self._earlier_cancellations = self._task.cancelling()
         if sqlite is not None:
-            # Closing the connection waits for its statement.
-            self._interrupts.start(sqlite.interrupt(), name="zzol-relay-interrupt")
+            self._abort_on_sqlite(sqlite)
         self._cancel()
+
+    def _abort_on_sqlite(self, driver: Any) -> None:
+        """Closing would wait for the statement, and keep the locks for as long as a traceback refers to its cursor."""
+        # A handler that goes on must not write outside the transaction.
+        refuse_writes = driver.execute("PRAGMA query_only = ON")
+        # Each step has its own task, so that all are in the driver's queue before SQLAlchemy closes the connection.
+        for step in (driver.interrupt(), refuse_writes, driver.rollback()):
+            self._sqlite_steps.add(asyncio.ensure_future(step))
 
     def _cancel(self) -> None:
         """Unlike ``asyncio.timeout``, this repeats: a retry loop in the handler may swallow a cancellation."""
