@@ -22,7 +22,8 @@ DEAD = TABLES.inbox_dead_letter
 
 
 def totals(page: str) -> dict[str, int]:
-    return {name: int(number) for name, number in re.findall(r'data-outcome="(\w+)">(?:<a [^>]+>)?(\d+)', page)}
+    found = re.findall(r'data-outcome="(\w+)">(?:<a [^>]+>)?([\d,]+)', page)
+    return {name: int(number.replace(",", "")) for name, number in found}
 
 
 def counts(relay: Any) -> dict[Any, int]:

@@ -32,6 +32,7 @@ SECOND_PART = (
     # Browsers, proxies and other languages.
     "consumers/test_webhook_backends.py",
     "dashboard/test_browser.py",
+    "dashboard/test_browser_incident.py",
     "hub/http/test_client_libraries.py",
     "hub/http/test_cookies_in_browser.py",
     "hub/http/test_event_source_in_browser.py",

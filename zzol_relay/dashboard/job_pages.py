@@ -63,6 +63,8 @@ class JobPages:
         # Another process may still add batches.
         may_change = job is None or not result.is_finished or result.oldest_count_at is not None
         is_idle = result.is_complete and time.time() - result.changed_at >= _IDLE_TIMEOUT_SECONDS
+        # Read last, so that the menu of the final update includes all that have failed again.
+        await self._site.read_header(request)
         return self._site.render(
             request, "job.html", viewer, job=job, id=id, path=kind, results=await self._results(kind, ids),
             title=job.title if job else action.capitalize() or "Job",
@@ -91,7 +93,7 @@ class JobPages:
 def job_routes(site: Site) -> list[Route]:
     jobs = JobPages(site)
     return [
-        Route("/jobs/{id}", site.page(jobs.job)),
+        Route("/jobs/{id}", site.page(jobs.job, pauses=False)),
         Route("/jobs/{id}/stop", site.action(jobs.stop), methods=["POST"]),
     ]
 
