@@ -174,7 +174,7 @@ def test_hidden_payloads_stay_hidden_in_entries_that_are_not_valid_events(start_
     for options in ({}, *HIDING):
         visitor = visit(relay, **options)
         visitor.log_in()
-        assert "DE02" not in visitor.get("/consumer-dead-letters").text
+        assert ("DE02" in visitor.get("/consumer-dead-letters").text) is (options == {})
         for id in ids:
             assert ("DE02" in visitor.get(f"/consumer-dead-letters/{id}").text) is (options == {}), (id, options)
 
