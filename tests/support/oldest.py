@@ -17,3 +17,6 @@ for name, version in sorted(dict(bounds).items()):
 print("click==8.2.1")
 # The instrumentations for the oldest OpenTelemetry import pkg_resources.
 print("setuptools==79.0.1")
+# A newer kombu refuses the oldest redis-py.
+print("celery==5.5.3")
+print("kombu==5.5.4")
