@@ -12,7 +12,7 @@ from tests.loadtest.own_game import PLAYERS, running
 from tests.support.cli import Answer, run_cli
 from tests.support.patience import SHORT
 from zzol_relay import Stream
-from zzol_relay.hub import Snapshot
+from zzol_relay.hub import RefusedError, Snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -371,3 +371,62 @@ async def play(player):
 """
     answer = await play(JOIN + file, "--players 1 --patience 2", database=False)
     assert ("The address has worked before" in answer.err, "Is --target" in answer.err) == (True, False), answer.err
+
+
+async def test_errors_are_in_the_headline_and_fail_only_a_threshold(play, tmp_path):
+    async def rpc(client, method, data):
+        if method == "bug":
+            raise RuntimeError("a bug")
+        raise RefusedError("not your turn", 409)
+
+    turn = """\
+async def play(player):
+    if player.name not in player.room:
+        player.room[player.name] = "has played"
+        for method in ("bug", "bug", "rule", "rule"):
+            try:
+                await player.rpc(method)
+            except Exception:
+                pass
+        await player.publish({"x": 1})
+"""
+    answer = await play(JOIN + turn, rpc=rpc)
+    assert answer.code == 0, answer.err
+    assert "Errors: 40 % (6 in 15 requests)." in answer.err
+
+    answer = await play(JOIN + turn, "--threshold errors<1% --threshold p95<300s --html report.html", rpc=rpc)
+    assert (answer.code, answer.json["exact"], answer.json["passed"]) == (1, True, False)
+    assert [each["passed"] for each in answer.json["thresholds"]] == [False, True]
+    assert "errors < 1 %: missed, errors were 40 %" in answer.err
+    assert "<td>errors were 40 %</td>" in (tmp_path / "report.html").read_text()
+
+
+async def test_a_room_that_joins_in_the_ramp_up_and_gets_nothing_has_lost_its_events(play):
+    def silence_the_last_room(name):
+        return lambda push: [] if name.split("-")[-2] == "1" else [push]
+
+    options = "--rooms 2 --processes 2 --ramp-up 1 --seconds 4 --rate 2 --patience 6"
+    answer = await play(JOIN + FIVE_TURNS, options, tamper=silence_the_last_room)
+    assert (answer.code, list(flaws(answer))) == (1, ["lost"]), answer.err
+    assert answer.json["seconds"] == 5
+
+
+async def test_a_join_that_fails_in_the_ramp_up_ends_the_run_with_a_verdict(play):
+    file = PLAYERS.replace("    login =", '    assert "-1-" not in player.name, "the game is full"\n    login =')
+    answer = await play(file, "--rooms 2 --ramp-up 2 --seconds 200")
+    assert (answer.code, flaws(answer)) == (1, {})
+    assert "the game is full" in answer.err
+    assert "Failed: not all players could join." in answer.err
+
+
+def test_a_search_with_taps_ramps_up_and_measures_its_private_processes():
+    options = "--find-capacity --max-rooms 3 --players 2 --servers 1 --ramp-up 3 --seconds 2 --patience 30 --drops 0"
+    answer = run_cli("loadtest", "--json", "--threshold", "p95<300s", *options.split())
+    assert answer.code == 0, answer.err
+    assert answer.json["at_least"]
+    step = answer.json["steps"][0]
+    assert list(step["cpu"]) == ["server", "Redis", "database"]
+    assert step["offered_per_second"] == 12
+    assert step["run"]["exact"]
+    # The second room begins a second late, and the third two seconds.
+    assert 0 < step["run"]["taps"]["sent"] <= 4 * (7 + 6 + 5)

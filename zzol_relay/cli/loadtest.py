@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
 
@@ -24,14 +25,17 @@ from zzol_relay.cli.output import print_json
 from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.faults import FAULTS, WORKER_FAULTS, parse_fault
 from zzol_relay.loadtest.game.private import standard
+from zzol_relay.loadtest.thresholds import parse_threshold
 
 if TYPE_CHECKING:
+    from zzol_relay.loadtest.capacity.session import RunLoad
     from zzol_relay.loadtest.plan import LoadPlan, OwnGame
-    from zzol_relay.loadtest.result import Result
 
 
 _INTERRUPTED = 130
 _TRANSACTIONS = 20.0
+_STEP_SECONDS = 10.0
+_MAX_PRIVATE_ROOMS = 1000
 _NOT_WITH_A_FILE = ("token_key", "stream", "api", "api_key", "size", "transactions", "durable")
 _ONLY_IF_PRIVATE = ("servers", "db", "fault", "seed")
 _ONLY_WITH_RUN = ("setup", "ws_path")
@@ -83,6 +87,19 @@ def loadtest(
     seed: Annotated[int, Option(help="Private: chooses the server to kill, and the standard faults' times.")] = 0,
     html: Annotated[Path | None, Option(metavar="FILE", help="The report. Default: loadtest-ID.html.")] = None,
     json: Json = False,
+    threshold: Annotated[
+        list[str] | None,
+        Option(metavar="LIMIT", help="Fail unless 'errors<1%', 'p95<100ms' or 'STEP.p99<1s' holds. You can repeat it."),
+    ] = None,
+    ramp_up: Annotated[
+        float, Option(min=0, metavar="SECONDS", help="Start the rooms gradually, before --seconds begin.")
+    ] = 0.0,
+    find_capacity: Annotated[
+        bool, Option("--find-capacity", help="Raise the number of rooms in steps, until a threshold fails.")
+    ] = False,
+    max_rooms: Annotated[
+        int | None, Option(min=1, help=f"With --find-capacity. A target needs it. Private: {_MAX_PRIVATE_ROOMS:,}.")
+    ] = None,
 ) -> None:
     """Put simulated players on your deployment, and check that nothing is lost, duplicated or out of order.
 
@@ -94,6 +111,8 @@ def loadtest(
 
     Without a file, the players only tap. Name the deployment with --config, or with --target and its token key.
     The players use channels of their own. Without either, this starts a private deployment, which --fault can break.
+
+    Use --threshold to guard a release, and --find-capacity to learn how many players your game holds.
 
     The exit code is 0 if it passes, 1 if it fails, 2 or 3 if it cannot start, and 130 if you interrupt it.
     """
@@ -111,11 +130,14 @@ def loadtest(
             seconds = seconds if _is_given(context, "seconds") else standard.SECONDS
             rooms = rooms if _is_given(context, "rooms") else standard.ROOMS
             rate = rate if _is_given(context, "rate") else standard.RATE
+        if find_capacity and not _is_given(context, "seconds"):
+            seconds = _STEP_SECONDS
         plan = LoadPlan(
             private=Private(servers=servers, database=db, durable=durable, faults=faults, seed=seed, game=game),
             rooms=rooms, players=players, publishers=players if publishers is None else publishers, rate=rate,
             size=size, seconds=seconds, drops=drops, patience=patience, protobuf=protobuf, processes=processes,
             transactions=_TRANSACTIONS if transactions is None else transactions, api=api and checked_url("--api", api),
+            ramp_up=ramp_up, thresholds=tuple(map(parse_threshold, threshold or ())),
             taps_are_optional=not any(_is_given(context, name) for name in ("publishers", "rate", "size")),
         )  # fmt: skip
         keys = {name: key for name, key in (("token_key", token_key), ("api_key", api_key)) if key is not None}
@@ -128,8 +150,10 @@ def loadtest(
         else:
             plan = dataclasses.replace(plan, stream=Stream(name=stream or plan.stream).name)
         _check(plan, needs_database=bool(transactions))
+        _check_search(plan, find_capacity=find_capacity, max_rooms=max_rooms, has_faults=bool(fault))
         html = _writable(html or Path(f"loadtest-{plan.run_id}.html"))
-        result = _run(plan, html, json)
+        max_rooms = max_rooms or _MAX_PRIVATE_ROOMS
+        code = _search(plan, max_rooms, html, json) if find_capacity else _run(plan, html, json)
     except UnreachableError as error:
         _fail(str(error), Exit.UNREACHABLE)
     except EntryError as error:
@@ -142,9 +166,7 @@ def loadtest(
         _fail(str(error), Exit.USAGE)
     except KeyboardInterrupt:
         _fail("interrupted, so there is no verdict", _INTERRUPTED)
-    if result.interrupted and not any(result.flaws.values()) and not result.traceback:
-        raise typer.Exit(_INTERRUPTED)
-    raise typer.Exit(Exit.OK if result.exact else Exit.FAILED)
+    raise typer.Exit(code)
 
 
 def _is_given(context: typer.Context, option: str) -> bool:
@@ -257,9 +279,9 @@ def _aimed(
 
 
 def _check(plan: LoadPlan, *, needs_database: bool) -> None:
-    for name in ("rate", "drops", "transactions", "seconds", "patience"):
+    for name in ("rate", "drops", "transactions", "seconds", "patience", "ramp_up"):
         if not math.isfinite(getattr(plan, name)):
-            raise PlanError(f"--{name} must be a number")
+            raise PlanError(f"--{name.replace('_', '-')} must be a number")
     has_database = plan.settings is not None or not plan.targets
     if plan.publishers > plan.players:
         raise PlanError("--publishers must not exceed --players, because publishers are players too")
@@ -274,6 +296,17 @@ def _check(plan: LoadPlan, *, needs_database: bool) -> None:
             raise PlanError(f"the fault {fault} would come after the load, which lasts {plan.seconds:g} --seconds")
 
 
+def _check_search(plan: LoadPlan, *, find_capacity: bool, max_rooms: int | None, has_faults: bool) -> None:
+    if max_rooms and not find_capacity:
+        raise PlanError("--max-rooms is for --find-capacity. For a single run, use --rooms.")
+    if find_capacity and has_faults:
+        raise PlanError("a fault would fail the steps of --find-capacity. Find the capacity first, without --fault.")
+    if find_capacity and plan.targets and not max_rooms:
+        raise PlanError(
+            "--find-capacity overloads the target, which may have real players. Set a limit with --max-rooms."
+        )
+
+
 def _writable(path: Path) -> Path:
     """Find that out before the run, not after it."""
     existed = os.path.lexists(path)
@@ -286,31 +319,64 @@ def _writable(path: Path) -> Path:
     return path
 
 
-def _run(plan: LoadPlan, html: Path, json: bool) -> Result:
-    try:
+def _scenario_of(plan: LoadPlan) -> RunLoad:
+    with _needs_the_extra():
         from zzol_relay.loadtest.game.private.session import run as run_private_game
         from zzol_relay.loadtest.game.session import run as run_game
-        from zzol_relay.loadtest.page import render
         from zzol_relay.loadtest.taps.session import run as run_taps
+    if plan.private.game:
+        return run_private_game
+    return run_game if plan.script else run_taps
+
+
+def _run(plan: LoadPlan, html: Path, json: bool) -> int:
+    """Returns the exit code."""
+    run = _scenario_of(plan)
+    with _needs_the_extra():
+        from zzol_relay.loadtest.page import render
         from zzol_relay.loadtest.terminal import ProgressDisplay, print_result
+    with ProgressDisplay() as progress:
+        result = run(plan, progress)
+    print_result(result, stderr=json)
+    if json:
+        print_json(result.as_json())
+    _write_report(html, render(result), json)
+    if result.interrupted and not any(result.flaws.values()) and not result.traceback:
+        return _INTERRUPTED
+    return Exit.OK if result.passed else Exit.FAILED
+
+
+def _search(plan: LoadPlan, max_rooms: int, html: Path, json: bool) -> int:
+    """Returns the exit code."""
+    run = _scenario_of(plan)
+    with _needs_the_extra():
+        from zzol_relay.loadtest.capacity.report import print_capacity, render_capacity
+        from zzol_relay.loadtest.capacity.session import find_capacity
+        from zzol_relay.loadtest.terminal import ProgressDisplay
+    with ProgressDisplay(lines_per_load=2) as progress:
+        capacity = find_capacity(plan, max_rooms, run, progress)
+    print_capacity(capacity, stderr=json)
+    if json:
+        print_json(capacity.as_json())
+    _write_report(html, render_capacity(capacity), json)
+    if capacity.interrupted and not capacity.failure:
+        return _INTERRUPTED
+    return Exit.OK if capacity.passed else Exit.FAILED
+
+
+@contextlib.contextmanager
+def _needs_the_extra() -> Iterator[None]:
+    try:
+        yield
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"the load test needs {error.name}: install zzol-relay with its extra [loadtest]"
         ) from None
-    result: Result
-    with ProgressDisplay() as progress:
-        if plan.private.game:
-            result = run_private_game(plan, progress)
-        elif plan.script:
-            result = run_game(plan, progress)
-        else:
-            result = run_taps(plan, progress)
-    print_result(result, stderr=json)
-    if json:
-        print_json(result.as_json())
-    html.write_text(render(result), encoding="utf-8")
-    print(f"Report: {html}", file=sys.stderr if json else sys.stdout)
-    return result
+
+
+def _write_report(path: Path, page: str, json: bool) -> None:
+    path.write_text(page, encoding="utf-8")
+    print(f"Report: {path}", file=sys.stderr if json else sys.stdout)
 
 
 def _fail(text: str, code: int) -> NoReturn:

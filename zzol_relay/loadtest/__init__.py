@@ -9,8 +9,9 @@ that the user describes in a file. The runner imports no scenario.
 3. ``crowd`` is a child process with many players, and ``processes`` starts it. A player connects through ``sdk``.
 4. ``deployment`` starts private servers, and ``faults`` breaks them.
 5. ``meter`` measures, ``tally`` compares numbered messages with what has arrived, and ``result`` adds it all up.
-   ``sql`` has the statements.
+   ``thresholds`` limit errors and latencies. ``sql`` has the statements.
 6. ``terminal`` and ``page`` show the result, with ``charts`` and ``machine``.
+7. ``capacity`` repeats all that with more and more rooms.
 
 A scenario subclasses ``runner.Scenario`` and ``crowd.Crowd``. Each has its own judge and its own
 report: a tap has a number that says what must arrive, but the events of a game can only be compared with those of the

@@ -79,6 +79,7 @@ def line_chart(
     # With a title under the axis, pygal puts the legend below the edge of the picture.
     bottom = 44 if "x_title" in options else 16
     legend_columns = options.pop("legend_columns", len(lines) + 1)
+    show_dots = options.pop("show_dots", False)
     xs = [*marks[1], *(x for points in lines.values() for x, _ in points)]
     placed = _place(labels, xs)
     rows = len({label.row for label in placed})
@@ -86,7 +87,7 @@ def line_chart(
         options["height"] += rows * _ROW
         options["margin_top"] = _MARGIN + rows * _ROW
     plot = XY(
-        style=style, js=[], disable_xml_declaration=True, show_dots=False, width=_WIDTH, legend_at_bottom=True,
+        style=style, js=[], disable_xml_declaration=True, show_dots=show_dots, width=_WIDTH, legend_at_bottom=True,
         legend_at_bottom_columns=legend_columns, legend_box_size=10, margin=_MARGIN, margin_bottom=bottom,
         stroke_style={"width": 2.5, "linejoin": "round"}, no_data_text="nothing measured", range=y_range, **options,
     )  # fmt: skip
@@ -109,13 +110,13 @@ def distribution_chart(percentiles: Mapping[str, Callable[[float], float]]) -> M
     return log_chart(lines, (), x_labels=labels, x_title="percentile")
 
 
-def linear_chart(lines: _Lines, faults: Sequence[FaultMark]) -> Markup:
+def linear_chart(lines: _Lines, faults: Sequence[FaultMark], **options: Any) -> Markup:
     """For a page with ``base.css``."""
     high = max((y for points in lines.values() for _, y in points if y is not None), default=1.0) or 1.0
     unit = 10.0 ** math.floor(math.log10(high / 5))
     step = next(unit * factor for factor in (1, 2, 5, 10) if 5 * unit * factor >= high * 0.999)
     labels = [{"value": step * n, "label": f"{step * n:,g}"} for n in range(int(high / step) + 2)]
-    return _draw(lines, (0.0, step * (len(labels) - 1)), labels, faults)
+    return _draw(lines, (0.0, step * (len(labels) - 1)), labels, faults, **options)
 
 
 def log_chart(lines: _Lines, faults: Sequence[FaultMark], **options: Any) -> Markup:

@@ -1,8 +1,8 @@
 """A process with players. It has whole rooms, so it can compare what they sent with what they got.
 
 Its parent sends the time at which to begin, perhaps ``FINISH`` or ``STOP``, and then the scenario's order to judge.
-It sends ``Entered`` until all are in, a ``Second`` each second, and at last its ``Verdict``. Times are those of
-``time.monotonic()``, which all processes of a machine share.
+It sends ``Entered`` until the initial rooms are in, ``READY``, a ``Second`` each second, and at last its ``Verdict``.
+Times are those of ``time.monotonic()``, which all processes of a machine share.
 """
 
 from __future__ import annotations
@@ -21,15 +21,17 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from multiprocessing.connection import Connection
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import uvloop
 
+from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
 
+READY = "ready"
 STOP = "stop"
 FINISH = "finish"
 """Players that play on beyond the planned time may end their turns now."""
@@ -38,6 +40,8 @@ LONGEST_WAIT = 10
 
 _PULSE = 0.05
 _TIME_TO_LEAVE = 5.0
+_LATE_JOIN_SECONDS = 1.0
+"""The last room of a ramp-up starts just before its end, and needs some time to join."""
 
 _Order = TypeVar("_Order")
 
@@ -47,6 +51,12 @@ class Entered(NamedTuple):
 
     players: int
     problem: str = ""
+
+
+class RoomJoined(NamedTuple):
+    """All players of this room have joined during the ramp-up."""
+
+    room: int
 
 
 class Second(NamedTuple):
@@ -83,6 +93,7 @@ class Crowd(abc.ABC, Generic[_Order]):
             if await self._enter():
                 # Otherwise the collector's pauses would count as latency.
                 gc.freeze()
+                self._pipe.send(READY)
                 await self._load()
             # The parent would take an early end for a crash.
             await asyncio.Future()
@@ -93,7 +104,7 @@ class Crowd(abc.ABC, Generic[_Order]):
         began = await self._orders.get()
         async with asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(_report_seconds(self._pipe, self._meter, began, self._inside))
-            playing = self._begin(tasks, began + self._plan.seconds)
+            playing = self._begin(tasks, began + self._plan.duration)
             while (order := await self._orders.get()) in (FINISH, STOP):
                 self._may_finish.set()
                 if order == STOP:
@@ -103,9 +114,25 @@ class Crowd(abc.ABC, Generic[_Order]):
             reporting.cancel()
         self._pipe.send(verdict)
 
+    async def _join_in_ramp_up(self, room: int, end: float, join: Callable[[], Awaitable[None]]) -> bool:
+        """Wait for the start of this room, and let it join. If that fails, tell the parent and return False."""
+        plan = self._plan
+        if room < plan.initial_rooms:
+            return True
+        began = end - plan.duration
+        await asyncio.sleep(began + plan.start_of(room) - time.monotonic())
+        try:
+            await join()
+        except PlanError as error:
+            self._pipe.send(error)
+            return False
+        self._meter.counts["late rooms"] += time.monotonic() > began + plan.measured_from + _LATE_JOIN_SECONDS
+        self._pipe.send(RoomJoined(room))
+        return True
+
     @abc.abstractmethod
     async def _enter(self) -> bool:
-        """Bring the players into their rooms, and send ``Entered``. If that fails, tell the parent and return False."""
+        """Let the initial rooms join, and send ``Entered``. If that fails, tell the parent and return False."""
 
     @abc.abstractmethod
     def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:

@@ -9,5 +9,13 @@ class UnreachableError(PlanError):
     """The target does not answer."""
 
 
-class EntryError(PlanError):
+class OpenFilesError(PlanError):
+    """This system does not allow enough open files for the players."""
+
+
+class JoinError(PlanError):
+    """A player could not join."""
+
+
+class EntryError(JoinError):
     """A player could not get into its room. The message is what it was told."""

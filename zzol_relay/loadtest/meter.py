@@ -54,6 +54,19 @@ class Meter:
         self.counts, self.took, self.errors = new.counts, new.took, new.errors
         return taken
 
+    @property
+    def requests(self) -> int:
+        """The inputs and transactions that have an outcome."""
+        outcomes = ("acknowledged", "refused", "uncertain", "committed", "rolled_back", "failed")
+        return sum(self.counts[each] for each in outcomes)
+
+    @property
+    def error_percent(self) -> float | None:
+        """Errors per 100 requests, or None without either. A connection can also be lost without a request."""
+        errors = self.counts["errors"]
+        total = max(errors, self.requests)
+        return 100 * errors / total if total else None
+
     def percentile(self, way: str, share: float) -> float | None:
         """In milliseconds. None without samples."""
         latencies = self.took.get(way)

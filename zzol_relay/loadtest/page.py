@@ -14,8 +14,12 @@ from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.result import Result
 from zzol_relay.version import __version__
 
-_PAGES = Environment(loader=FileSystemLoader(TEMPLATES), autoescape=True, trim_blocks=True, lstrip_blocks=True)
+PAGES = Environment(loader=FileSystemLoader(TEMPLATES), autoescape=True, trim_blocks=True, lstrip_blocks=True)
 _MOST_POINTS = 300
+
+
+def footer() -> str:
+    return f"{datetime.now().astimezone():%Y-%m-%d %H:%M %Z} · zzol-relay {__version__} · {machine_line()}"
 
 
 def render(result: Result) -> str:
@@ -51,9 +55,9 @@ def render(result: Result) -> str:
     cpu = over_time(
         lambda _, span: max(100 * statistics.fmean(of[span.start : span.stop]) for of in result.cpu.values())
     )
-    return _PAGES.get_template("loadtest.html").render(
+    return PAGES.get_template("loadtest.html").render(
         result=result,
-        footer=f"{datetime.now().astimezone():%Y-%m-%d %H:%M %Z} · zzol-relay {__version__} · {machine_line()}",
+        footer=footer(),
         plots=[
             ("Latency in each second, ms", log_chart(latencies, marks)),
             ("Latency as a distribution, ms", distribution_chart(ways)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import secrets
 import time
 from collections.abc import Mapping
@@ -15,6 +16,7 @@ import jwt
 from zzol_relay.base.settings import Settings
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import Fault
+from zzol_relay.loadtest.thresholds import Threshold
 
 SOCKET_PATH = "/connection/websocket"
 PORT = "{port}"
@@ -23,6 +25,10 @@ API_CONNECTIONS = 50
 """Of one process, if the taps go through the HTTP API."""
 
 _SCHEMES = {"ws": "ws", "wss": "wss", "http": "ws", "https": "wss"}
+
+
+def new_run_id() -> str:
+    return secrets.token_hex(3)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +73,10 @@ class LoadPlan:
     rate: float
     size: int
     seconds: float
+    ramp_up: float = 0.0
+    warm_up: int = 0
+    """Seconds of full load between the ramp-up and ``seconds``. Thresholds do not judge them."""
+    thresholds: tuple[Threshold, ...] = ()
     drops: float
     publishers_drop: bool = True
     taps_are_optional: bool = False
@@ -84,11 +94,34 @@ class LoadPlan:
     """They name the database of the transactions."""
     environment: Mapping[str, str] | None = dataclasses.field(default=None, repr=False)
     """For the user's file, if the game runs in a private deployment."""
-    run_id: str = dataclasses.field(default_factory=lambda: secrets.token_hex(3))
+    run_id: str = dataclasses.field(default_factory=new_run_id)
 
     @property
     def clients(self) -> int:
         return self.rooms * self.players
+
+    @property
+    def measured_from(self) -> int:
+        """The second of the load at which ``seconds`` begin. The processes report whole seconds."""
+        return math.ceil(self.ramp_up) + self.warm_up
+
+    @property
+    def duration(self) -> float:
+        """Of the whole load, with its ramp-up."""
+        return self.measured_from + self.seconds
+
+    @property
+    def initial_rooms(self) -> int:
+        """The rooms that join before the load. A ramp-up has one too, so that a wrong setting shows at the start."""
+        return 1 if self.ramp_up else self.rooms
+
+    def start_of(self, room: int) -> float:
+        """The second of the load at which this room joins."""
+        return self.ramp_up * room / self.rooms
+
+    def load_seconds(self, elapsed: float) -> float:
+        """For how long the average room should have played after ``elapsed`` seconds."""
+        return sum(max(0.0, elapsed - self.start_of(room)) for room in range(self.rooms)) / self.rooms
 
     @property
     def plays_on(self) -> bool:
@@ -112,7 +145,7 @@ class LoadPlan:
 
     def token(self, **claims: str) -> str:
         """A token in Centrifugo's format that outlasts the run. Empty without a secret."""
-        expires = int(time.time() + self.seconds) + 3600
+        expires = int(time.time() + self.duration) + 3600
         # HMAC fills a short key up with zeros anyway. PyJWT would warn about it.
         key = self.secret.encode().ljust(64, b"\0")
         return self.secret and jwt.encode({**self.claims, **claims, "exp": expires}, key)

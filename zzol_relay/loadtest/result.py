@@ -9,8 +9,9 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 from zzol_relay.loadtest.machine import describe_machine
-from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:
@@ -88,6 +89,8 @@ class Result:
     interrupted: bool = False
     durable: bool = False
     total: Meter = dataclasses.field(default_factory=Meter)
+    measured: Meter = dataclasses.field(default_factory=Meter)
+    """All that has ended after the ramp-up, also while the load drained."""
     timeline: defaultdict[int, Meter] = dataclasses.field(default_factory=lambda: defaultdict(Meter))
     whole_seconds: int = 0
     """So many of the timeline are complete."""
@@ -105,14 +108,24 @@ class Result:
     """Of the private deployment."""
     traceback: str = ""
     """Of an error in the user's file."""
+    join_failure: str = ""
+    """Why a room could not join during the ramp-up. That ends the load."""
     _reports: Counter[int] = dataclasses.field(default_factory=Counter)
 
     def __post_init__(self) -> None:
-        self.seconds = self.plan.seconds
+        self.seconds = self.plan.duration
 
     def add(self, second: int, meter: Meter) -> None:
         self.total.add(meter)
         self.timeline[second].add(meter)
+        if second >= self.plan.measured_from:
+            self.measured.add(meter)
+
+    def add_rest(self, meter: Meter) -> None:
+        """Add what a process has measured since its last whole second."""
+        self.total.add(meter)
+        if self.seconds > self.plan.measured_from:
+            self.measured.add(meter)
 
     def add_second(self, process: int, second: Second) -> bool:
         """Returns whether all processes have reported this second now."""
@@ -141,9 +154,48 @@ class Result:
         load += [f"{plan.transactions:,g} transactions"] * bool(self.recording)
         return (
             f"{plan.clients:,} players in {plan.rooms:,} room{'s' * (plan.rooms > 1)}"
-            f" ({plan.prefix}*), {' and '.join(load)} a second for {round(self.seconds, 1):g} s,"
+            f" ({plan.prefix}*), {' and '.join(load)} a second for {self._length()},"
             f" on {self.where}."
         )
+
+    def _length(self) -> str:
+        plan = self.plan
+        length = f"{round(self.seconds, 1):g} s"
+        if not plan.measured_from:
+            return length
+        return f"{length}, with {plan.measured_from} s of {'ramp-up' if plan.ramp_up else 'warm-up'}"
+
+    @property
+    def load_name(self) -> str:
+        """What ``offered_rate`` and ``achieved_rate`` count."""
+        return "taps" if self.plan.publishers else "transactions"
+
+    @property
+    def offered_rate(self) -> float:
+        plan = self.plan
+        return plan.rooms * plan.publishers * plan.rate or plan.transactions
+
+    @property
+    def achieved_rate(self) -> float:
+        return self.rate_of("sent") if self.plan.publishers else self.rate_of("committed", "rolled_back", "failed")
+
+    def rate_of(self, *counts: str) -> float:
+        """Their sum per second, between the ramp-up and the end of the load."""
+        seconds = range(self.plan.measured_from, math.floor(self.seconds))
+        meters = [self.timeline[second] for second in seconds if second in self.timeline]
+        return sum(meter.counts[name] for meter in meters for name in counts) / max(1, len(seconds))
+
+    @property
+    def samples(self) -> Samples:
+        rows = {way: self.measured.took.get(way, Latencies()) for way in WAYS}
+        # Players join before the measured time.
+        rows["join"] = self.total.took.get("join", Latencies())
+        aliases = {name: way for way, label in WAYS.items() for name in (label, label.partition(",")[0])}
+        return Samples(self.measured.error_percent, rows, ("tap", "recorded", "commit"), aliases)
+
+    @property
+    def evaluations(self) -> list[Evaluation]:
+        return [threshold.evaluate(self.samples) for threshold in self.plan.thresholds]
 
     @property
     def flaws(self) -> dict[str, int]:
@@ -166,14 +218,39 @@ class Result:
 
     @property
     def exact(self) -> bool:
-        return not self.untested and not any(self.flaws.values()) and not self.problems
+        """Whether the run has passed, apart from its thresholds."""
+        return not (self.untested or any(self.flaws.values()) or self.problems or self.join_failure)
+
+    @property
+    def passed(self) -> bool:
+        return self.exact and all(each.passed for each in self.evaluations)
+
+    @property
+    def only_check_failed(self) -> bool:
+        """Whether ``traceback`` comes from the ``check()`` of the user's file, and not from a player."""
+        return False
 
     @property
     def headline(self) -> str:
+        headline = self.delivery_headline
+        missed = [f"{each.threshold} ({each.measured})" for each in self.evaluations if not each.passed]
+        if missed and self.exact:
+            headline = f"Failed: missed {', '.join(missed)}. Delivery passed{headline.removeprefix('Passed')}"
+        elif missed:
+            headline = f"{headline.removesuffix('.')}. It also missed {', '.join(missed)}."
+        if percent := self.total.error_percent:
+            counts = f"{self.total.counts['errors']:,} in {self.total.requests:,} requests"
+            headline = f"{headline.removesuffix('.')}. Errors: {rounded(percent)} % ({counts})."
+        return headline
+
+    @property
+    def delivery_headline(self) -> str:
         if flaws := [f"{count:,} {self.flaw_names[name]}" for name, count in self.flaws.items() if count]:
             return f"Failed: {', '.join(flaws)}."
         if self.problems:
             return "Failed: the private deployment broke."
+        if self.join_failure:
+            return "Failed: not all players could join."
         if self.untested:
             consequence = "the requested load did not happen" if self.verdict["expected"] else "nothing was tested"
             return f"Failed: {self.untested}, so {consequence}."
@@ -184,8 +261,16 @@ class Result:
     @property
     def client_cpu(self) -> float:
         """The share of a core that the busiest process of the players has used under load."""
-        loaded = [each[: math.ceil(self.seconds)] for each in self.cpu.values()]
-        return round(max(map(statistics.fmean, loaded), default=0.0), 2)
+        loaded = [each[self.plan.measured_from : math.ceil(self.seconds)] for each in self.cpu.values()]
+        return round(max((statistics.fmean(each) for each in loaded if each), default=0.0), 2)
+
+    @property
+    def generator_was_late(self) -> bool:
+        """Whether the players' event loops have lagged under load. The idle time after it would hide that."""
+        lag = Latencies()
+        for second in range(self.plan.measured_from, math.ceil(self.seconds)):
+            lag.update(self.timeline.get(second, Meter()).took.get("lag", {}))
+        return bool(lag) and lag.percentile(0.95) > _LATE_MS
 
     @property
     def latencies(self) -> dict[str, dict[str, Any]]:
@@ -216,12 +301,23 @@ class Result:
         """What the figures mean, and what to do."""
         return [
             *self.problems,
+            *self._on_thresholds_and_ramp_up(),
             *list(dict.fromkeys(self.examples))[:3],
             *self.notes,
             *self._on_deliveries(),
             *self._on_inputs(),
             *self._on_load(),
         ]
+
+    def _on_thresholds_and_ramp_up(self) -> list[str]:
+        remarks = []
+        if self.join_failure:
+            remarks.append(f"The load has ended, because a room could not join.\n{self.join_failure}")
+        if late := self.total.counts["late rooms"]:
+            remarks.append(f"{late:,} rooms were still joining after the ramp-up, so the load was lower than planned.")
+        if self.plan.thresholds and self.faults:
+            remarks.append("The thresholds include the time of the faults.")
+        return remarks
 
     def _on_deliveries(self) -> list[str]:
         verdict, remarks = self.verdict, []
@@ -295,7 +391,8 @@ class Result:
                 f"{counts['held_back']:,} taps were left out, because a player waits for the answer to its last one."
                 " So the load was lower than planned."
             )
-        done, planned = counts["committed"] + counts["rolled_back"], plan.transactions * self.seconds
+        done = counts["committed"] + counts["rolled_back"]
+        planned = plan.transactions * plan.load_seconds(self.seconds)
         if self.recording and done + 1 < (1 - SHORTFALL) * planned:
             remarks.append(f"Only {done:,} of {planned:,.0f} planned transactions were made: the others failed, or the"
                            " database was too slow.")  # fmt: skip
@@ -310,6 +407,9 @@ class Result:
         plan, counts = self.plan, self.total.counts
         return {
             "exact": self.exact,
+            "passed": self.passed,
+            "thresholds": [each.as_json() for each in self.evaluations],
+            "error_percent": self.total.error_percent,
             **self.flaws,
             **{name: self.verdict[name] for name in ("expected", "announced", "live_only", "unreached")},
             **{name: counts[name] for name in ("delivered", "recovered", "not_recovered")},

@@ -17,9 +17,9 @@ from multiprocessing import resource_tracker
 from multiprocessing.util import get_temp_dir
 from pathlib import Path
 
-from zzol_relay.loadtest.crowd import STOP, Second, Verdict, allow_open_files
+from zzol_relay.loadtest.crowd import READY, STOP, Second, Verdict, allow_open_files
 from zzol_relay.loadtest.deployment import Deployment
-from zzol_relay.loadtest.errors import EntryError, PlanError
+from zzol_relay.loadtest.errors import EntryError, OpenFilesError, PlanError
 from zzol_relay.loadtest.faults import FaultRunner
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
 from zzol_relay.loadtest.processes import Processes
@@ -44,6 +44,9 @@ class Watcher:
 
     def joined(self, players: int, of: int) -> None:
         """So many players are in their rooms."""
+
+    def load_begins(self, deployment: Deployment | None) -> None:
+        """The players begin to play. ``deployment`` is the private one."""
 
     def second(self, result: Result, number: int) -> None:
         """All processes have reported this second."""
@@ -94,7 +97,8 @@ class Load:
         self._scenario = scenario
         self._deployment = deployment
         private = result.plan.private
-        self._faults = deployment and FaultRunner(deployment.targets, private.faults, self._unix_began, private.seed)
+        faults_from = self._unix_began + result.plan.measured_from
+        self._faults = deployment and FaultRunner(deployment.targets, private.faults, faults_from, private.seed)
         self._faults_shown = 0
         self._has_noted_faults = False
         self.is_stopped = False
@@ -107,6 +111,7 @@ class Load:
         """Fills the result. Ctrl-C ends the load early, and a second one the run."""
         faults = self._faults
         with contextlib.ExitStack() as exits, _interruption(self._interrupted):
+            self._watcher.load_begins(self._deployment)
             self._crowds.send(self.began)
             if faults:
                 exits.callback(faults.finish)
@@ -191,7 +196,11 @@ class Load:
                 result.verdict.update(message.counts)
                 result.examples += message.examples
                 result.durable |= message.durable
-                result.total.add(message.rest)
+                result.add_rest(message.rest)
+            case PlanError():
+                result.join_failure = result.join_failure or str(message)
+                if not self.is_stopped:
+                    self.stop()
             case _:
                 self._scenario.on_message(self, message)
 
@@ -223,7 +232,7 @@ def check_open_files(plan: LoadPlan) -> None:
     of_server = 0 if plan.targets else math.ceil(plan.clients / (plan.private.servers or 1)) + _OTHER_FILES
     if (needed := max(of_players, of_server)) > allowed:
         more = "--processes" if plan.targets else "--processes and --servers"
-        raise PlanError(
+        raise OpenFilesError(
             f"{plan.clients:,} players need {needed:,} open files in one process, but this system allows {allowed:,}."
             f" Raise the limit (ulimit -n {needed}; in Docker, --ulimit nofile={needed}), or use more {more}."
         )
@@ -231,7 +240,7 @@ def check_open_files(plan: LoadPlan) -> None:
 
 @contextlib.contextmanager
 def gather(plan: LoadPlan, crowd: Callable[..., None], watcher: Watcher, *, patience: float) -> Iterator[Processes]:
-    """Processes that run ``crowd``, with all players in their rooms. Leaving the block ends them."""
+    """Processes that run ``crowd``, with the players of the initial rooms inside. Leaving the block ends them."""
     # That directory has the socket of the fork server.
     with deleted_after_a_kill(Path(get_temp_dir())), Processes() as crowds:
         _start(plan, crowds, crowd)
@@ -251,17 +260,22 @@ def _start(plan: LoadPlan, crowds: Processes, process: Callable[..., None]) -> N
 
 
 def _enter(plan: LoadPlan, crowds: Processes, watcher: Watcher, *, patience: float) -> None:
-    """Wait until all players are in their rooms. Each process must report within ``patience``."""
+    """Wait until the initial rooms have joined. Each process must report within ``patience``."""
     inside, heard_at = 0, time.monotonic()
-    while inside < plan.clients:
+    ready = 0
+    while ready < plan.processes:
         time.sleep(_POLL)
         for _, entered in crowds.received():
             if isinstance(entered, PlanError):
                 raise entered
+            if entered == READY:
+                ready += 1
+                continue
             inside, heard_at = inside + entered.players, time.monotonic()
+            if inside:
+                watcher.joined(inside, plan.clients)
             if entered.problem:
                 raise EntryError(f"{entered.problem}; {inside:,} of {plan.clients:,} players got in")
-            watcher.joined(inside, plan.clients)
         if time.monotonic() > heard_at + patience + _TIME_TO_START:
             raise TimeoutError(NO_ANSWER)
 

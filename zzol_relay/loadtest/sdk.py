@@ -6,6 +6,7 @@ import abc
 import asyncio
 import time
 from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from typing import cast
 
 import centrifuge
@@ -16,6 +17,8 @@ from zzol_relay.loadtest.plan import LoadPlan
 
 LONGEST_PAUSE = 2.0
 """Seconds between two attempts to connect or to subscribe."""
+OVERLOAD_CODES = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, HTTPStatus.TOO_MANY_REQUESTS)
+"""Refusals that count as errors. All others come from a rule of the game."""
 
 
 class Trouble(Exception):  # noqa: N818

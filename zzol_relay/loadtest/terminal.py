@@ -20,7 +20,8 @@ from zzol_relay.loadtest.runner import Watcher
 class ProgressDisplay(Watcher):
     """On standard error: a bar on a terminal, and otherwise a line every few seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, lines_per_load: int = 10) -> None:
+        self._lines_per_load = lines_per_load
         self._console = Console(stderr=True, highlight=False, markup=False, emoji=False)
         self._live = Live(console=self._console, transient=True, auto_refresh=False, redirect_stdout=False)
         self._said_at = time.monotonic()
@@ -51,7 +52,7 @@ class ProgressDisplay(Watcher):
         if waiting := result.verdict["stuck"]:
             parts.append(f"{waiting:,} in the outbox")
         when = f"{number + 1:>{len(str(seconds))}}/{seconds} s" if number < seconds else "waiting for the rest"
-        every = min(10, max(1, seconds // 10))
+        every = min(10, max(1, seconds // self._lines_per_load))
         self._show(min(1.0, (number + 1) / seconds), f"{when}: {', '.join(parts)}", (number + 1) % every == 0)
 
     def _show(self, share: float, text: str, as_line: bool) -> None:
@@ -85,12 +86,19 @@ def print_result(result: Result, *, stderr: bool) -> None:
     errors = [("errors", f"{count:,} × {text}") for text, count in result.total.errors.most_common(10)]
     for name, text in (*result.summary, *errors, ("machine", machine_line())):
         console.print(f"{name:<14}{text}")
-    for remark in result.remarks:
-        console.print(f"\n{remark}", style="yellow")
-    if result.not_judged:
-        console.print("\nNot judged:", style="bold")
-    for line in result.not_judged:
-        console.print(f"- {line}")
+    for each in result.evaluations:
+        line = f"{'threshold':<14}{each.threshold}: {'met' if each.passed else 'missed'}, {each.measured}"
+        console.print(line, style="green" if each.passed else "red")
+    print_remarks(console, result.remarks, result.not_judged)
     if result.traceback:
         console.print(f"\n{result.traceback}", style="red")
-    console.print(f"\n{result.headline}", style="bold green" if result.exact else "bold red")
+    console.print(f"\n{result.headline}", style="bold green" if result.passed else "bold red")
+
+
+def print_remarks(console: Console, remarks: list[str], not_judged: list[str]) -> None:
+    for remark in remarks:
+        console.print(f"\n{remark}", style="yellow")
+    if not_judged:
+        console.print("\nNot judged:", style="bold")
+    for line in not_judged:
+        console.print(f"- {line}")

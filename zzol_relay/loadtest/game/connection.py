@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
 from typing import Any
 
 import centrifuge
@@ -15,7 +16,7 @@ from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, UnansweredError
 from zzol_relay.loadtest.plan import shown
-from zzol_relay.loadtest.sdk import LONGEST_PAUSE, ConnectionEvents, Trouble, new_client, trouble_of
+from zzol_relay.loadtest.sdk import LONGEST_PAUSE, OVERLOAD_CODES, ConnectionEvents, Trouble, new_client, trouble_of
 
 _READ_THE_LOG = "The game has failed or is overloaded; read its log."
 
@@ -124,6 +125,13 @@ class Connection:
     async def rpc(self, method: str, data: Any) -> Any:
         result = await self._command("rpc", self._client.rpc(method, self._encoded(data)))
         return self._decoded(result.data)
+
+    def begin_load(self) -> list[str]:
+        """Its room has joined in the ramp-up, so it is owed all later events. Returns the channels that it is in."""
+        inside = [channel for channel in self._channels.values() if channel.stay.state == "inside"]
+        for channel in inside:
+            channel.stay.before_load = True
+        return [channel.name for channel in inside]
 
     def forget(self) -> None:
         """``wait_for`` will see only later events."""
@@ -234,6 +242,7 @@ class Connection:
 
     def note(self, trouble: Trouble, for_good: bool) -> None:
         self._shared.meter.note_error(str(trouble))
+        self._shared.meter.counts["errors"] += trouble.code in (HTTPStatus.SERVICE_UNAVAILABLE, *OVERLOAD_CODES)
         self._trouble = trouble
         if for_good:
             self.sent_away = True
@@ -248,6 +257,7 @@ class Connection:
             if channel.stay.state == "inside":
                 self.is_cut_off = True
                 self._shared.meter.counts["cut off"] += 1
+                self._shared.meter.counts["errors"] += 1
         channel.went_away()
 
     def on_subscribed(self, name: str, ctx: centrifuge.SubscribedContext | centrifuge.ServerSubscribedContext) -> None:

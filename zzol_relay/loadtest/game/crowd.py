@@ -41,6 +41,12 @@ class Broken(NamedTuple):
     traceback: str
 
 
+class ChannelsJoined(NamedTuple):
+    """The channels of a room that has joined during the ramp-up."""
+
+    channels: set[str]
+
+
 class Progress(NamedTuple):
     """The ``turns`` that have ended since the last report, and ``Room.last_success`` by the number of the room.
 
@@ -127,8 +133,9 @@ class _GameCrowd(Crowd[Compare]):
             self._pipe.send(self._objection)
         # The events of the joins must not hide that the load has brought none.
         del self._meter.counts["delivered"]
+        del self._meter.counts["errors"]
         playing = tasks.create_task(self._play(end))
-        tasks.create_task(self._tell_when_over(playing, began=end - self._plan.seconds))
+        tasks.create_task(self._tell_when_over(playing, began=end - self._plan.duration))
         return [playing]
 
     async def _judge(self, order: Compare) -> Verdict:
@@ -170,8 +177,9 @@ class _GameCrowd(Crowd[Compare]):
             self._check = lambda: run_check(script, check, LONGEST_WAIT * plan.patience)
         numbers = range(self._number, plan.rooms, plan.processes)
         self._rooms = [Room(plan, self._shared, script, number) for number in numbers]
+        initial = [room for room in self._rooms if room.number < plan.initial_rooms]
         # The first room goes alone, so that a wrong file leaves little behind in the game.
-        for rooms in (self._rooms[:1], *batched(self._rooms[1:], _AT_ONCE)):
+        for rooms in (initial[:1], *batched(initial[1:], _AT_ONCE)):
             for error in await asyncio.gather(*(room.join() for room in rooms), return_exceptions=True):
                 if error:
                     raise error
@@ -181,12 +189,21 @@ class _GameCrowd(Crowd[Compare]):
         try:
             async with asyncio.TaskGroup() as tasks:
                 for room in self._rooms:
-                    tasks.create_task(room.play(end, self._may_finish))
+                    tasks.create_task(self._play_in(room, end))
         except* ScriptError as errors:
             error: BaseException = errors
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
             self._pipe.send(Broken(str(error)))
+
+    async def _play_in(self, room: Room, end: float) -> None:
+        if await self._join_in_ramp_up(room.number, end, lambda: self._join_under_load(room)):
+            await room.play(end, self._may_finish)
+
+    async def _join_under_load(self, room: Room) -> None:
+        await room.join()
+        connections = [device.connection for device in room.devices if device.connection]
+        self._pipe.send(ChannelsJoined({name for each in connections for name in each.begin_load()}))
 
     async def _tell_when_over(self, playing: asyncio.Task[None], began: float) -> None:
         is_over = False
@@ -255,5 +272,6 @@ class _GameCrowd(Crowd[Compare]):
                 least = outstanding
                 moved_at = now
             if not outstanding or now > min(moved_at + patience, began + LONGEST_WAIT * patience):
+                findings.counts["still_arriving"] = int(bool(outstanding) and now <= moved_at + patience)
                 return findings
             await asyncio.sleep(0.5)

@@ -12,10 +12,12 @@ from typing import Any
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.browser import Browser, HandshakeHeaders
 from zzol_relay.loadtest.game.connection import Connection
-from zzol_relay.loadtest.game.shared import ServerError, Shared
+from zzol_relay.loadtest.game.shared import ServerError, Shared, is_error
 
 STEP = "step "
 """In a ``Meter``, the name of each step begins with this."""
+ACTIVE_TURN = "active turn"
+"""In a ``Meter``, the latency of the turns in which the player has sent something or waited."""
 
 _MOST_STEPS = 50
 _READING_METHODS = ("GET", "HEAD")
@@ -41,6 +43,9 @@ class Device:
     """As ``last_input_broke``, but a later request that only reads does not change it."""
     has_moved: bool = False
     """The game has accepted a move of this turn."""
+    is_joining: bool = False
+    counted_errors: list[BaseException] = dataclasses.field(default_factory=list)
+    """The errors of the inputs of this turn. One that also ends the turn must not count twice."""
 
     async def close(self) -> None:
         if self.connection:
@@ -170,6 +175,7 @@ class Player:
         key = f"{STEP}{name}"
         # So that the report has the steps in the order in which they begin.
         shared.meter.counts[key] += 1
+        shared.meter.counts[f"in a turn {key}"] += not self._device.is_joining
         self._next_input_begins_step = True
         began = time.monotonic()
         try:
@@ -210,7 +216,7 @@ class Player:
         if self._device.connection and self._next_input_begins_step:
             self._device.connection.forget()
         self._next_input_begins_step = False
-        if not self._shared.load_has_begun:
+        if not self._shared.load_has_begun or self._device.is_joining:
             return await answer
         self._shared.meter.counts["inputs begun"] += 1
         try:
@@ -218,12 +224,19 @@ class Player:
         except RefusedError as error:
             self._count_input("refused", broke=isinstance(error, ServerError), is_move=is_move)
             self._shared.meter.counts["internal errors"] += isinstance(error, ServerError)
+            self._count_error(error)
             raise
-        except ConnectionError:
+        except ConnectionError as error:
+            self._count_error(error)
             self._count_input("uncertain", broke=True, is_move=is_move)
             raise
         self._count_input("acknowledged", broke=False, is_move=is_move)
         return result
+
+    def _count_error(self, error: Exception) -> None:
+        if is_error(error):
+            self._shared.meter.counts["errors"] += 1
+            self._device.counted_errors.append(error)
 
     def _count_input(self, outcome: str, *, broke: bool, is_move: bool) -> None:
         """An input that the end of the load cuts off has no outcome, and does not count."""

@@ -7,9 +7,11 @@ import math
 from collections import Counter
 from typing import Any, ClassVar
 
-from zzol_relay.loadtest.game.player import STEP
+from zzol_relay.loadtest.game.player import ACTIVE_TURN, STEP
 from zzol_relay.loadtest.game.shared import Turn
+from zzol_relay.loadtest.meter import Latencies
 from zzol_relay.loadtest.result import FLAWS, SHORTFALL, WAYS, Result, Row, counted
+from zzol_relay.loadtest.thresholds import Samples
 
 _PLOTTED = 3
 """Steps in a chart, which has six colours."""
@@ -46,7 +48,7 @@ class GameResult(Result):
         plan = self.plan
         return (
             f"{plan.clients:,} players of {plan.script} in {plan.rooms:,} room{'s' * (plan.rooms > 1)},"
-            f" {plan.rooms * plan.publishers * plan.rate:,g} turns a second for {round(self.seconds, 1):g} s,"
+            f" {plan.rooms * plan.publishers * plan.rate:,g} turns a second for {self._length()},"
             f" on {self.where}."
         )
 
@@ -61,6 +63,26 @@ class GameResult(Result):
     def rows(self) -> list[Row]:
         returns = [Row(WAYS["return"], self.figures("return"), 0)] if "return" in self.latencies else []
         return [*self.steps.values(), *returns]
+
+    @property
+    def load_name(self) -> str:
+        return "turns"
+
+    @property
+    def achieved_rate(self) -> float:
+        return self.rate_of(f"{STEP}play")
+
+    @property
+    def samples(self) -> Samples:
+        in_turns = [name for name in self.steps if self.total.counts[f"in a turn {STEP}{name}"]]
+        rows = {"return": self.measured.took.get("return", Latencies())}
+        for name in self.steps:
+            # Players join before the measured time.
+            meter = self.measured if name in in_turns else self.total
+            rows[name] = meter.took.get(f"{STEP}{name}", Latencies())
+        # In a game of turns, most players only see that it is not theirs. That must not hide the slow moves.
+        rows["play"] = self.measured.took.get(ACTIVE_TURN, Latencies())
+        return Samples(self.measured.error_percent, rows, in_turns, {WAYS["return"]: "return"})
 
     @property
     def plotted(self) -> dict[str, str]:
@@ -82,7 +104,10 @@ class GameResult(Result):
         for name, row in reversed(self.steps.items()):
             if row.failed and not row.figures["count"]:
                 return f"the step {name!r} never succeeded"
-        return "" if counts["delivered"] else "no event reached a player"
+        # The events of the joins in a ramp-up must not hide that the load has brought none.
+        has_ramped_up = self.plan.ramp_up and self.seconds >= self.plan.duration
+        delivered = self.measured.counts["delivered"] if has_ramped_up else counts["delivered"]
+        return "" if delivered else "no event reached a player"
 
     @property
     def exact(self) -> bool:
@@ -99,7 +124,7 @@ class GameResult(Result):
         return mostly_broken(self.calm_turns)
 
     @property
-    def headline(self) -> str:
+    def delivery_headline(self) -> str:
         turns = self.total.counts[f"{STEP}play"]
         failed = self.total.counts[f"failed {STEP}play"]
         # That fails no run: a game may rightly refuse most moves, as all but the quickest buzzer.
@@ -115,8 +140,8 @@ class GameResult(Result):
         if self.exact and not self.verdict["expected"]:
             return "Passed: the load ran, but no delivery could be judged."
         if self.exact and self.not_judged:
-            return f"{super().headline.removesuffix('.')}, as far as that could be judged."
-        return super().headline
+            return f"{super().delivery_headline.removesuffix('.')}, as far as that could be judged."
+        return super().delivery_headline
 
     @property
     def not_judged(self) -> list[str]:
@@ -172,7 +197,7 @@ class GameResult(Result):
         if counts["uncertain"]:
             remarks.append(f"{counts['uncertain']:,} of {counts['sent']:,} inputs got no clear answer.")
         turns = counts[f"{STEP}play"]
-        planned = self.plan.rooms * self.plan.publishers * self.plan.rate * self.seconds
+        planned = self.offered_rate * self.plan.load_seconds(self.seconds)
         if turns + self.plan.clients < (1 - SHORTFALL) * planned:
             remarks.append(
                 f"The players made only {turns:,} of {planned:,.0f} planned turns, because a turn begins only when the"

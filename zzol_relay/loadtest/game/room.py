@@ -11,11 +11,11 @@ from typing import Any
 
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.crowd import LONGEST_WAIT
-from zzol_relay.loadtest.errors import PlanError, UnreachableError
+from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.browser import Browser
-from zzol_relay.loadtest.game.player import Device, Player
+from zzol_relay.loadtest.game.player import ACTIVE_TURN, Device, Player
 from zzol_relay.loadtest.game.script import Script
-from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError
+from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError, is_error
 from zzol_relay.loadtest.plan import LoadPlan
 
 _POLL = 0.05
@@ -48,11 +48,13 @@ class Room:
     async def join(self) -> None:
         """One player after the other. Raises ``PlanError``."""
         for player, device in zip(self._players, self.devices, strict=True):
+            device.is_joining = True
             try:
                 await self._call("join", self._script.join, player)
             except (Exception, SystemExit) as error:
-                kind = UnreachableError if isinstance(error, ConnectionError) else PlanError
+                kind = UnreachableError if isinstance(error, ConnectionError) else _kind_of_join_error(error)
                 raise kind(f"{player.name} could not join:\n{self._script.traceback(error)}") from None
+            device.is_joining = False
             if device.connection is None:
                 raise PlanError(f"join() of {self._script.path} must call 'await player.enter(channel, token)'.")
 
@@ -92,7 +94,7 @@ class Room:
                 await _drop_out(device)
                 drop_at = self._next_drop(end)
                 continue
-            await self._turn(player, device, load_began=end - self._plan.seconds)
+            await self._turn(player, device, load_began=end - self._plan.duration)
             # No burst after a delay.
             turn_at = max(turn_at + pause, time.monotonic())
 
@@ -109,6 +111,7 @@ class Room:
         device.has_tried_to_move = False
         device.last_move_broke = False
         device.has_moved = False
+        device.counted_errors.clear()
         cause = None
         try:
             await self._call("play", self._script.play, player)
@@ -117,12 +120,15 @@ class Room:
             if not isinstance(cause, RefusedError | ConnectionError | TimeoutError):
                 raise ScriptError(self._script.traceback(error)) from None
             self._meter.note_error(f"{self._script.place(cause)}: {str(cause) or type(cause).__name__}")
+            self._meter.counts["errors"] += is_error(cause) and cause not in device.counted_errors
         finally:
             del self._turn_began[player.seat]
         # In a game of turns, most players only see that it is not theirs. That must not outweigh the moves that break.
         is_idle = cause is None and not device.was_used
         if is_idle:
             return
+        if cause is None:
+            self._meter.took[ACTIVE_TURN].add(time.monotonic() - began)
         # A file that catches the game's refusals also catches its internal errors.
         has_caught_a_break = cause is None and (device.last_input_broke or device.last_move_broke)
         has_raised_a_break = isinstance(cause, ServerError | ConnectionError | TimeoutError)
@@ -156,6 +162,11 @@ class Room:
                 # The cancellation has passed through the line that was waiting.
                 cancellation = error.__context__ or error
                 raise endless.with_traceback(cancellation.__traceback__) from None
+
+
+def _kind_of_join_error(error: BaseException) -> type[PlanError]:
+    """A refusal or a timeout may be the game's limit. Any other error is a bug of the user's file."""
+    return JoinError if isinstance(_first(error), RefusedError | TimeoutError) else PlanError
 
 
 def _first(error: BaseException) -> BaseException:

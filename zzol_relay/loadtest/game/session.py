@@ -13,7 +13,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
 from zzol_relay.loadtest.crowd import LONGEST_WAIT
-from zzol_relay.loadtest.game.crowd import Broken, Compare, Hidden, Played, Progress, crowd
+from zzol_relay.loadtest.game.crowd import Broken, ChannelsJoined, Compare, Hidden, Played, Progress, crowd
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.plan import LoadPlan, shown
@@ -65,7 +65,7 @@ class Game(Scenario):
 
     def play(self, load: Load) -> None:
         plan = self._plan
-        load.wait_until(lambda: len(self._played) == plan.processes, within=plan.seconds + self._overtime)
+        load.wait_until(lambda: len(self._played) == plan.processes, within=plan.duration + self._overtime)
 
     def judge(self, load: Load) -> None:
         channels = {channel for each in self._played for channel in each.channels}
@@ -82,6 +82,9 @@ class Game(Scenario):
             case Broken() if not self._result.traceback:
                 self._result.traceback = message.traceback
                 load.stop()
+            case ChannelsJoined() if self._outbox:
+                with contextlib.suppress(SQLAlchemyError, RelayError):
+                    self._outbox.begin_load_in(message.channels)
             case Progress():
                 self._result.turns.update(message.turns)
             case Played():

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.log import ChannelLog
 from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.sdk import OVERLOAD_CODES
 
 
 class UnansweredError(TimeoutError):
@@ -22,6 +23,13 @@ class ServerError(RefusedError):
 
 class SentAwayError(RefusedError, ConnectionError):
     """An input was refused, because the server has taken the player out of its channel. A file may catch either."""
+
+
+def is_error(error: BaseException) -> bool:
+    """Whether it counts for the error rate. A refusal by a rule of the game does not."""
+    if isinstance(error, RefusedError):
+        return isinstance(error, ServerError) or error.code in OVERLOAD_CODES
+    return isinstance(error, ConnectionError | TimeoutError)
 
 
 class Turn(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import uuid
 from collections import defaultdict
 from collections.abc import Collection
@@ -19,7 +20,7 @@ _CHANNELS = 500
 
 
 class PublishedRow(NamedTuple):
-    """``during_load``: it was recorded after all players had joined."""
+    """``during_load``: it was recorded after the players of its channel had joined."""
 
     id: str
     type: str
@@ -44,9 +45,15 @@ class RecordedEvents:
         self._before_joins = self._last_id()
         self._before_load = self._before_joins
         self._at_end = self._before_joins
+        self._before_load_in: dict[str, float] = {}
 
     def begin_load(self) -> None:
         self._before_load = self._last_id()
+
+    def begin_load_in(self, channels: Collection[str]) -> None:
+        """Players have joined these channels in the ramp-up. If this raises, no row counts as later than that."""
+        self._before_load_in |= dict.fromkeys(channels, math.inf)
+        self._before_load_in |= dict.fromkeys(channels, self._last_id())
 
     def end_load(self) -> None:
         self._at_end = self._last_id()
@@ -61,8 +68,9 @@ class RecordedEvents:
             rows = self._database.read("loadtest", query.where(c.channel.in_(some)))
             for row_id, channel, event_id, type_, sequence, status in rows:
                 if status == Status.PUBLISHED:
+                    during_load = row_id > self._before_load_in.get(channel, self._before_load)
                     found.published[channel].append(
-                        PublishedRow(str(uuid.UUID(bytes=event_id)), type_, sequence, row_id > self._before_load)
+                        PublishedRow(str(uuid.UUID(bytes=event_id)), type_, sequence, during_load)
                     )
                 found.waiting += status in UNPUBLISHED
                 found.dead += status == Status.DEAD_LETTER

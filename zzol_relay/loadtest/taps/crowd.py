@@ -43,10 +43,12 @@ class _TapCrowd(Crowd[LoadOver]):
     def __init__(self, pipe: Connection, number: int, plan: LoadPlan) -> None:
         super().__init__(pipe, plan, Meter())
         self._api = api_of(plan)
-        self._rooms = {
+        self._planned_rooms = {
             room: [Player(plan, room, seat, self._meter, self._api) for seat in range(plan.players)]
             for room in range(number, plan.rooms, plan.processes)
         }
+        self._rooms = {room: players for room, players in self._planned_rooms.items() if room < plan.initial_rooms}
+        """Those that are judged. The ramp-up adds each room that has joined."""
         self._players = [player for room in self._rooms.values() for player in room]
         self._playing: list[asyncio.Task[None]] = []
 
@@ -63,8 +65,23 @@ class _TapCrowd(Crowd[LoadOver]):
         return True
 
     def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
-        self._playing = [tasks.create_task(player.play(end)) for player in self._players]
+        self._playing = [tasks.create_task(self._play(room, end)) for room in self._planned_rooms]
         return self._playing
+
+    async def _play(self, room: int, end: float) -> None:
+        if await self._join_in_ramp_up(room, end, lambda: self._join(room)):
+            async with asyncio.TaskGroup() as tasks:
+                for player in self._rooms[room]:
+                    tasks.create_task(player.play(end))
+
+    async def _join(self, room: int) -> None:
+        players = self._planned_rooms[room]
+        for some in batched(players, _AT_ONCE):
+            for error in await asyncio.gather(*(player.enter() for player in some), return_exceptions=True):
+                if error:
+                    raise error
+        self._rooms[room] = players
+        self._players += players
 
     async def _judge(self, order: LoadOver) -> Verdict:
         await asyncio.wait(self._playing)
@@ -75,11 +92,13 @@ class _TapCrowd(Crowd[LoadOver]):
                 heard.gaps.append(ExcusedSpan("live_only", -1, until, since))
         if order.outbox_until is not None:
             await self._wait_for_outbox(order, order.outbox_until)
-        await self._catch_up(order)
-        return self._verdict(order)
+        has_drained = await self._catch_up(order)
+        verdict = self._verdict(order)
+        verdict.counts["still_arriving"] = int(not has_drained)
+        return verdict
 
     async def _leave(self) -> None:
-        await asyncio.gather(*(player.leave() for player in self._players))
+        await asyncio.gather(*(player.leave() for room in self._planned_rooms.values() for player in room))
         if self._api:
             await self._api.close()
 
@@ -108,17 +127,18 @@ class _TapCrowd(Crowd[LoadOver]):
             for player in room:
                 player.heard[-1].gaps.append(ExcusedSpan("overdue", published, math.inf))
 
-    async def _catch_up(self, order: LoadOver) -> None:
-        """Wait until all are back and have everything, or nothing has come for ``patience``."""
+    async def _catch_up(self, order: LoadOver) -> bool:
+        """Wait until all are back and have everything, or nothing has come for ``patience``. False on a timeout."""
         began = moved_at = time.monotonic()
         patience, known = self._plan.patience, -1
         while (now := time.monotonic()) < min(moved_at + patience, began + LONGEST_WAIT * patience):
             # Also at first, because a copy may still be on its way.
             await asyncio.sleep(0.5)
             if self._has_all(order):
-                return
+                return True
             if (got := sum(len(heard.numbers) for *_, heard in self._pairs(order))) != known:
                 known, moved_at = got, now
+        return now >= moved_at + patience
 
     def _verdict(self, order: LoadOver) -> Verdict:
         counts = Counter(stranded=sum(not player.inside.is_set() for player in self._players))

@@ -18,7 +18,7 @@ from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
-from zzol_relay.loadtest.sdk import ChannelClient, Trouble, trouble_of
+from zzol_relay.loadtest.sdk import OVERLOAD_CODES, ChannelClient, Trouble, trouble_of
 from zzol_relay.loadtest.tally import Heard, Sent
 
 ALTERED = "a publication is not what was published"
@@ -99,6 +99,7 @@ class Player(ChannelClient):
             # A player that drops out cuts its own tap off.
             if not self._has_left:
                 self._meter.note_error(str(trouble))
+                self._meter.counts["errors"] += not trouble.refused or trouble.code in (0, *OVERLOAD_CODES)
             self._meter.counts["refused" if trouble.refused else "uncertain"] += 1
             if trouble.refused:
                 self.sent.refused.append(number)
@@ -152,11 +153,16 @@ class Player(ChannelClient):
         raise Trouble(f"publish: {code} {message}", code, refused=code != ErrorCode.INTERNAL)
 
     def _went_away(self) -> None:
+        has_lost_connection = self.inside.is_set() and not self._has_left
+        self._meter.counts["errors"] += has_lost_connection
         self.inside.clear()
 
     def _note(self, trouble: Trouble, for_good: bool) -> None:
         super()._note(trouble, for_good)
-        self._meter.counts["turned_away"] += trouble.code == HTTPStatus.SERVICE_UNAVAILABLE
+        is_turned_away = trouble.code == HTTPStatus.SERVICE_UNAVAILABLE
+        self._meter.counts["turned_away"] += is_turned_away
+        has_joined = bool(self._came_at)
+        self._meter.counts["errors"] += has_joined and not for_good and not self._has_left
 
     async def on_publication(self, ctx: centrifuge.PublicationContext) -> None:
         now = time.monotonic()

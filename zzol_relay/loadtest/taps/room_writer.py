@@ -45,6 +45,8 @@ class RoomWriter:
     def __init__(self, plan: LoadPlan, settings: Settings) -> None:
         self.sent: Mapping[int, Sent] = {room: Sent() for room in range(plan.rooms)}
         self.plan = plan
+        self.joined_rooms = set(range(plan.initial_rooms))
+        """Only these get events, because a player is not owed those from before its join."""
         self._settings = msgspec.structs.replace(settings, mode="polling", database_pool=_THREADS)
         self._database = Database(settings.database_url, self._settings)
         self._call = RecordCall(self._database)
@@ -130,11 +132,12 @@ class RoomWriter:
 
     def _run(self, first: int, step: int, began: float) -> None:
         plan, pause = self.plan, step / self.plan.transactions
-        due, end = began + first / plan.transactions, began + plan.seconds
+        due, end = began + first / plan.transactions, began + plan.duration
         for count, room in enumerate(itertools.cycle(range(first, plan.rooms, step)), first + 1):
             if due >= end or self._stopping.wait(max(0.0, due - time.monotonic())):
                 return
-            self._transact(room, commit=count % _ROLL_BACK_EVERY != 0)
+            if room in self.joined_rooms:
+                self._transact(room, commit=count % _ROLL_BACK_EVERY != 0)
             # No burst after a delay.
             due = max(due + pause, time.monotonic() - pause)
 
@@ -148,6 +151,7 @@ class RoomWriter:
         except (SQLAlchemyError, RelayError, OSError) as error:
             with self._lock:
                 self._meter.counts["failed"] += 1
+                self._meter.counts["errors"] += 1
                 self._meter.note_error(f"transaction: {format_error(error)}")
             return
         with self._lock:

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import time
 
-from zzol_relay.loadtest.crowd import LONGEST_WAIT
+from zzol_relay.loadtest.crowd import LONGEST_WAIT, RoomJoined
 from zzol_relay.loadtest.deployment import private_deployment
 from zzol_relay.loadtest.plan import LoadPlan, shown
 from zzol_relay.loadtest.result import Result
@@ -70,6 +70,10 @@ class Taps(Scenario):
     def on_poll(self, load: Load) -> None:
         if self._writer:
             self._result.add(int(time.monotonic() - load.began), self._writer.take())
+
+    def on_message(self, load: Load, message: object) -> None:
+        if self._writer and isinstance(message, RoomJoined):
+            self._writer.joined_rooms.add(message.room)
 
     def on_stop(self) -> None:
         if self._writer:

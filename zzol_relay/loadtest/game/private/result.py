@@ -48,6 +48,10 @@ class PrivateGameResult(GameResult):
     """By the number of a room, the second in which its newest successful turn began."""
 
     @property
+    def only_check_failed(self) -> bool:
+        return bool(self.checked and self.checked.error and self.checked.traceback == self.traceback)
+
+    @property
     def calm_turns(self) -> Counter[Turn]:
         return Counter({turn: count for turn, count in self.turns.items() if not self._is_touched(turn)})
 

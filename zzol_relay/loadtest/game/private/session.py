@@ -89,7 +89,7 @@ class _GameWithFaults(Game):
             result.verdict["dead_letters"] = result.leftovers.dead_letters
 
     def on_poll(self, load: Load) -> None:
-        is_overtime = load.elapsed > self._plan.seconds + _PAUSE
+        is_overtime = load.elapsed > self._plan.duration + _PAUSE
         if self._is_playing_on and is_overtime and not load.is_stopped:
             self._result.seconds = load.elapsed
 
@@ -107,7 +107,7 @@ class _GameWithFaults(Game):
         """Return when the planned time and the faults are over, and the game works or has had its time to."""
         result = self._result
         load.wait_for_faults()
-        load.wait_until(lambda: load.is_stopped or load.elapsed >= self._plan.seconds)
+        load.wait_until(lambda: load.is_stopped or load.elapsed >= self._plan.duration)
         limit = result.calm_from + _TIMES_PATIENCE * self._plan.patience
 
         def is_over() -> bool:

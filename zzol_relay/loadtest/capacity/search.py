@@ -1,0 +1,49 @@
+"""Chooses the next step: double the rooms until a step fails, bisect the range, and repeat the best step."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+MAX_STEPS = 20
+_PRECISION = 0.15
+"""The bisection ends when the range is at most this share of its lower end, or one room."""
+
+
+class Trial(NamedTuple):
+    rooms: int
+    passed: bool
+
+
+class Bounds(NamedTuple):
+    """``passing`` is 0 if no step has passed below the ``failing`` one, which is None if no step has failed."""
+
+    passing: int
+    failing: int | None
+
+
+def bounds_of(trials: Sequence[Trial]) -> Bounds:
+    """Of several trials with the same number of rooms, the last one counts."""
+    outcomes = dict(trials)
+    failing = min((rooms for rooms, passed in outcomes.items() if not passed), default=None)
+    passing = max((rooms for rooms in outcomes if failing is None or rooms < failing), default=0)
+    return Bounds(passing, failing)
+
+
+def next_rooms(trials: Sequence[Trial], *, first: int, maximum: int) -> int | None:
+    """None when the result is confirmed."""
+    if not trials:
+        return min(first, maximum)
+    passing, failing = bounds_of(trials)
+    if failing is None and passing < maximum:
+        return min(2 * passing, maximum)
+    if failing is not None:
+        if failing - passing > max(1.0, _PRECISION * passing):
+            return (passing + failing) // 2
+        # A single failure may be an accident far below the capacity, such as a pause of the machine.
+        failures = [each for each in trials if each.rooms >= failing and not each.passed]
+        if len(failures) == 1:
+            return failing
+    outcomes = [each.passed for each in trials if each.rooms == passing]
+    is_confirmed = outcomes[-2:] == [True, True]
+    return passing if passing and not is_confirmed else None

@@ -1,0 +1,113 @@
+"""One step of the search, and what its result says about the capacity."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from zzol_relay.loadtest.capacity.cpu import CpuUse
+from zzol_relay.loadtest.result import BUSY, SHORTFALL, Result
+from zzol_relay.loadtest.thresholds import Threshold
+
+_NEVER_ALLOWED = ("duplicated", "out_of_order", "invented")
+_BACKLOGS = ("stuck", "overdue", "unhandled", "still_arriving")
+_MORE_PROCESSES = "To get further, use more --processes, or run the load test on another machine, with --target."
+_OTHER_MACHINE = "To get further, use more cores, or run the load test on a machine of its own, with --target."
+
+
+@dataclasses.dataclass(slots=True)
+class Step:
+    """If the players could not join, ``result`` has nothing but its ``join_failure``."""
+
+    result: Result
+    cpu: CpuUse
+
+    @property
+    def rooms(self) -> int:
+        return self.result.plan.rooms
+
+    @property
+    def players(self) -> int:
+        return self.result.plan.clients
+
+    @property
+    def has_drained(self) -> bool:
+        return not any(self.result.verdict[name] for name in _BACKLOGS)
+
+    @property
+    def fails_the_run(self) -> bool:
+        """Whether something went wrong that no overload excuses."""
+        result = self.result
+        if any(result.flaws.get(name) for name in _NEVER_ALLOWED) or result.problems:
+            return True
+        if result.flaws["lost"] and not result.verdict["still_arriving"]:
+            return True
+        # The game's invariants need not hold while its consumers are behind.
+        is_check_too_early = result.only_check_failed and not self.has_drained
+        return bool(result.traceback) and not is_check_too_early
+
+    @property
+    def failure(self) -> str:
+        """Why the game has not held this load. Empty if it has."""
+        result = self.result
+        if result.join_failure:
+            return f"not all players could join ({result.join_failure.splitlines()[-1]})"
+        if not self.fails_the_run:
+            if missed := [each.measured for each in result.evaluations if not each.passed]:
+                return " and ".join(missed)
+            if not self.has_drained:
+                return "the backlog did not drain"
+        if not result.exact:
+            return result.delivery_headline.removeprefix("Failed: ").removesuffix(".")
+        if late := result.total.counts["late rooms"]:
+            return f"{late:,} rooms were still joining after the ramp-up"
+        if self.falls_short and self.generator_limit:
+            return "the planned load was not reached"
+        return ""
+
+    @property
+    def falls_short(self) -> bool:
+        plan = self.result.plan
+        # One turn of each player may fall just outside the measured time.
+        tolerance = plan.rooms * plan.publishers / plan.seconds
+        return self.result.achieved_rate + tolerance < (1 - SHORTFALL) * self.result.offered_rate
+
+    @property
+    def generator_limit(self) -> str:
+        """If the load generator may have caused a failure: what it lacked, and what to do. Otherwise empty."""
+        if self.result.client_cpu > BUSY:
+            return f"the load generator ran out of CPU. {_MORE_PROCESSES}"
+        if self.cpu.machine_is_saturated and not self.cpu.saturated:
+            return f"the load generator's machine ran out of CPU. {_OTHER_MACHINE}"
+        if self.result.generator_was_late:
+            return f"the load generator had to wait for the CPU, or for a blocking call of a player. {_OTHER_MACHINE}"
+        return ""
+
+    @property
+    def out_of_cpu(self) -> list[str]:
+        names = list(self.cpu.saturated)
+        if self.result.client_cpu > BUSY:
+            names.append("load generator")
+        if self.cpu.machine_is_saturated:
+            names.append("this machine")
+        return names
+
+    def latency(self, percentile: float) -> float | None:
+        """In milliseconds, of the slowest row that a threshold limits."""
+        rows = {each.row for each in self.result.plan.thresholds if each.percentile} or {""}
+        samples = self.result.samples
+        values = [Threshold(0.0, percentile=percentile, row=row).evaluate(samples).value for row in rows]
+        return max((value for value in values if value is not None), default=None)
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "rooms": self.rooms,
+            "players": self.players,
+            "passed": not self.failure,
+            "failure": self.failure,
+            "offered_per_second": round(self.result.offered_rate, 2),
+            "achieved_per_second": round(self.result.achieved_rate, 2),
+            "cpu": self.cpu.cores,
+            "out_of_cpu": self.out_of_cpu,
+            "run": self.result.as_json(),
+        }

@@ -1,0 +1,173 @@
+"""Limits on the error rate and on latencies, such as ``errors<1%`` or ``answer.p99<250ms``."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.meter import Latencies
+
+_MAX_LENGTH = 300
+_NUMBER = r"\d+(?:\.\d*)?|\.\d+"
+_THRESHOLD = re.compile(rf"(?P<subject>.+?) ?(?P<operator><=|<|≤) ?(?P<limit>{_NUMBER}) ?(?P<unit>[^\d\s]*)")
+_ERRORS = re.compile(r"errors?(?:[ _.-]?rate)?", re.IGNORECASE)
+_LATENCY = re.compile(
+    r"(?:(?P<row>.+?) ?[.: ] ?)?"
+    rf"(?:p ?(?P<plain>{_NUMBER})|p ?\( ?(?P<enclosed>{_NUMBER}) ?\)|(?P<word>max|med|median))",
+    re.IGNORECASE,
+)
+_PERCENTILE_OF_WORD = {"max": 100.0, "med": 50.0, "median": 50.0}
+_MS_PER_UNIT = {
+    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 1.0),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1000.0),
+}
+_EXAMPLES = "write it like 'errors<1%', 'p95<100ms' or 'answer.p99<250ms', in quotes because of the '<'"
+
+
+class Samples(NamedTuple):
+    """What thresholds judge. One without a row applies to each of ``default_rows``.
+
+    ``error_percent`` is None if nothing was sent. ``aliases`` has the names of rows by their labels in the report.
+    """
+
+    error_percent: float | None
+    rows: Mapping[str, Latencies]
+    default_rows: Collection[str]
+    aliases: Mapping[str, str]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Threshold:
+    """With a ``percentile``, ``limit`` is a latency in milliseconds. Without, it is an error rate in percent."""
+
+    limit: float
+    inclusive: bool = False
+    percentile: float | None = None
+    row: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.metric(self.row)} {'<=' if self.inclusive else '<'} {self.limit:,.10g} {self.unit}"
+
+    @property
+    def unit(self) -> str:
+        return "%" if self.percentile is None else "ms"
+
+    def metric(self, row: str) -> str:
+        """Its name for one row, such as ``answer.p99``."""
+        if self.percentile is None:
+            return "errors"
+        statistic = "max" if self.percentile == 100 else f"p{self.percentile:g}"
+        return f"{row}.{statistic}" if row else statistic
+
+    def evaluate(self, samples: Samples) -> Evaluation:
+        """Of several rows, the slowest counts: many fast samples must not hide a slow step."""
+        if self.percentile is None:
+            return Evaluation(self, samples.error_percent)
+        rows = {name: latencies for name, latencies in samples.rows.items() if latencies}
+        wanted = self._rows_in(samples)
+        values = {name: rows[name].percentile(self.percentile / 100) for name in wanted if name in rows}
+        if not values:
+            return Evaluation(self, None, existing_rows=tuple(rows))
+        slowest = max(values, key=values.__getitem__)
+        return Evaluation(self, round(values[slowest], 2), slowest)
+
+    def _rows_in(self, samples: Samples) -> Collection[str]:
+        if not self.row:
+            return samples.default_rows
+        if self.row in samples.rows:
+            return [self.row]
+        wanted = samples.aliases.get(self.row.lower(), self.row.lower())
+        return [name for name in samples.rows if name.lower() == wanted]
+
+
+class Evaluation(NamedTuple):
+    """A threshold with its measured ``value``, which is None if no sample matches it."""
+
+    threshold: Threshold
+    value: float | None
+    row: str = ""
+    existing_rows: tuple[str, ...] = ()
+
+    @property
+    def passed(self) -> bool:
+        if self.value is None:
+            return False
+        limit = self.threshold.limit
+        return self.value <= limit if self.threshold.inclusive else self.value < limit
+
+    @property
+    def measured(self) -> str:
+        """Such as "answer.p95 was 310 ms"."""
+        threshold = self.threshold
+        if self.value is None:
+            existing = f" (these rows have some: {', '.join(self.existing_rows)})" if self.existing_rows else ""
+            return f"{threshold.metric(threshold.row)} had no sample{existing}"
+        verb = "were" if threshold.percentile is None else "was"
+        return f"{threshold.metric(self.row)} {verb} {rounded(self.value)} {threshold.unit}"
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "threshold": str(self.threshold),
+            "passed": self.passed,
+            "value": self.value,
+            "unit": self.threshold.unit,
+            "measured": self.measured,
+        }
+
+
+def rounded(value: float) -> str:
+    """With three significant digits or more, so that a small error rate does not read as 0."""
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def parse_threshold(text: str) -> Threshold:
+    """Raises ``PlanError``."""
+    if len(text) > _MAX_LENGTH:
+        raise PlanError(f"a --threshold is longer than {_MAX_LENGTH} characters: {_EXAMPLES}")
+    try:
+        return _parse(" ".join(text.strip().strip("\"'").split()))
+    except ValueError as error:
+        raise PlanError(f"--threshold {text!r}: {error}") from None
+
+
+def _parse(text: str) -> Threshold:
+    if text.count("<") + text.count("≤") > 1:
+        raise ValueError("give each limit its own --threshold")
+    parts = _THRESHOLD.fullmatch(text)
+    if parts is None:
+        raise ValueError(_EXAMPLES)
+    limit = float(parts["limit"])
+    unit = parts["unit"].lower()
+    inclusive = parts["operator"] != "<"
+    if not limit and not inclusive:
+        raise ValueError("nothing is below 0; to allow no error, write 'errors<=0%'")
+    if _ERRORS.fullmatch(parts["subject"]):
+        return Threshold(_percent(limit, unit), inclusive)
+    latency = _LATENCY.fullmatch(parts["subject"])
+    if latency is None:
+        raise ValueError(_EXAMPLES)
+    if unit not in _MS_PER_UNIT:
+        raise ValueError("give the limit in ms or s, as in 'p95<100ms'")
+    return Threshold(limit * _MS_PER_UNIT[unit], inclusive, _percentile(latency), latency["row"] or "")
+
+
+def _percent(limit: float, unit: str) -> float:
+    # "errors<1" could mean no error, 1 % or 100 %. Below 1, a bare number can only be a rate.
+    if not unit and limit < 1:
+        return round(100 * limit, 10)
+    if unit not in ("%", "percent") or limit > 100:
+        raise ValueError("give the limit as a percentage up to 100, as in 'errors<1%'")
+    return limit
+
+
+def _percentile(latency: re.Match[str]) -> float:
+    if latency["word"]:
+        return _PERCENTILE_OF_WORD[latency["word"].lower()]
+    percentile = float(latency["plain"] or latency["enclosed"])
+    # p(0.95) is meant as a quantile. As a percentile, it would pass nearly always.
+    if not 1 < percentile <= 100:
+        raise ValueError("a percentile is above 1 and at most 100, as in p95 or p99.9")
+    return percentile
