@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from loadtest.bench import (
     calls,
+    capacity,
     cleanup,
     commit,
     consume,
@@ -47,6 +48,7 @@ _MODULES = (
     slow,
     dashboard,
     whole_way,
+    capacity,
 )
 
 BENCHMARKS: dict[str, Benchmark] = {module.BENCHMARK.name: module.BENCHMARK for module in _MODULES}
