@@ -52,13 +52,15 @@ async def play(player):
 
 
 @contextlib.asynccontextmanager
-async def _locked_game(relay: Relay, key: str, lock_seconds: float) -> AsyncIterator[str]:
-    """Yields the address of its WebSocket."""
+async def _locked_game(relay: Relay, key: str, lock_seconds: float, holds: list[float]) -> AsyncIterator[str]:
+    """Yields the address of its WebSocket. ``holds`` gets the real time of each move, because a sleep overshoots."""
     lock = asyncio.Lock()
 
     async def move(member: Member, data: Any) -> None:
         async with lock:
+            began = time.monotonic()
             await asyncio.sleep(lock_seconds)
+            holds.append(time.monotonic() - began)
         await relay.publish(member.channel, "moved", {"player": member.user})
 
     async with relay.hub("room", tokens=Tokens({"game": key}), publish=move) as hub:
@@ -78,7 +80,8 @@ async def _search(relay: Relay, lock_seconds: float, directory: str, options: Op
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ZZOL_")}
     command = [sys.executable, "-m", "zzol_relay", "loadtest", "players.py", "--find-capacity", "--json", *_LOAD]
     command += _QUICK if options.quick else _FULL
-    async with _locked_game(relay, key, lock_seconds) as target:
+    holds: list[float] = []
+    async with _locked_game(relay, key, lock_seconds, holds) as target:
         began = time.monotonic()
         process = await asyncio.create_subprocess_exec(
             *command,
@@ -92,10 +95,11 @@ async def _search(relay: Relay, lock_seconds: float, directory: str, options: Op
     if process.returncode:
         raise RuntimeError(f"the search has failed:\n{log.decode()}")
     result = json.loads(output)
+    known_players = len(holds) / sum(holds)
     return {
-        "known_players": 1 / lock_seconds,
+        "known_players": known_players,
         "found_players": result["players"],
-        "found_to_known": result["players"] * lock_seconds,
+        "found_to_known": result["players"] / known_players,
         "steps": len(result["steps"]),
         "seconds": time.monotonic() - began,
     }
