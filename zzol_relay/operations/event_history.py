@@ -12,6 +12,7 @@ from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.failures.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.events.entry_ids import added_at
+from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.operations.sql.find_events import Delivered
 from zzol_relay.operations.sql.retries import Retry
@@ -73,6 +74,7 @@ class Step:
     other: OutboxRecord | DirectEvent | None = None
 
 
+@unpickle_with_defaults
 @dataclasses.dataclass(frozen=True, slots=True)
 class EventHistory:
     """What became of an event. ``record`` is its row in the outbox, or a ``DirectEvent``.

@@ -21,6 +21,7 @@ from zzol_relay.base.database.row_status import SETTLED, UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Standing
 from zzol_relay.base.deployment.sql.instances import Instance, read_instances
+from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.cleanup.pace import Load, pace_in
 from zzol_relay.operations.sql.replay_activity import is_replaying, read_replay_ages
 from zzol_relay.recovery.failover.sql.undone_list import UNDONE
@@ -37,6 +38,7 @@ MAX_BLOCK_CHECKS = 200
 """So many rows are compared with their neighbour in the channel, to find blocked channels."""
 
 
+@unpickle_with_defaults
 @dataclasses.dataclass(frozen=True, slots=True)
 class Backlog:
     """Rows by status, and how long the oldest unpublished one has waited, in seconds by the database's clock.

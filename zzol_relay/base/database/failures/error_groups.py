@@ -17,12 +17,14 @@ from typing import Any
 from sqlalchemy import ColumnElement, Connection, Row, Select, Table, case, func, literal, literal_column, select
 
 from zzol_relay.base.database.dialect import VARYING, error_group
+from zzol_relay.base.pickling import unpickle_with_defaults
 
-_FIRST_KEYLESS_ID = 2**32
+FIRST_KEYLESS_ID = 2**32
 _MARKER = "\x1f"
 _MARKER_AS_WORD = f"(?<![A-Za-z0-9{_MARKER}]){_MARKER}(?![A-Za-z0-9{_MARKER}])"
 
 
+@unpickle_with_defaults
 @dataclasses.dataclass(frozen=True, slots=True)
 class ErrorGroup:
     """``count`` events whose errors are the same, except for numbers, ids, and the event's channel or key. If these
@@ -53,13 +55,13 @@ class ErrorSummary:
 def in_group(table: Table, id: int) -> ColumnElement[bool]:
     """Whether a row belongs to the group with this id."""
     fingerprint: ColumnElement[int] = error_group(table.c.last_error)
-    if id >= _FIRST_KEYLESS_ID:
+    if id >= FIRST_KEYLESS_ID:
         fingerprint = keyless_error_group(table)
     return fingerprint == id
 
 
 def keyless_error_group(table: Table) -> Any:
-    return error_group(_replace_key(table, "")) + _FIRST_KEYLESS_ID
+    return error_group(_replace_key(table, "")) + FIRST_KEYLESS_ID
 
 
 def _key(table: Table) -> Any:
@@ -141,7 +143,7 @@ def _merge(buckets: Sequence[Row[Any]]) -> dict[int, list[Row[Any]]]:
 def _read_group(connection: Connection, table: Table, id: int, count: int, buckets: Sequence[Row[Any]]) -> ErrorGroup:
     example = max(bucket.example for bucket in buckets)
     texts_differ = min(bucket.min_checksum for bucket in buckets) != max(bucket.max_checksum for bucket in buckets)
-    text = _replace_key(table, "#") if texts_differ and id >= _FIRST_KEYLESS_ID else table.c.last_error
+    text = _replace_key(table, "#") if texts_differ and id >= FIRST_KEYLESS_ID else table.c.last_error
     error = connection.execute(select(text).where(table.c.id == example)).scalar() or ""
     consumers = Counter[str]()
     locations = Counter[str]()
