@@ -142,3 +142,18 @@ def test_a_filter_without_payload_text_has_an_address(admin):
 def test_find_knows_the_entry_id_of_a_dead_letter(engine, admin):
     add_consumer_dead_letter(engine, 7, entry_id="1700000000000-0")
     assert f'href="{LIST}/7"' in admin.get("/find?q=1700000000000-0").text
+
+
+@pytest.mark.parametrize("counts_all", [False, True])
+def test_an_action_takes_only_what_the_preview_has_counted(engine, admin, monkeypatch, counts_all):
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._COUNTED_KEYLESS", 2)
+    for number, key in enumerate("ABC", 1):
+        add_consumer_dead_letter(engine, number, channel=f"room:{key}", last_error=f"no wallet in game {key}")
+    preview = admin.post(f"{LIST}/preview", {**fields(admin.get(LIST), '/preview"'), "do": "replay-matching"})
+    assert "Replay at least 2 consumer" in words(preview)
+    assert f'formaction="{LIST}/preview" name="count" value="all"' in preview.text
+    if counts_all:
+        preview = admin.post(f"{LIST}/preview", {**fields(preview, '/act"'), "count": "all"})
+        assert "Replay 3 consumer" in words(preview)
+    confirm(admin, LIST, preview)
+    assert column(engine, REPLAYED) == ([1, 2, 3] if counts_all else [1, 2])

@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.base.database.failures.error_groups import ErrorSummary
+from zzol_relay.base.database.failures.error_groups import FIRST_KEYLESS_ID, ErrorSummary
 from zzol_relay.base.database.failures.failure_list import Count, DeadLetterFilter, ListCursor, Order, Page
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.early.lazy_adapters import load
@@ -50,9 +50,11 @@ _SCANNED = 10_000
 """Dead letters that the search for one page reads at most."""
 _COUNTED = 100_000
 """Dead letters that the preview reads at most to count those that match."""
+_COUNTED_KEYLESS = 25_000
+"""The same for a group that ignores keys, whose condition is slower."""
 _GROUPS = 8
-_GROUPED = 10_000
-"""Events that are grouped by error at most. The preview of an action counts the others too."""
+_GROUPED = 5_000
+"""Events that are grouped by error at most. The preview of an action counts again."""
 _SELECTED = 500
 
 
@@ -200,20 +202,20 @@ class ListPages:
         """Ask for confirmation: how many dead letters, and what will happen to them."""
         choice = await self._choice(form)
         now = await self._site.ask(self.letters.store.now)
+        scan_limit = None if choice.selected or form.get("count") == "all" else self._count_limit(choice.query)
         if choice.selected:
             counted = Count(len(choice.ids), True)
         else:
-            is_indexed = self._kind != RETRIES and choice.query.given.keys() <= {"consumer"}
-            scan_limit = None if is_indexed else _COUNTED
             counted = await self._site.ask(self.letters.store.count, choice.query.filter(), scan_limit=scan_limit)
         example = None
         if not choice.selected and "group" in choice.query.given and counted.number:
-            page = await self._site.ask(self.letters.store.page, choice.query.filter(), limit=1)
+            # The oldest match is among the counted rows, so this reads no more than the count.
+            page = await self._site.ask(self.letters.store.page, choice.query.filter(), order="oldest", limit=1)
             example = page.letters[0].last_error if page.letters else None
         spared = choice.spared
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
             count_spared = self._site.parts.retries.store.count_spared
-            spared = await self._site.ask(count_spared, choice.query.filter(), scan_limit=_COUNTED)
+            spared = await self._site.ask(count_spared, choice.query.filter(), scan_limit=scan_limit)
             counted = dataclasses.replace(counted, number=max(0, counted.number - spared))
         await self._site.read_header(request)
         sample = await self._site.live.latest()
@@ -232,7 +234,7 @@ class ListPages:
             fields += [("id", id) for id in choice.ids]
         return self._site.render(
             request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice, example=example,
-            counted=counted, spared=spared, fields=fields,
+            counted=counted, spared=spared, fields=fields, scan_limit=scan_limit,
             worker=has_worker, redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
         )  # fmt: skip
@@ -267,6 +269,13 @@ class ListPages:
 
     def parse_id(self, value: Any) -> Any:
         return uuid.UUID(value) if self._kind == EVENTS else int(value)
+
+    def _count_limit(self, query: Query) -> int | None:
+        """The rows that a preview reads, unless the operator asks to count all."""
+        is_indexed = self._kind != RETRIES and query.given.keys() <= {"consumer"}
+        if is_indexed:
+            return None
+        return _COUNTED_KEYLESS if (query.filter().group or 0) >= FIRST_KEYLESS_ID else _COUNTED
 
     async def _choice(self, form: Form) -> _Choice:
         action, _, scope = form.get("do").partition("-")

@@ -15,10 +15,12 @@ from typing import Any
 
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, count_outcomes, ids_with_outcome
+from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, read_outcomes
 
 _BATCHES_PER_REFRESH = 20
 _AUDIT_SCAN_LIMIT = 1000
+_MAX_CACHED_IDS = 10
+"""A batch caches the ids of an outcome if they are so few. Otherwise a page could need two queries for each id."""
 
 
 def new_tag(above: int) -> str:
@@ -57,6 +59,7 @@ class _Batch:
     moved: int
     selected: int = 0
     counts: Counter[Outcome] = dataclasses.field(default_factory=Counter)
+    cached_ids: dict[Outcome, list[int | str]] = dataclasses.field(default_factory=dict)
     counted_at: float = 0.0
 
     @property
@@ -65,7 +68,7 @@ class _Batch:
 
 
 class JobTracker:
-    """Counts the result of one job incrementally. It keeps a few numbers per batch, and no ids. Thread-safe."""
+    """Counts the result of one job incrementally. It keeps a few numbers and ids per batch. Thread-safe."""
 
     def __init__(self, database: Database, tag: str, *, above: int) -> None:
         self._db = database
@@ -100,18 +103,25 @@ class JobTracker:
             )
 
     def ids(self, outcome: Outcome | None, *, offset: int, limit: int) -> list[Any]:
-        """A page of the ids with this outcome, or of all that were selected. Reads at most ``limit`` batches."""
+        """A page of the ids with this outcome, or of all that were selected."""
         with self._lock:
             sizes = {each.audit_id: each.counts[outcome] if outcome else each.selected for each in self._batches}
+            cached = {each.audit_id: each.cached_ids.get(outcome) for each in self._batches if outcome}
         found: list[Any] = []
         for audit_id, size in sizes.items():
             wanted = min(size - offset, limit)
-            if wanted > 0 and (entry := self._audit.get(audit_id)):
-                ids = ids_with_outcome(self._db, entry, outcome) if outcome else _selected_ids(entry)
+            if wanted > 0:
+                ids = cached.get(audit_id) or self._read_ids(audit_id, outcome)
                 found += ids[offset : offset + wanted]
                 limit -= wanted
             offset = max(0, offset - size)
         return found
+
+    def _read_ids(self, audit_id: int, outcome: Outcome | None) -> list[Any]:
+        entry = self._audit.get(audit_id)
+        if entry is None:
+            return []
+        return read_outcomes(self._db, entry).get(outcome, []) if outcome else _selected_ids(entry)
 
     def _find_batches(self) -> bool:
         """Search the next part of the audit. Returns whether it ends there."""
@@ -136,7 +146,10 @@ class JobTracker:
             self._actor = entry.actor
             batch.selected = len(_selected_ids(entry))
             if entry.action in REPLAY_ACTIONS:
-                counts = count_outcomes(self._db, entry)
+                outcomes = read_outcomes(self._db, entry)
+                counts = Counter({outcome: len(ids) for outcome, ids in outcomes.items()})
+                counts[Outcome.DELETED] += max(0, entry.affected - counts.total())
+                batch.cached_ids = {outcome: ids for outcome, ids in outcomes.items() if len(ids) <= _MAX_CACHED_IDS}
         batch.counted_at = time.time()
         if counts != batch.counts:
             batch.counts = counts

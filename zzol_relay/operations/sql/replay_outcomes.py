@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import enum
 import uuid
-from collections import Counter
+from collections import defaultdict
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Select, case, func, literal_column, select
+from sqlalchemy import Select, case, func, select
 
 from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.connections.connection import Database
@@ -36,20 +36,12 @@ class Outcome(enum.StrEnum):
         return {"failed": "failed again", "waiting": "still waiting"}.get(self.value, self.value)
 
 
-def count_outcomes(database: Database, entry: AuditEntry) -> Counter[Outcome]:
-    """How many events of the batch have each outcome."""
-    rows = _select_outcomes(database.tables, entry)
-    grouped = rows.with_only_columns(rows.selected_columns.result, func.count()).group_by(literal_column("result"))
-    counts = Counter({Outcome(name): number for name, number in database.read("dead_letters", grouped)})
-    counts[Outcome.DELETED] += max(0, entry.affected - counts.total())
-    return counts
-
-
-def ids_with_outcome(database: Database, entry: AuditEntry, outcome: Outcome) -> list[int | str]:
-    """The ids of the batch that have this outcome, in the format of the audit."""
-    rows = database.read("dead_letters", _select_outcomes(database.tables, entry))
-    ids = sorted(id for id, result in rows if result == outcome)
-    return [id if isinstance(id, int) else str(uuid.UUID(bytes=bytes(id))) for id in ids]
+def read_outcomes(database: Database, entry: AuditEntry) -> dict[Outcome, list[int | str]]:
+    """The ids of the batch by outcome, in the format of the audit. Deleted rows are missing."""
+    ids = defaultdict(list)
+    for id, result in sorted(map(tuple, database.read("dead_letters", _select_outcomes(database.tables, entry)))):
+        ids[result].append(id if isinstance(id, int) else str(uuid.UUID(bytes=bytes(id))))
+    return {Outcome(result): found for result, found in ids.items()}
 
 
 def _select_outcomes(tables: Tables, entry: AuditEntry) -> Select[Any]:
