@@ -26,6 +26,7 @@ def search(overload=lambda result: None, *thresholds, max_rooms=100, is_slow=lam
     def run(plan, watcher):
         result = Result(plan, "here")
         slow = is_slow(plan.rooms)
+        watcher.joined(1, plan.clients)
         taps = round(result.offered_rate)
         for second in range(round(plan.duration)):
             result.add(second, meter_with({"tap": [1 if slow else 0.01]}, sent=taps, acknowledged=taps))
@@ -130,7 +131,37 @@ def test_errors_of_the_load_test_are_not_limits_of_the_game():
     assert search(raising(OpenFilesError("ulimit"))).headline.startswith("Holds at least 40 players")
     assert search(raising(PlanError("no disk"))).headline == "Failed: step 3 could not run: no disk."
     with pytest.raises(UnreachableError):
-        search(raising(UnreachableError("typo")), rooms=20)
+        search(is_slow=raising(UnreachableError("typo")))
+
+
+def test_a_target_that_dies_ends_the_search_and_keeps_the_steps_that_passed():
+    tried = []
+
+    def dies_after_an_overload(rooms):
+        if 16 in tried:
+            raise UnreachableError("it does not answer")
+        tried.append(rooms)
+        return rooms > 10
+
+    capacity = search(is_slow=dies_after_an_overload, targets=("ws://here",))
+    assert capacity.headline == "Failed: step 4 could not run: it does not answer."
+    assert [(step.rooms, not step.failure) for step in capacity.steps] == [(4, True), (8, True), (16, False)]
+
+
+def test_errors_that_no_threshold_limits_are_in_the_headline():
+    def refuse(result):
+        result.add(3, meter_with({}, errors=result.measured.requests, refused=result.measured.requests))
+
+    assert search(refuse, "p95<2s", max_rooms=16).headline.endswith(" Errors at 80 players: 50 %.")
+
+
+def test_a_busy_load_generator_is_noticed_if_a_step_ends_in_its_ramp_up():
+    def fail_to_join(result):
+        result.join_failure = "no answer"
+        result.seconds = 19.5
+        result.cpu[0] = [0.1] * 10 + [0.99] * 10
+
+    assert search(fail_to_join, ramp_up=30).headline.startswith("Holds at least 50 players")
 
 
 def test_a_wrong_name_ends_the_search_at_once():

@@ -401,22 +401,47 @@ async def play(player):
     assert "<td>errors were 40 %</td>" in (tmp_path / "report.html").read_text()
 
 
+async def test_a_timeout_of_the_file_itself_is_one_error_whether_it_is_caught_or_not(play):
+    turn = """\
+import asyncio
+async def play(player):
+    if player.name not in player.room:
+        player.room[player.name] = "has played"
+        await player.publish({"x": 1})
+        try:
+            async with asyncio.timeout(0):
+                await player.request("POST", "/rooms")
+        except TimeoutError:
+            if player.seat == 0:
+                raise
+"""
+    answer = await play(JOIN + turn)
+    assert answer.code == 0, answer.err
+    assert "Errors: 50 % (3 in 6 requests)." in answer.err
+
+
 async def test_a_room_that_joins_in_the_ramp_up_and_gets_nothing_has_lost_its_events(play):
     def silence_the_last_room(name):
         return lambda push: [] if name.split("-")[-2] == "1" else [push]
 
-    options = "--rooms 2 --processes 2 --ramp-up 1 --seconds 4 --rate 2 --patience 6"
+    options = "--rooms 2 --players 1 --processes 2 --ramp-up 1 --seconds 4 --rate 2 --patience 6"
     answer = await play(JOIN + FIVE_TURNS, options, tamper=silence_the_last_room)
     assert (answer.code, list(flaws(answer))) == (1, ["lost"]), answer.err
     assert answer.json["seconds"] == 5
 
 
-async def test_a_join_that_fails_in_the_ramp_up_ends_the_run_with_a_verdict(play):
-    file = PLAYERS.replace("    login =", '    assert "-1-" not in player.name, "the game is full"\n    login =')
+@pytest.mark.parametrize(
+    ("error", "headline"),
+    [("TimeoutError", "not all players could join"), ("KeyError", "an error in players.py ended the run")],
+)
+async def test_a_join_that_fails_in_the_ramp_up_ends_the_run_with_a_verdict(play, error, headline):
+    file = PLAYERS.replace(
+        "    login =", f'    if "-1-" in player.name: raise {error}("the game is full")\n    login ='
+    )
     answer = await play(file, "--rooms 2 --ramp-up 2 --seconds 200")
     assert (answer.code, flaws(answer)) == (1, {})
     assert "the game is full" in answer.err
-    assert "Failed: not all players could join." in answer.err
+    assert f"Failed: {headline}." in answer.err
 
 
 def test_a_search_with_taps_ramps_up_and_measures_its_private_processes():

@@ -87,6 +87,12 @@ def test_the_ramp_up_is_left_out_and_the_drain_is_not():
     assert result.headline.endswith("Errors: 50 % (50 in 100 requests).")
 
 
+def test_a_player_that_never_got_in_does_not_hide_the_failed_join():
+    result = GameResult(plan_with(ramp_up=2), "here", join_failure="the game is full")
+    result.verdict["stranded"] = 1
+    assert result.headline.startswith("Failed: not all players could join")
+
+
 def test_neither_idle_turns_nor_fast_steps_hide_a_slow_one_and_joins_count_only_by_name():
     result = GameResult(plan_with("p95<1s", "play.p95<1s", "LOGIN.p95<1s", "anwser.p95<1s"), "here")
     latencies = {"step login": [5], "step play": [0] * 99, "active turn": [0.3], "step answer": [0.4]}

@@ -57,7 +57,7 @@ class Meter:
     @property
     def requests(self) -> int:
         """The inputs and transactions that have an outcome."""
-        outcomes = ("acknowledged", "refused", "uncertain", "committed", "rolled_back", "failed")
+        outcomes = ("acknowledged", "refused", "uncertain", "timed out", "committed", "rolled_back", "failed")
         return sum(self.counts[each] for each in outcomes)
 
     @property

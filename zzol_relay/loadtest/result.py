@@ -39,6 +39,7 @@ BUSY = 0.7
 """A process that uses more of a core adds to the latencies."""
 
 _LATE_MS = 25.0
+_LAST_RAMP_UP_SECONDS = 5
 SHORTFALL = 0.1
 _REFUSALS = {
     "100 ": "it was overloaded, or could not reach Redis",
@@ -245,12 +246,13 @@ class Result:
 
     @property
     def delivery_headline(self) -> str:
-        if flaws := [f"{count:,} {self.flaw_names[name]}" for name, count in self.flaws.items() if count]:
+        flaws = [f"{count:,} {self.flaw_names[name]}" for name, count in self.flaws.items() if count]
+        if self.join_failure and not self.problems:
+            flaws.insert(0, "not all players could join")
+        if flaws:
             return f"Failed: {', '.join(flaws)}."
         if self.problems:
             return "Failed: the private deployment broke."
-        if self.join_failure:
-            return "Failed: not all players could join."
         if self.untested:
             consequence = "the requested load did not happen" if self.verdict["expected"] else "nothing was tested"
             return f"Failed: {self.untested}, so {consequence}."
@@ -259,16 +261,23 @@ class Result:
         return "Passed: nothing was lost, duplicated or out of order."
 
     @property
+    def _peak_seconds(self) -> range:
+        """The seconds of full load. If the load has ended in its ramp-up, the last ones."""
+        end = math.ceil(self.seconds)
+        return range(self.plan.measured_from, end) or range(max(0, end - _LAST_RAMP_UP_SECONDS), end)
+
+    @property
     def client_cpu(self) -> float:
         """The share of a core that the busiest process of the players has used under load."""
-        loaded = [each[self.plan.measured_from : math.ceil(self.seconds)] for each in self.cpu.values()]
+        peak = self._peak_seconds
+        loaded = [each[peak.start : peak.stop] for each in self.cpu.values()]
         return round(max((statistics.fmean(each) for each in loaded if each), default=0.0), 2)
 
     @property
     def generator_was_late(self) -> bool:
         """Whether the players' event loops have lagged under load. The idle time after it would hide that."""
         lag = Latencies()
-        for second in range(self.plan.measured_from, math.ceil(self.seconds)):
+        for second in self._peak_seconds:
             lag.update(self.timeline.get(second, Meter()).took.get("lag", {}))
         return bool(lag) and lag.percentile(0.95) > _LATE_MS
 

@@ -8,6 +8,7 @@ from typing import Any
 from zzol_relay.loadtest.capacity.search import Trial, bounds_of, next_rooms
 from zzol_relay.loadtest.capacity.step import Step
 from zzol_relay.loadtest.plan import LoadPlan
+from zzol_relay.loadtest.thresholds import rounded
 
 
 @dataclasses.dataclass(slots=True)
@@ -70,7 +71,11 @@ class Capacity:
             beginning = "Interrupted before a step had passed" if self.interrupted else "Failed: no step passed"
             return f"{beginning}; {self._upper_end()}"
         at_least = "at least " if self.is_lower_bound else ""
-        return f"Holds {at_least}{size_of(best.result.plan)} at {self.conditions}; {self._upper_end()}"
+        headline = f"Holds {at_least}{size_of(best.result.plan)} at {self.conditions}; {self._upper_end()}"
+        # A game that sheds load meets a latency threshold with the requests that it accepts.
+        if percent := best.result.samples.error_percent:
+            headline += f" Errors at {best.players:,} players: {rounded(percent)} %."
+        return headline
 
     @property
     def remarks(self) -> list[str]:

@@ -85,8 +85,8 @@ def _run_step(plan: LoadPlan, run: RunLoad, watcher: Watcher, *, is_first: bool)
     try:
         result = run(plan, step_watcher)
     except (JoinError, UnreachableError) as error:
-        # Until somebody has joined, the cause is a wrong address or file, and not the load.
-        if is_first and not step_watcher.has_players:
+        # Until somebody has joined, the cause is not this step's load, but a wrong address or a target that is down.
+        if not step_watcher.has_players:
             raise
         result = Result(plan, where="", join_failure=str(error))
     return Step(result, step_watcher.cpu)

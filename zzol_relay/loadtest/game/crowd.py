@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from zzol_relay.base.batches import batched
 from zzol_relay.loadtest.crowd import LONGEST_WAIT, Crowd, Entered, Verdict, run_process
-from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.check import Checked, run_check
 from zzol_relay.loadtest.game.connection import Connection
 from zzol_relay.loadtest.game.judge import Findings, Judge
@@ -201,7 +201,13 @@ class _GameCrowd(Crowd[Compare]):
             await room.play(end, self._may_finish)
 
     async def _join_under_load(self, room: Room) -> None:
-        await room.join()
+        try:
+            await room.join()
+        except (JoinError, UnreachableError):
+            raise
+        except PlanError as error:
+            # A bug of the user's file must not count as the game's limit.
+            raise ScriptError(str(error)) from None
         connections = [device.connection for device in room.devices if device.connection]
         self._pipe.send(ChannelsJoined({name for each in connections for name in each.begin_load()}))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import inspect
@@ -46,6 +47,8 @@ class Device:
     is_joining: bool = False
     counted_errors: list[BaseException] = dataclasses.field(default_factory=list)
     """The errors of the inputs of this turn. One that also ends the turn must not count twice."""
+    cancelled_inputs: int = 0
+    """The inputs of this turn that were cancelled before their answer, as by ``asyncio.timeout`` in the user's file."""
 
     async def close(self) -> None:
         if self.connection:
@@ -229,6 +232,9 @@ class Player:
         except ConnectionError as error:
             self._count_error(error)
             self._count_input("uncertain", broke=True, is_move=is_move)
+            raise
+        except asyncio.CancelledError:
+            self._device.cancelled_inputs += 1
             raise
         self._count_input("acknowledged", broke=False, is_move=is_move)
         return result

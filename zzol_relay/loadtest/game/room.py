@@ -22,7 +22,7 @@ _POLL = 0.05
 
 
 class ScriptError(Exception):
-    """``play`` has raised an error of its own, or does not end. The message is its traceback."""
+    """Under load, the user's file has raised an error of its own, or does not end. The message is its traceback."""
 
 
 class Room:
@@ -112,6 +112,7 @@ class Room:
         device.last_move_broke = False
         device.has_moved = False
         device.counted_errors.clear()
+        device.cancelled_inputs = 0
         cause = None
         try:
             await self._call("play", self._script.play, player)
@@ -120,9 +121,9 @@ class Room:
             if not isinstance(cause, RefusedError | ConnectionError | TimeoutError):
                 raise ScriptError(self._script.traceback(error)) from None
             self._meter.note_error(f"{self._script.place(cause)}: {str(cause) or type(cause).__name__}")
-            self._meter.counts["errors"] += is_error(cause) and cause not in device.counted_errors
         finally:
             del self._turn_began[player.seat]
+        self._count_errors(device, cause)
         # In a game of turns, most players only see that it is not theirs. That must not outweigh the moves that break.
         is_idle = cause is None and not device.was_used
         if is_idle:
@@ -144,6 +145,14 @@ class Room:
         self._turns[turn] += 1
         if cause is None and device.has_moved and not turn.broken:
             self.last_success = max(self.last_success or 0.0, began - load_began)
+
+    def _count_errors(self, device: Device, cause: BaseException | None) -> None:
+        """Count the errors of a turn that its inputs have not counted. ``cause`` has ended the turn."""
+        # After any other error, it was a TaskGroup that cancelled the remaining inputs.
+        timeouts = device.cancelled_inputs if cause is None or isinstance(cause, TimeoutError) else 0
+        is_new_error = cause is not None and is_error(cause) and cause not in device.counted_errors
+        self._meter.counts["timed out"] += timeouts
+        self._meter.counts["errors"] += max(timeouts, is_new_error)
 
     async def _call(self, name: str, function: Callable[[Player], Awaitable[object]], player: Player) -> None:
         """Run a function of the file as a step, with a time limit."""
