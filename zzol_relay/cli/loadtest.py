@@ -71,7 +71,7 @@ def loadtest(
     transactions: Annotated[
         float | None, Option(min=0, help="Transactions a second that record an event. Default: 20 with a database.")
     ] = None,
-    seconds: Annotated[float, Option(min=1, help="How long the load lasts.")] = 20.0,
+    seconds: Annotated[float, Option(min=1, help="How long the load lasts. A step of a search: 10.")] = 20.0,
     patience: Annotated[float, Option(min=1, help="Seconds to wait for a join, and for missing events.")] = 10.0,
     protobuf: Annotated[bool, Option("--protobuf", help="Speak Protobuf instead of JSON.")] = False,
     processes: Annotated[int, Option(min=1, help="Processes for the players.")] = 1,

@@ -164,7 +164,7 @@ class Result:
         length = f"{round(self.seconds, 1):g} s"
         if not plan.measured_from:
             return length
-        return f"{length}, with {plan.measured_from} s of {'ramp-up' if plan.ramp_up else 'warm-up'}"
+        return f"{length}, including {plan.measured_from} s of {'ramp-up' if plan.ramp_up else 'warm-up'}"
 
     @property
     def load_name(self) -> str:
@@ -239,6 +239,8 @@ class Result:
             headline = f"Failed: missed {', '.join(missed)}. Delivery passed{headline.removeprefix('Passed')}"
         elif missed:
             headline = f"{headline.removesuffix('.')}. It also missed {', '.join(missed)}."
+        if self.passed and (late := self.total.counts["late rooms"]):
+            headline = f"{headline} But {late:,} rooms joined only after the ramp-up."
         if percent := self.total.error_percent:
             counts = f"{self.total.counts['errors']:,} in {self.total.requests:,} requests"
             headline = f"{headline.removesuffix('.')}. Errors: {rounded(percent)} % ({counts})."

@@ -136,6 +136,8 @@ def parse_threshold(text: str) -> Threshold:
 def _parse(text: str) -> Threshold:
     if text.count("<") + text.count("≤") > 1:
         raise ValueError("give each limit its own --threshold")
+    if ">" in text and "<" not in text:
+        raise ValueError("a threshold says what must hold, so write it with '<', as in 'p95<100ms'")
     parts = _THRESHOLD.fullmatch(text)
     if parts is None:
         raise ValueError(_EXAMPLES)
@@ -148,7 +150,7 @@ def _parse(text: str) -> Threshold:
         return Threshold(_percent(limit, unit), inclusive)
     latency = _LATENCY.fullmatch(parts["subject"])
     if latency is None:
-        raise ValueError(_EXAMPLES)
+        raise ValueError("you can limit errors, a percentile such as p95, median or max, as in 'answer.p99<250ms'")
     if unit not in _MS_PER_UNIT:
         raise ValueError("give the limit in ms or s, as in 'p95<100ms'")
     return Threshold(limit * _MS_PER_UNIT[unit], inclusive, _percentile(latency), latency["row"] or "")

@@ -29,7 +29,8 @@ def print_capacity(capacity: Capacity, *, stderr: bool) -> None:
         console.print("\n" + "".join(name.rjust(_COLUMN_WIDTH) for name in _COLUMNS), style="bold")
     for step in _by_size(capacity):
         cells = "".join(cell.rjust(_COLUMN_WIDTH) for cell in _cells(step))
-        console.print(f"{cells}  {'failed' if step.failure else 'passed'}")
+        out_of_cpu = f", out of CPU: {', '.join(step.out_of_cpu)}" if step.out_of_cpu else ""
+        console.print(f"{cells}  {'failed' if step.failure else 'passed'}{out_of_cpu}")
     print_remarks(console, capacity.remarks, capacity.not_judged)
     console.print(f"\n{capacity.headline}", style="bold green" if capacity.passed else "bold red")
 

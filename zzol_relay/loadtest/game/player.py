@@ -186,7 +186,10 @@ class Player:
         except Exception:
             shared.meter.counts[f"failed {key}"] += 1
             raise
-        shared.meter.took[key].add(time.monotonic() - began)
+        seconds = time.monotonic() - began
+        shared.meter.took[key].add(seconds)
+        if name == "play" and self._device.was_used:
+            shared.meter.took[ACTIVE_TURN].add(seconds)
 
     def _show(self, data: Any) -> None:
         if self._watcher is None:

@@ -180,6 +180,12 @@ class GameResult(Result):
     def _on_inputs(self) -> list[str]:
         counts = self.total.counts
         remarks = []
+        idle_turns = self.figures(f"{STEP}play")["count"] - self.figures(ACTIVE_TURN)["count"]
+        if idle_turns and any(each.row == "play" for each in self.evaluations):
+            remarks.append(
+                f"Thresholds leave out the {idle_turns:,} turns in which a player did nothing; the row play has them."
+                " To limit a single step, name it, as in 'STEP.p95<100ms'."
+            )
         if self.verdict["lost_by_all"]:
             remarks.append(
                 "Some lost events reached no player, although others of their type did. If your render hides them,"

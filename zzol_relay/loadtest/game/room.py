@@ -13,7 +13,7 @@ from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.crowd import LONGEST_WAIT
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.browser import Browser
-from zzol_relay.loadtest.game.player import ACTIVE_TURN, Device, Player
+from zzol_relay.loadtest.game.player import Device, Player
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError, is_error
 from zzol_relay.loadtest.plan import LoadPlan
@@ -128,8 +128,6 @@ class Room:
         is_idle = cause is None and not device.was_used
         if is_idle:
             return
-        if cause is None:
-            self._meter.took[ACTIVE_TURN].add(time.monotonic() - began)
         # A file that catches the game's refusals also catches its internal errors.
         has_caught_a_break = cause is None and (device.last_input_broke or device.last_move_broke)
         has_raised_a_break = isinstance(cause, ServerError | ConnectionError | TimeoutError)
