@@ -8,7 +8,7 @@ import pytest
 from tests.support.consumers import add_entry, group_is_done
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
-from zzol_relay.base.log import Message
+from zzol_relay.base.log import Message, get_logger
 from zzol_relay.base.reporting.repeated_tracebacks import RepeatedTracebacks
 from zzol_relay.cli.logs import JsonFormatter, TextFormatter
 
@@ -55,3 +55,30 @@ def test_a_traceback_is_printed_again_after_a_minute_and_memory_is_bounded():
     assert [is_printed(), is_printed()] == [True, False]
     assert all(is_printed(str(number)) for number in range(2000))
     assert len(repeats._printed_at) <= 1000
+
+
+def test_a_formatter_that_redacts_exceptions_also_gets_the_repeats(caplog, monkeypatch):
+    class Redacting(logging.Formatter):
+        def formatException(self, exc_info):
+            return super().formatException(exc_info).replace("secret", "***")
+
+    logger = logging.getLogger("redacted")
+    monkeypatch.setattr(logger, "filters", [RepeatedTracebacks(lambda: 0.0)])
+    monkeypatch.setattr(logger, "handlers", [logging.StreamHandler()])
+    logger.handlers[0].setFormatter(Redacting())
+    for _ in range(2):
+        logger.error(Message("failed", {}), exc_info=ValueError("secret"))
+    assert [record.exc_text for record in caplog.records] == ["ValueError: ***"] * 2
+
+
+def test_a_record_factory_may_set_the_same_field(caplog, monkeypatch):
+    def factory(*args, **kwargs):
+        record = logging.LogRecord(*args, **kwargs)
+        record.event_id = "theirs"
+        return record
+
+    monkeypatch.setattr(logging, "_logRecordFactory", factory)
+    get_logger("fields").error("failed", extra={"event_id": "ours", "channel": "room:A"})
+    (record,) = (each for each in caplog.records if each.name == "fields")
+    assert record.getMessage() == "failed event_id=ours channel=room:A"
+    assert (record.event_id, record.channel, record.pathname) == ("theirs", "room:A", __file__)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Mapping
 from typing import Any
 
 
@@ -23,8 +23,21 @@ class Message:
 
 
 class _Logger(logging.LoggerAdapter[logging.Logger]):
-    def process(self, msg: str, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
-        return Message(msg, kwargs.get("extra") or {}), kwargs
+    def log(self, level: int, msg: Any, *args: Any, stacklevel: int = 1, **kwargs: Any) -> None:
+        if not self.isEnabledFor(level):
+            return
+        extra = kwargs.pop("extra", None) or {}
+        message = Message(msg, extra)
+        while True:
+            try:
+                self.logger.log(level, message, *args, extra=extra, stacklevel=stacklevel + 1, **kwargs)
+                return
+            except KeyError as error:
+                # The application's record factory has set this attribute. The message still has our value.
+                taken = [name for name in extra if f"overwrite {name!r}" in str(error)]
+                if not taken:
+                    raise
+                extra = {name: value for name, value in extra.items() if name not in taken}
 
 
 def get_logger(name: str) -> _Logger:
