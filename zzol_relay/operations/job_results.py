@@ -17,7 +17,7 @@ from zzol_relay.base.database.audit import AuditEntry, AuditStore
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, read_outcomes
 
-_BATCHES_PER_REFRESH = 20
+_BATCHES_PER_REFRESH = 10
 _AUDIT_SCAN_LIMIT = 1000
 _MAX_CACHED_IDS = 10
 """A batch caches the ids of an outcome if they are so few. Otherwise a page could need two queries for each id."""
@@ -82,7 +82,7 @@ class JobTracker:
         self._lock = threading.Lock()
 
     def refresh(self, *, everything: bool = False) -> JobResult:
-        """Count the 20 batches with the oldest counts, or ``everything``. Batches with a final result are skipped."""
+        """Count the 10 batches with the oldest counts, or ``everything``. Batches with a final result are skipped."""
         with self._lock:
             has_all_batches = self._find_batches()
             while everything and not has_all_batches:
