@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from typing import Protocol
 
 from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
@@ -20,9 +21,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.app.agreements import Agreements
 from zzol_relay.app.declarations import Declarations
 from zzol_relay.app.shard_counts import ShardCounts
-from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.context import ProcessContext
 from zzol_relay.base.database.connections.errors import log_failure
-from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.deployment.pauses import KnownPauses
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat, Standing
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
@@ -33,8 +33,6 @@ from zzol_relay.base.part import Part
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.reporting.masking import mask_value
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.telemetry import Observer
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.failover.own_databases import OwnDatabases
@@ -46,50 +44,56 @@ from zzol_relay.recovery.moves.current_redis import CurrentRedis
 _log = get_logger("zzol_relay")
 
 
-class DeploymentView(Part):
-    """Refreshes its parts in the right order, and tells ``publisher`` which epochs it may use.
+class DeploymentListener(Protocol):
+    """What the process does when its deployment changes."""
 
-    ``on_change`` is called when a stream's number of shards or the database is new, and after each reading while a
-    number changes.
-    ``on_standing`` is called when this process's Redis has become the current one, or is not any more. ``beat``
-    writes the heartbeat.
-    """
+    def on_resume(self) -> None:
+        """A pause has ended."""
+
+    def on_deployment_change(self) -> None:
+        """A stream's number of shards or the database is new. Also called after each refresh during a reshard."""
+
+    def on_redis_role(self, standing: Standing) -> None:
+        """This process's Redis has become the current one, or is no longer."""
+
+    def before_redis_move(self) -> None:
+        """Write the heartbeat: this process is about to make its Redis the current one."""
+
+
+class DeploymentView(Part):
+    """Refreshes its parts in the right order, and tells ``publisher`` which epochs it may use."""
 
     def __init__(
-        self,
-        database: Database,
-        redis: Servers,
-        settings: Settings,
-        layouts: KnownLayouts,
-        observe: Observer,
-        *,
-        process_id: bytes,
-        process_name: str,
-        is_worker: bool,
-        beat: Callable[[], None],
-        on_resume: Callable[[], None],
-        on_change: Callable[[], None],
-        on_standing: Callable[[Standing], None],
+        self, context: ProcessContext, redis: Servers, listener: DeploymentListener, *, process_name: str
     ) -> None:
-        self._on_change = on_change
+        database = context.database
+        settings = context.settings
+        layouts = context.streams
+        process_id = context.process_id
+        self._on_change = listener.on_deployment_change
         self._pause_store = PauseStore(database)
         self._layout_store = LayoutStore(database)
         self._settings = settings
         self._layouts = layouts
         self._setback_shards = SetbackShards(redis, settings.sequence_ttl)
         self._reading = threading.Lock()
-        self.pauses = KnownPauses(on_resume)
-        self.shards = ShardCounts(redis, settings, layouts, on_change)
+        self.pauses = KnownPauses(listener.on_resume)
+        self.shards = ShardCounts(redis, settings, layouts, self._on_change)
         self.declarations = Declarations(database, redis, settings, layouts, self.shards)
         self.databases = OwnDatabases(database, redis, settings, process_id.hex(), self._follow_database)
         self.current_redis = CurrentRedis(
-            database, redis, settings, is_worker=is_worker, beat=beat, on_change=on_standing
+            database,
+            redis,
+            settings,
+            is_worker=context.is_worker,
+            beat=listener.before_redis_move,
+            on_change=listener.on_redis_role,
         )
         self.agreements = Agreements(
             database, redis, settings, layouts, process_id=process_id, process_name=process_name
         )
         self.publisher = OutboxPublisher(
-            settings, layouts.values(), observe, self._catch_up, agreement=lambda: database.agreement
+            settings, layouts.values(), context.observe, self._catch_up, agreement=lambda: database.agreement
         )
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
@@ -126,6 +130,9 @@ class DeploymentView(Part):
         self._use(epochs, state.timeline.value)
         if self.pauses.resharding():
             self._on_change()
+
+    def refresh_settings(self) -> None:
+        self.agreements.read()
 
     def identify_redis(self, *, always: bool = False) -> None:
         """Find out whether this Redis is the current one, unless that is known. Raises the database's errors."""

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -17,20 +17,19 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.base.background.liveness import LivenessTracker
 from zzol_relay.base.background.tasks import wait_for_event
-from zzol_relay.base.database.connections.connection import Database, connector
+from zzol_relay.base.context import ProcessContext
+from zzol_relay.base.database.connections.connection import connector
 from zzol_relay.base.database.connections.limits import limit_handlers
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.url import backend_of
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
-from zzol_relay.base.deployment.pauses import KnownPauses
 from zzol_relay.base.deployment.sql.heartbeat import DeclaredConsumer, Failing, Heartbeat, HeldChannels
 from zzol_relay.base.errors import START_ONCE_IN_TESTS, ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.reporting.histogram import Histogram
-from zzol_relay.base.settings import Settings, Stream
-from zzol_relay.base.telemetry import ConsumerBehind, Observer
+from zzol_relay.base.telemetry import ConsumerBehind
 from zzol_relay.consumers.activity import ActivityWindow
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.bookmark import Bookmark
@@ -51,7 +50,7 @@ from zzol_relay.consumers.sql.inbox import Inbox
 from zzol_relay.consumers.undone import UndoneCheck
 from zzol_relay.consumers.watch import SpanOf, nested
 from zzol_relay.consumers.webhooks.execution import WebhookExecution
-from zzol_relay.recovery.failover.timeline import Identity
+from zzol_relay.recovery.recovery import ServerIdentities
 from zzol_relay.tracing import handler_span
 
 _log = get_logger("zzol_relay.consumer")
@@ -65,33 +64,26 @@ class Consumers(Part):
     """The consumers of one relay. They run on the application's event loop, or on their own if it has none.
 
     ``streams`` has the present number of each stream's shards. When it changes, the stream's consumers start again.
-    ``used`` has the databases that this process has reached. ``share`` is that of the engine's pool.
+    ``share`` is that of the engine's pool.
     """
 
     def __init__(
         self,
+        context: ProcessContext,
+        deployment: ServerIdentities,
+        *,
         engine: Engine | AsyncEngine | str,
-        database: Database,
-        settings: Settings,
-        observe: Observer,
         liveness: LivenessTracker,
-        pauses: KnownPauses,
-        streams: Mapping[str, Stream],
-        used: Callable[[], Collection[Identity]],
-        redis_id: Callable[[], str],
-        refresh_deployment: Callable[[], None],
         share: PoolShare,
     ) -> None:
         self._engine = engine
-        self._database = database
-        self._settings = settings
-        self._observe = observe
+        self._database = context.database
+        self._settings = context.settings
+        self._observe = context.observe
+        self._streams = context.streams
         self._liveness = liveness
-        self._pauses = pauses
-        self._refresh_deployment = refresh_deployment
-        self._streams = streams
-        self._used = used
-        self._redis_id = redis_id
+        self._deployment = deployment
+        self._pauses = deployment.pauses
         self._share = share
         self._isolation = CrashIsolation()
         self._following: list[asyncio.Task[None]] = []
@@ -289,6 +281,9 @@ class Consumers(Part):
         self._timers[consumer.name] = timer
         self._activity[consumer.name] = ActivityWindow(timer.durations, self._observe, time.monotonic())
 
+    def _redis_id(self) -> str:
+        return self._deployment.current_redis.id
+
     def _shards(self, consumer: Consumer) -> int:
         return self._streams[consumer.stream.name].shards
 
@@ -325,7 +320,7 @@ class Consumers(Part):
             failures=failures,
             replay_tries=UnfinishedTries(groups[0]),
             repaired=RepairedEntries(as_declared, store, memory),
-            undone=UndoneCheck(saved, bookmarks, self._used, self._redis_id, memory),
+            undone=UndoneCheck(saved, bookmarks, self._deployment.databases.all, self._redis_id, memory),
         )
         observe = self._activity[consumer.name].observe
         execution: Execution
@@ -362,7 +357,7 @@ class Consumers(Part):
             failures=failures,
             store=store,
             pauses=self._pauses,
-            refresh_deployment=self._refresh_deployment,
+            refresh_deployment=self._deployment.refresh,
             settings=settings,
             observe=observe,
         )

@@ -22,13 +22,12 @@ from typing import Literal, TypeVar
 from sqlalchemy.util.concurrency import in_greenlet
 
 from zzol_relay.base.background.loops import LoopHealth
+from zzol_relay.base.context import ProcessContext
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.telemetry import DeferReason, Deferred, Observer
+from zzol_relay.base.telemetry import DeferReason, Deferred
 from zzol_relay.outbox import waiters
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery
@@ -79,35 +78,32 @@ class _Waiting:
 
 
 class AfterCommit:
-    """``publish`` is for the threads that commit. ``token`` identifies this process as the owner of its rows."""
+    """``publish`` is for the threads that commit. The process id marks this process as the owner of its rows."""
 
     def __init__(
         self,
+        context: ProcessContext,
         *,
         delivery: Delivery,
-        token: bytes,
         claims: ClaimStore,
         publisher: OutboxPublisher,
         circuit: CircuitBreaker,
         holds: Holds,
-        layouts: KnownLayouts,
-        settings: Settings,
-        observe: Observer,
         wake_poller: Callable[[], None],
     ) -> None:
         self._delivery = delivery
-        self._token = token
+        self._token = context.process_id
         self._claims = claims
         self._publisher = publisher
         self._circuit = circuit
         self._holds = holds
-        self._layouts = layouts
-        self._settings = settings
-        self._observe = observe
+        self._layouts = context.streams
+        self._settings = context.settings
+        self._observe = context.observe
         self._wake_poller = wake_poller
         self._queue: queue.SimpleQueue[_Waiting | None] = queue.SimpleQueue()
         self._unmarked: queue.SimpleQueue[SentRow | None] = queue.SimpleQueue()
-        self.mark_pace = MarkPace(layouts.is_durable, settings.poller_delay)
+        self.mark_pace = MarkPace(context.streams.is_durable, context.settings.poller_delay)
         self._repeats: list[_Waiting] = []
         self._sending_since: dict[int, float] = {}
         self._needs_connection = True

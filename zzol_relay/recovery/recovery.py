@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from zzol_relay.base.background.jobs import Job
-from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.context import DeploymentCache, JobControl, ProcessContext
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.telemetry import LoopSucceeded, Observer
+from zzol_relay.base.telemetry import LoopSucceeded
 from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.outbox import Outbox
@@ -44,40 +44,40 @@ from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.recovery.moves.current_redis import CurrentRedis
 
 
-class Recovery(Part, Safeguards):
-    """Makes the parts of recovery for one process, and decides when each of them runs.
+class ServerIdentities(DeploymentCache, Protocol):
+    """A deployment cache that also knows which database and Redis servers this process uses."""
 
-    ``refresh_deployment`` reads the pauses, the numbers of shards and the state of the database again.
-    """
+    databases: OwnDatabases
+    current_redis: CurrentRedis
+
+
+class Recovery(Part, Safeguards):
+    """Makes the parts of recovery for one process, and decides when each of them runs."""
 
     def __init__(
         self,
-        outbox: Outbox,
-        database: Database,
-        redis: Servers,
-        settings: Settings,
-        observe: Observer,
+        context: ProcessContext,
+        deployment: ServerIdentities,
+        jobs: JobControl,
         *,
+        outbox: Outbox,
+        redis: Servers,
         publisher: OutboxPublisher,
-        databases: OwnDatabases,
-        current_redis: CurrentRedis,
-        refresh_deployment: Callable[[], None],
         bookmarks: Bookmarks,
-        process_id: bytes,
-        wake_job: Callable[[str], None],
-        is_running: Callable[[], bool],
     ) -> None:
+        database = context.database
+        process_id = context.process_id
+        databases = deployment.databases
+        settings = self._settings = context.settings
+        current_redis = self._current_redis = deployment.current_redis
         self._outbox = outbox
-        self._settings = settings
         self._publisher = publisher
-        self._current_redis = current_redis
-        self._refresh_deployment = refresh_deployment
-        self._observe = observe
-        self._wake_job = wake_job
-        self._is_running = is_running
+        self._deployment = deployment
+        self._observe = context.observe
+        self._jobs = jobs
         verifier = Verifier(redis)
         self._gaps = Gaps(database=database, verifier=verifier, settings=settings, on_missing=self._suspect)
-        refusals = self._refusals = Refusals(on_new=lambda: wake_job("loss-check"))
+        refusals = self._refusals = Refusals(on_new=lambda: jobs.wake_job("loss-check"))
         prefixes = self._prefixes = OtherPrefixes(redis, settings.key_prefix, lambda: databases.used)
 
         # Notices what Redis has lost, and gives it to the poller again.
@@ -158,7 +158,7 @@ class Recovery(Part, Safeguards):
     # What the outbox asks
 
     def began_polling(self) -> None:
-        self._wake_job("loss-check")
+        self._jobs.wake_job("loss-check")
 
     def before_sending(self, events: Sequence[OutgoingEvent]) -> Mapping[int, str]:
         foreign = set(filter(self._prefixes.has_living_owner, {row.stream_key for row in events}))
@@ -186,7 +186,7 @@ class Recovery(Part, Safeguards):
         def may_continue() -> bool:
             # A long search does not hang.
             self._observe(LoopSucceeded("loss-check", 0.0))
-            return self._is_running() and self._outbox.poller_lease.held and not self._outbox.circuit.is_open
+            return self._jobs.is_running() and self._outbox.poller_lease.held and not self._outbox.circuit.is_open
 
         if not self._outbox.poller_lease.held:
             self.detector.stand_by()
@@ -196,10 +196,10 @@ class Recovery(Part, Safeguards):
 
     def _suspect(self, row: PublishedEntry) -> None:
         self.loss_check.suspect(row)
-        self._wake_job("loss-check")
+        self._jobs.wake_job("loss-check")
 
     def _after_setback(self) -> None:
-        self._refresh_deployment()
+        self._deployment.refresh()
         self._follow_epochs()
         self._outbox.resume()
 
