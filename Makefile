@@ -30,10 +30,12 @@ OLDEST_READY := $(OLDEST_VENV)/.ready-oldest
 OLDEST_PY := $(OLDEST_VENV)/bin/python
 OLDEST_UV := UV_PYTHON=$(OLDEST_PY) $(OLDEST_VENV)/bin/uv --quiet
 
-# tests/support/selection.py divides the tests into two parts, orders the files, and chooses the number of processes.
+# tests/support/selection.py divides the tests into tiers, orders the files, and chooses the number of processes.
 TEST_PROCESSES ?= auto
 PYTEST := -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST_OPTIONS = --durations=10 --durations-by-file=20 $(if $(DISTURB),--disturb $(DISTURB)) $(PYTEST_ARGS)
+# Their tests run many programs, so they get a run of their own, with fewer processes.
+FILE_TIERS := browsers docs integration load upgrades
 # The rules of the library, which need no server, and one file for each main path of an event.
 QUICK_TESTS := tests/base/events tests/base/background $(patsubst %,tests/%.py, \
 	base/test_batches base/test_error_report base/test_pauses base/test_retry_policy base/test_settings \
@@ -85,7 +87,7 @@ quick: lint ## Lint, and run the tests that matter most, in about a minute; PYTE
 test: $(PY) ## Run the main tests of each feature on MariaDB and Redis, and play the game; DISTURB=seed imitates a bad machine
 	@$(MAKE) --no-print-directory --jobs 2 $(TEST_READY) basic-servers
 	@loadtest/harness/prepare.sh basic
-	$(PY) $(PYTEST) --part 1 $(PYTEST_OPTIONS)
+	$(PY) $(PYTEST) --tier core $(PYTEST_OPTIONS)
 
 .PHONY: test-all
 test-all: test ## Run make test, and then make test-rest
@@ -98,9 +100,15 @@ test-rest: $(PY) ## Run make check, and all tests that make test leaves out; PYT
 	@loadtest/harness/prepare.sh
 	@mkdir -p build
 	@$(CHECK_WHEN_IDLE) >build/check.log 2>&1 & checks=$$!; failed=0; \
-		$(PY) $(PYTEST) --part 2 $(PYTEST_OPTIONS) || failed=$$?; \
+		$(PY) $(PYTEST) --tier extended $(PYTEST_OPTIONS) || failed=$$?; \
+		$(PY) $(PYTEST) $(FILE_TIERS:%=--tier %) $(PYTEST_OPTIONS) || failed=$$?; \
 		wait $$checks || { cat build/check.log; failed=1; }; \
 		exit $$failed
+
+.PHONY: test-tier
+test-tier: $(DEV_READY) ## Run one tier of make test-rest: TIER=extended, browsers, docs, integration, load or upgrades
+	@loadtest/harness/prepare.sh
+	$(PY) $(PYTEST) --tier '$(TIER)' $(PYTEST_OPTIONS)
 
 .PHONY: basic-servers servers
 basic-servers servers:

@@ -17,6 +17,8 @@ from zzol_relay import Stream
 from zzol_relay.base import telemetry as t
 from zzol_relay.base.errors import BrokerError
 
+pytestmark = pytest.mark.docs
+
 DASHBOARD = json.loads((ROOT / "docs" / "grafana.json").read_text())
 
 

@@ -16,6 +16,8 @@ from zzol_relay import Stream
 from zzol_relay.core.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 
+pytestmark = pytest.mark.docs
+
 CRASHING_WORKER = """
     import os
     from zzol_relay import Relay

@@ -3,6 +3,8 @@
 import threading
 import time
 
+import pytest
+
 from tests.support.hub import add, serving
 from tests.support.outbox import KEY, column, let_time_pass, record
 from tests.support.overload import ROOMY, flooded
@@ -17,6 +19,8 @@ from zzol_relay.core.telemetry import (
     EntriesMissed,
     HubDelivered,
 )
+
+pytestmark = pytest.mark.docs
 
 CONSUMED = [Stream(name="room", groups=True)]
 

@@ -3,11 +3,15 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.outbox import record
 from tests.support.prometheus import RULES
 from tests.support.runbooks import RUNBOOKS
 from tests.support.waiting import until
 from zzol_relay import Stream
+
+pytestmark = pytest.mark.docs
 
 
 def test_each_alert_has_a_scenario():

@@ -62,6 +62,7 @@ def publish_for_a_while(relay):
         relay.publish_sync("room:A", "tapped")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stream", [Stream(name="room", groups=True), Stream(name="room", retention=0)])
 def test_a_script_does_not_make_the_application_trim(start, engine, redis_client, stream):
     add_old_entries(redis_client)
@@ -75,6 +76,7 @@ def test_a_script_does_not_make_the_application_trim(start, engine, redis_client
     assert column(engine, "SELECT has_groups OR retention_ms = 0 FROM zzol_relay_stream") == [1]
 
 
+@pytest.mark.extended
 def test_direct_events_of_a_relay_without_a_database_follow_the_deployment(start, make_relay, redis_client):
     add_old_entries(redis_client)
     app = start(Stream(name="room", retention=0))
@@ -88,6 +90,7 @@ def test_direct_events_of_a_relay_without_a_database_follow_the_deployment(start
     assert redis_client.xrange(KEY, max=f"{OLD_ENTRIES}-0") == []
 
 
+@pytest.mark.extended
 def test_a_program_with_a_wrong_database_trims_nothing_while_the_deployment_is_away(
     start, make_relay, redis_client, tmp_path
 ):
@@ -103,6 +106,7 @@ def test_a_program_with_a_wrong_database_trims_nothing_while_the_deployment_is_a
     assert redis_client.xlen(KEY) == OLD_ENTRIES + 110
 
 
+@pytest.mark.extended
 def test_numbers_may_be_subclasses_of_float(engine, redis_server, stored, request):
     class FromYaml(float):
         pass
@@ -117,6 +121,7 @@ def test_numbers_may_be_subclasses_of_float(engine, redis_server, stored, reques
     assert stored() == {"retention": 2 * DAY, "streams.room.retention": 60, "streams.room.groups": False}
 
 
+@pytest.mark.extended
 def test_a_group_holds_entries_until_it_has_handled_them_or_is_removed(start, engine, redis_client):
     add_old_entries(redis_client)
     redis_client.xgroup_create(KEY, "mail", "0")
@@ -130,6 +135,7 @@ def test_a_group_holds_entries_until_it_has_handled_them_or_is_removed(start, en
     wait_until(lambda: trimmed_after(redis_client) == "600000")
 
 
+@pytest.mark.extended
 def test_a_relay_without_a_database_trims_behind_a_group(make_relay, redis_client):
     add_old_entries(redis_client)
     redis_client.xgroup_create(KEY, "mail", "150-0")
@@ -138,6 +144,7 @@ def test_a_relay_without_a_database_trims_behind_a_group(make_relay, redis_clien
     assert redis_client.xrange(KEY, count=1)[0][0] == "101-0"
 
 
+@pytest.mark.extended
 def test_a_user_without_consumers_need_not_see_groups(start, redis_client, redis_server):
     redis_client.execute_command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-xinfo|groups")
     url = redis_server.url.replace("//", "//app:secret@")
@@ -147,6 +154,7 @@ def test_a_user_without_consumers_need_not_see_groups(start, redis_client, redis
     assert redis_client.xlen(KEY) == 110
 
 
+@pytest.mark.extended
 def test_a_plain_worker_does_not_undo_a_raise(start, stored, worker, engine, redis_client):
     app = start(Stream(name="room", retention=60))
     pass_ten_minutes(engine)
@@ -159,6 +167,7 @@ def test_a_plain_worker_does_not_undo_a_raise(start, stored, worker, engine, red
     assert column(engine, "SELECT retention_ms FROM zzol_relay_stream") == [3600000]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("retention", "while_it_runs"), [(5, "5000"), (0, "0")])
 def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, retention, while_it_runs):
     app = start(Stream(name="room", retention="1h"))
@@ -178,6 +187,7 @@ def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, ret
     assert stored() == {"streams.room.retention": 3600, "streams.room.groups": False}
 
 
+@pytest.mark.extended
 def test_a_late_write_of_a_slow_process_does_not_bring_an_expired_retention_back(start, engine, redis_client):
     start(Stream(name="room", retention=0), heartbeat_interval=60).stop()
     app = process_of(start(PLAIN, heartbeat_interval=60)).deployment.agreements
@@ -202,6 +212,7 @@ def test_a_retention_is_raised_lowered_and_left_out(start, stored, engine, redis
         app.stop()
 
 
+@pytest.mark.extended
 def test_a_plain_worker_blocks_as_the_application_says(start, worker, producer, engine, redis_client):
     worker.run_once()
     start(PLAIN, on_dead_letter="block", worker=False, mode="polling")
@@ -213,6 +224,7 @@ def test_a_plain_worker_blocks_as_the_application_says(start, worker, producer, 
     assert [fields.get("replay") for _, fields in redis_client.xrange(KEY)] == [None] * 3
 
 
+@pytest.mark.extended
 def test_a_worker_asks_again_when_it_has_made_a_dead_letter(start, producer, engine, redis_client):
     worker = start(name="worker", heartbeat_interval=60, max_attempts=1)
     start(PLAIN, on_dead_letter="block", worker=False, mode="polling")
@@ -224,6 +236,7 @@ def test_a_worker_asks_again_when_it_has_made_a_dead_letter(start, producer, eng
     assert values(redis_client) == []
 
 
+@pytest.mark.extended
 def test_the_cleanup_keeps_what_the_application_keeps(start, stored, make_worker, engine, database_url, caplog):
     app = start(PLAIN, retention="30d", worker=False)
     add_published(engine, "room", 3, hours=48)
@@ -240,6 +253,7 @@ def test_the_cleanup_keeps_what_the_application_keeps(start, stored, make_worker
     assert "wants to keep" in caplog.text
 
 
+@pytest.mark.extended
 def test_values_that_a_failover_has_lost_come_back(start, stored, engine, redis_client):
     start(Stream(name="room", retention="1h"), audit_retention="200d")
     pass_ten_minutes(engine)
@@ -252,6 +266,7 @@ def test_values_that_a_failover_has_lost_come_back(start, stored, engine, redis_
     assert column(engine, "SELECT retention_ms FROM zzol_relay_stream") == [3600000]
 
 
+@pytest.mark.extended
 def test_after_an_outage_a_process_that_looks_silent_still_counts(make_relay, engine, redis_client):
     app = make_relay(engine, [Stream(name="room", retention=0)], start=False)
     app.beat()
@@ -265,6 +280,7 @@ def test_after_an_outage_a_process_that_looks_silent_still_counts(make_relay, en
     assert trimmed_after(redis_client) == "600000", "a new process takes it for dead"
 
 
+@pytest.mark.extended
 def test_a_process_is_judged_by_its_own_interval(make_relay, engine, database):
     make_relay(engine, start=False, heartbeat_interval=60).beat()
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 2 MINUTE")

@@ -32,6 +32,7 @@ class Counting(ThreadPoolExecutor):
         return super().submit(*arguments, **keywords)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_a_silent_database_takes_no_thread_of_the_application(
     relay_tables, engine, make_engine, make_shop, redis_server, redis_client
@@ -59,6 +60,7 @@ async def test_a_silent_database_takes_no_thread_of_the_application(
     assert executor.calls == 0
 
 
+@pytest.mark.extended
 def test_no_module_uses_the_default_executor():
     uses = re.compile(r"asyncio\.to_thread\(|run_in_executor\(\s*None")
     # The helpers for tests run in no application.
@@ -66,6 +68,7 @@ def test_no_module_uses_the_default_executor():
     assert [file.name for file in files if uses.search(file.read_text())] == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("has_hub", [False, True])
 def test_without_snapshots_a_slow_handler_leaves_a_connection_to_another_consumer(
@@ -91,6 +94,7 @@ def test_without_snapshots_a_slow_handler_leaves_a_connection_to_another_consume
             go_on.set()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(("driver", "sign"), [("pymysql", "hub"), ("asyncmy", "hub"), ("pymysql", "first snapshot")])
 async def test_hanging_handlers_leave_a_connection_to_snapshots_and_one_to_the_application(
@@ -145,6 +149,7 @@ async def test_hanging_handlers_leave_a_connection_to_snapshots_and_one_to_the_a
         await own.dispose()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_connection_that_the_server_has_closed_is_replaced_under_uvloop(relay_tables, engine, make_shop):
     own = create_async_engine(engine.url.set(drivername="mysql+asyncmy"), pool_pre_ping=True)
@@ -173,6 +178,7 @@ def test_a_connection_that_the_server_has_closed_is_replaced_under_uvloop(relay_
     assert first != second
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("borrower", ["consumer", "snapshot"])
@@ -193,6 +199,7 @@ def test_a_connection_returns_with_the_autocommit_of_its_driver(
     assert effects.of("B") == ([1] if autocommit else [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("driver", ["pymysql", "asyncmy"])
 async def test_a_handler_may_take_a_snapshot(driver, relay_tables, engine, make_engine, make_shop, redis_client):
@@ -218,6 +225,7 @@ async def test_a_handler_may_take_a_snapshot(driver, relay_tables, engine, make_
     assert seen == ["state"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_snapshots_wait_for_their_turn_on_one_event_loop_after_another(relay_tables, engine, make_shop):
     own = create_async_engine(engine.url.set(drivername="mysql+asyncmy"), pool_size=2, max_overflow=0)
@@ -232,6 +240,7 @@ def test_snapshots_wait_for_their_turn_on_one_event_loop_after_another(relay_tab
     assert asyncio.run(take_two()) == asyncio.run(take_two()) == [1, 1]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("listens_to", ["checkout", "reset", "checkin"])
 def test_the_first_snapshot_breaks_no_listener_that_is_running(
@@ -261,6 +270,7 @@ def test_the_first_snapshot_breaks_no_listener_that_is_running(
     assert (own.pool.checkedout(), broken) == (0, [])
 
 
+@pytest.mark.extended
 async def test_cancelled_calls_take_no_further_threads_and_leave_the_queue():
     threads = OwnThreads("test", 2)
     go_on = threading.Event()

@@ -92,6 +92,7 @@ def test_a_process_that_declares_another_number_follows_and_says_so(make, engine
     assert reported == {(1, 1), (4, 1)}
 
 
+@pytest.mark.extended
 def test_a_stream_without_events_takes_the_number_of_the_next_start(make, engine, redis_client):
     make(8).stop()
     record_in_all(make(8, start=False), engine)
@@ -102,6 +103,7 @@ def test_a_stream_without_events_takes_the_number_of_the_next_start(make, engine
     assert channels(redis_client, 2) == sorted([*each_room(1), "room:0"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("reason", ["running", "direct", "lost", "resharded"])
 def test_other_streams_keep_their_number(reason, make, engine, redis_client):
     first = make(2)
@@ -120,6 +122,7 @@ def test_other_streams_keep_their_number(reason, make, engine, redis_client):
     assert layout(engine) == [2]
 
 
+@pytest.mark.extended
 def test_an_upgrade_keeps_the_number_of_the_processes_that_cannot_follow(make, engine, database):
     InstanceStore(database).beat(b"o" * 16, "old", "0.1", "app", "closed", {"declared": {"streams": {"room": 4}}})
     assert make(1).streams["room"].shards == 4
@@ -127,12 +130,14 @@ def test_an_upgrade_keeps_the_number_of_the_processes_that_cannot_follow(make, e
     assert layout(engine) == [4]
 
 
+@pytest.mark.extended
 def test_an_upgrade_after_a_rollback_keeps_the_number_that_was_declared_meanwhile(make, operator, engine, database):
     operator.publish_sync("room:0", "t")
     InstanceStore(database).beat(b"o" * 16, "old", "0.1", "app", "closed", {"declared": {"streams": {"room": 4}}})
     assert make(4).streams["room"].shards == 4
 
 
+@pytest.mark.extended
 def test_a_worker_moves_waiting_rows_replays_and_scheduled_events(make, operator, engine, redis_client):
     dead = record_in_all(operator, engine)
     make_dead(engine)
@@ -150,6 +155,7 @@ def test_a_worker_moves_waiting_rows_replays_and_scheduled_events(make, operator
         assert redis_client.xrange(key, entry, entry)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", [False, True])
 def test_a_process_that_has_missed_the_change_sends_nothing_to_the_wrong_shard(
     loss, make, operator, engine, redis_client
@@ -169,6 +175,7 @@ def test_a_process_that_has_missed_the_change_sends_nothing_to_the_wrong_shard(
     assert frozen.streams["room"].shards == 4
 
 
+@pytest.mark.extended
 def test_a_transaction_that_stays_open_through_the_change(make, operator, engine, redis_client):
     relay = make()
     with Session(engine) as session, session.begin():
@@ -180,6 +187,7 @@ def test_a_transaction_that_stays_open_through_the_change(make, operator, engine
     assert len(entries_in_order(redis_client, 4)) == 16
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("replay", [False, True])
 def test_a_poller_that_wakes_with_its_batch_after_the_change(replay, make, operator, engine, redis_client):
     events = record_in_all(operator, engine)
@@ -199,6 +207,7 @@ def test_a_poller_that_wakes_with_its_batch_after_the_change(replay, make, opera
     assert channels(redis_client, 4) == each_room(1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", ["not started", "no database", "frozen"])
 @pytest.mark.parametrize("how", ["sync", "async", "as on a cluster"])
 async def test_direct_events_of_a_process_that_does_not_read_the_database(
@@ -219,6 +228,7 @@ async def test_direct_events_of_a_process_that_does_not_read_the_database(
     assert channels(redis_client, 4) == each_room(1)
 
 
+@pytest.mark.extended
 async def test_the_number_changes_while_the_first_direct_event_is_queued(make, operator, no_database, redis_client):
     relay = make(on=no_database, start=False)
     await asyncio.to_thread(operator.reshard, "room", 4)
@@ -237,6 +247,7 @@ async def test_the_number_changes_while_the_first_direct_event_is_queued(make, o
     assert channels(redis_client, 4) == ["room:0"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("paused", [False, True])
 def test_running_processes_note_the_number_again_after_a_loss(paused, make, no_database, redis_client):
     running = make(4)
@@ -249,6 +260,7 @@ def test_running_processes_note_the_number_again_after_a_loss(paused, make, no_d
     wait_until(lambda: redis_client.hget("zzol:{room:0}:shard", "layout") == "4")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["emptied", "older copy"])
 def test_a_process_that_has_lost_the_database_corrects_the_note(loss, make, no_database, redis_client, monkeypatch):
     running, note = make(4), "zzol:{room:0}:shard"
@@ -267,6 +279,7 @@ def test_a_process_that_has_lost_the_database_corrects_the_note(loss, make, no_d
     assert channels(redis_client, 4) == each_room(2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("declared", "is_told"), [(1, True), (4, False)])
 async def test_readers_are_told_if_a_process_has_guessed_the_wrong_number(
     declared, is_told, make, no_database, redis_client
@@ -288,6 +301,7 @@ async def test_readers_are_told_if_a_process_has_guessed_the_wrong_number(
         assert list(json.loads(redis_client.hget(note, "guesses"))) == ["4"] * (not is_told)
 
 
+@pytest.mark.extended
 def test_the_procedures_keep_the_new_number_when_they_are_installed_again(operator, engine, caplog):
     streams = [Stream(name="room")]
     sql_api.install(engine, streams)

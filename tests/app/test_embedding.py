@@ -52,6 +52,7 @@ def class_listeners() -> dict[str, int]:
     return found
 
 
+@pytest.mark.extended
 def test_relays_add_no_listeners_of_their_own(engine, make_relay):
     """The first event adds three to the class ``Session``. They do nothing for sessions that record nothing."""
 
@@ -110,6 +111,7 @@ def test_two_relays_share_a_transaction_and_nothing_else(
     )
 
 
+@pytest.mark.extended
 def test_two_relays_on_the_same_tables(engine, make_relay, redis_client, facts):
     """Two applications in one process, as tests and monoliths have them: instances of their own, events once."""
     one, other = make_relay(engine, STREAMS), make_relay(engine, STREAMS)
@@ -150,6 +152,7 @@ def test_scoped_sessions_of_many_threads(relay, engine, redis_client, monkeypatc
         assert [entry.data for entry in found if entry.subject == f"room:{thread}"] == kept
 
 
+@pytest.mark.extended
 def test_recording_neither_flushes_nor_expires(relay, engine, redis_client):
     """``autoflush`` and ``expire_on_commit`` stay what the application wants them to be."""
     with sessionmaker(engine, expire_on_commit=False, autoflush=False).begin() as session:
@@ -167,6 +170,7 @@ def test_recording_neither_flushes_nor_expires(relay, engine, redis_client):
     assert values(redis_client) == [1, 2]
 
 
+@pytest.mark.extended
 def test_sessions_without_autobegin(relay, engine, redis_client):
     with Session(engine, autobegin=False) as session:
         with session.begin():
@@ -176,6 +180,7 @@ def test_sessions_without_autobegin(relay, engine, redis_client):
     assert values(redis_client) == [1, 2]
 
 
+@pytest.mark.extended
 def test_two_phase_sessions(relay, engine, redis_client):
     """Events are published after the second phase."""
     with Session(engine, twophase=True) as session:
@@ -193,6 +198,7 @@ def test_two_phase_sessions(relay, engine, redis_client):
     assert len(outbox_rows(engine)) == 1
 
 
+@pytest.mark.extended
 def test_tenants_by_schema_share_one_outbox(relay, engine, redis_client):
     """``schema_translate_map`` must not apply to the relay's tables."""
     tenant = f"{engine.url.database}_t"
@@ -216,6 +222,7 @@ def test_tenants_by_schema_share_one_outbox(relay, engine, redis_client):
     assert values(redis_client) == [1, 2]
 
 
+@pytest.mark.extended
 def test_sessions_that_route_reads_to_a_replica(relay, engine, redis_client, make_engine):
     """Recording is a write, so it goes to the primary."""
     replica = make_engine(engine.url.set(host="localhost"))
@@ -237,6 +244,7 @@ def test_sessions_that_route_reads_to_a_replica(relay, engine, redis_client, mak
     assert len(outbox_rows(engine)) == 1
 
 
+@pytest.mark.extended
 def test_a_session_can_be_used_after_a_failed_commit(relay, engine, redis_client, session):
     """What the failed transaction had recorded is not published with the next."""
     session.add(Player(id=1, name="ann"))

@@ -105,6 +105,7 @@ def test_a_relay_can_be_made_before_the_fork_and_started_in_each_child(fork, eng
     check_order(entries(redis_client))
 
 
+@pytest.mark.extended
 def test_a_relay_can_be_started_before_the_fork(fork, engine, redis_client):
     """Until the child calls ``start()``, pollers of other processes publish its events."""
     child = fork("""
@@ -148,6 +149,7 @@ def test_a_relay_can_be_started_before_the_fork(fork, engine, redis_client):
     assert "INSTANCES 1" in child.lines
 
 
+@pytest.mark.extended
 def test_events_of_a_child_need_not_wait_for_poller_delay(fork, engine):
     child = fork("""
     relay = Relay(engine, streams, worker=False, poller_delay=600, claim_lease=30, dedup_window=700, **options).start()
@@ -159,6 +161,7 @@ def test_events_of_a_child_need_not_wait_for_poller_delay(fork, engine):
     assert (row.status, row.due) == ("PENDING", 1)
 
 
+@pytest.mark.extended
 def test_locks_of_other_threads_do_not_block_the_child(fork, engine):
     child = fork("""
     relay = Relay(engine, streams, worker=False, **options).start()
@@ -187,6 +190,7 @@ def test_locks_of_other_threads_do_not_block_the_child(fork, engine):
     assert len(outbox_rows(engine)) == 2
 
 
+@pytest.mark.extended
 def test_a_child_of_multiprocessing(fork, redis_client):
     child = fork("""
     relay = Relay(engine, streams, worker=False, **options).start()
@@ -208,6 +212,7 @@ def test_a_child_of_multiprocessing(fork, redis_client):
     assert values(redis_client) == ["parent", "child", "parent again"]
 
 
+@pytest.mark.extended
 def test_the_child_may_leave_the_parents_with_block(fork, redis_client):
     child = fork("""
     with Relay(engine, streams, worker=False, **options) as relay:
@@ -312,6 +317,7 @@ LOCKED_BY = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("engine_driver", "holder"),
     [
@@ -333,6 +339,7 @@ def test_a_killed_parents_locks_are_released_although_its_child_lives(holder, fo
         os.kill(orphan, signal.SIGKILL)
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_the_child_keeps_a_file_that_has_the_number_of_a_closed_connection(fork):
     """The driver has closed the socket, and the pool does not know it yet."""
@@ -349,6 +356,7 @@ def test_the_child_keeps_a_file_that_has_the_number_of_a_closed_connection(fork)
     assert child.output() == ["written"]
 
 
+@pytest.mark.extended
 def test_a_relay_connects_although_the_process_forks_during_each_login(fork):
     child = fork("""
     relay = Relay(engine, streams, worker=False, **options)
@@ -358,6 +366,7 @@ def test_a_relay_connects_although_the_process_forks_during_each_login(fork):
     assert child.output() == ["0"]
 
 
+@pytest.mark.extended
 def test_subscriptions_of_the_parent_go_on(fork, redis_client):
     """The event loops of both share one epoll descriptor, so the child must not close the parent's connections."""
     child = fork("""
@@ -387,6 +396,7 @@ def test_subscriptions_of_the_parent_go_on(fork, redis_client):
     assert values(redis_client) == ["tap", "child", "tap"]
 
 
+@pytest.mark.extended
 def test_a_stopped_relay_stays_stopped(fork):
     child = fork("""
     relay = Relay(engine, streams, worker=False, **options).start()
@@ -396,6 +406,7 @@ def test_a_stopped_relay_stays_stopped(fork):
     assert child.wait_for_line("CHILD") == "CHILD stopping or stopped"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", ["relay.start()", "record(relay, 0)", "relay.publish_sync('room:A', 't', 0)"])
 def test_a_fork_that_python_is_not_told_of_is_noticed(first, fork):
     """uWSGI forks like this. Its workers must share neither the relay's name, nor its id, nor its connections."""

@@ -12,6 +12,8 @@ from tests.support.waiting import wait_until
 from tests.support.web import answers, request
 from zzol_relay.embedded import free_port
 
+pytestmark = pytest.mark.integration
+
 APPLICATION = """
 import os
 from sqlalchemy import create_engine, text

@@ -21,7 +21,7 @@ os._exit(0)
 """
 
 
-@pytest.mark.second_part
+@pytest.mark.extended
 @pytest.mark.skipif(importlib.util.find_spec("pyuwsgi") is None, reason="pyuwsgi is not installed")
 @pytest.mark.parametrize(
     ("options", "warns"), [("--master", True), ("--processes 2", True), ("", False), ("--lazy-apps", False)]

@@ -37,6 +37,7 @@ def silent_url(listener: socket.socket, driver: str = "pymysql", timeout: int = 
     return f"mysql+{driver}://u:p@{HOST}:{listener.getsockname()[1]}/game?connect_timeout={timeout}"
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("source", ["url", "pymysql", "mysqldb", "aiomysql", "asyncmy"])
 def test_a_login_that_is_not_answered_fails(source, silent):
@@ -51,6 +52,7 @@ def test_a_login_that_is_not_answered_fails(source, silent):
     assert is_outage(caught.value)
 
 
+@pytest.mark.extended
 @pytest.mark.timed
 @pytest.mark.usefixtures("relay_tables")
 def test_events_are_published_soon_after_the_database_answers_again(silent, engine, make_relay, redis_client, facts):
@@ -76,6 +78,7 @@ def test_events_are_published_soon_after_the_database_answers_again(silent, engi
     assert len(entries_in_order(redis_client)) == 100
 
 
+@pytest.mark.extended
 def test_a_schema_that_cannot_be_read_is_given_up(engine):
     """Only a migration may take as long as it needs."""
     settings = Settings.load({}, database_timeout=1.0)
@@ -98,6 +101,7 @@ def test_a_relay_starts_and_stops_beside_a_silent_database(silent, make_relay, f
         relay.stop()
 
 
+@pytest.mark.extended
 def test_a_worker_beside_a_silent_database_ends_at_the_first_signal(silent, redis_server, run_child):
     url = silent_url(silent, timeout=60)
     child = run_child(WORKER, "worker", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=redis_server.url)
@@ -107,6 +111,7 @@ def test_a_worker_beside_a_silent_database_ends_at_the_first_signal(silent, redi
         assert child.wait(PATIENCE) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "code"), [("status", 3), ("migrate", 3), ("migrate --check", 3), ("recover", 3), ("check", 1)]
 )
@@ -117,6 +122,7 @@ def test_commands_say_that_the_database_is_silent(command, code, silent, redis_s
     assert "timed out" in answer.out + answer.err
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("url", ["redis://{0}/0", "rediss://{0}/0", "sentinel://{0},{0}/main", "cluster://{0},{0}"])
 def test_a_silent_redis_is_given_up(url, silent, sqlite_engine, make_relay):
@@ -128,6 +134,7 @@ def test_a_silent_redis_is_given_up(url, silent, sqlite_engine, make_relay):
         relay.start()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("silence", ["forget_connections", "go_silent"])

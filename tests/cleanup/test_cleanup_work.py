@@ -26,6 +26,7 @@ def ago(days):
     return BEGINNING if days is None else TODAY - timedelta(days=days)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("done", "wanted", "read"),
     [
@@ -55,6 +56,7 @@ def streams_in(engine, table):
     return sorted(column(engine, f"SELECT DISTINCT SUBSTRING_INDEX(channel, ':', 1) FROM zzol_{table}"))
 
 
+@pytest.mark.extended
 @ON_SERVERS
 def test_a_cleanup_does_not_read_the_kept_rows_again(engine, database, make_relay):
     declare(database, "chat", keep="365d")
@@ -70,6 +72,7 @@ def test_a_cleanup_does_not_read_the_kept_rows_again(engine, database, make_rela
     assert read[1] <= read[0] < 150
 
 
+@pytest.mark.extended
 @ON_SERVERS
 def test_each_stream_has_its_own_keep_in_each_table(engine, database, make_worker):
     worker = make_worker(cleanup_batch=2)
@@ -85,6 +88,7 @@ def test_each_stream_has_its_own_keep_in_each_table(engine, database, make_worke
     assert streams_in(engine, "outbox_event") == streams_in(engine, "inbox_event") == ["chat"]
 
 
+@pytest.mark.extended
 @ON_SERVERS
 @ON_ONE_DATABASE
 def test_a_keep_that_is_declared_during_a_cleanup_counts(engine, database, make_worker, monkeypatch):
@@ -105,6 +109,7 @@ def publish_long_ago(here, channel, days):
     execute(here.engine, f"UPDATE zzol_outbox_event SET {published} WHERE status = 'PENDING'", entry=entry_id)
 
 
+@pytest.mark.extended
 @ON_SERVERS
 @ON_ONE_DATABASE
 def test_what_a_group_has_not_handled_stays_for_a_week(deploy):  # noqa: F811
@@ -134,6 +139,7 @@ def test_what_a_group_has_not_handled_stays_for_a_week(deploy):  # noqa: F811
     assert here.worker.republish.loss() is None
 
 
+@pytest.mark.extended
 @ON_SERVERS
 @ON_ONE_DATABASE
 def test_rows_that_wait_for_a_group_are_not_read_again_and_go_with_the_group(deploy):  # noqa: F811
@@ -152,6 +158,7 @@ def test_rows_that_wait_for_a_group_are_not_read_again_and_go_with_the_group(dep
     assert here.worker.cleanup() == 1501
 
 
+@pytest.mark.extended
 @ON_SERVERS
 def test_the_manual_removes_only_channels_that_have_ended(producer, worker, engine, redis_client):
     section = Page("operations.md").text.split("\n## Remove channels that have ended\n")[1]

@@ -60,6 +60,7 @@ def let_pass(engine, seconds):
         execute(engine, f"UPDATE zzol_{table} SET {name} = {name} - INTERVAL {seconds} SECOND")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("quick")
 def test_a_slow_cleanup_leaves_no_event_that_the_inbox_has_forgotten(shop, effects, engine):  # noqa: F811
     """The sweep of the outbox takes two hours. The inbox must not get a later limit for that."""
@@ -80,6 +81,7 @@ def test_a_slow_cleanup_leaves_no_event_that_the_inbox_has_forgotten(shop, effec
     assert set(in_outbox) <= set(column(engine, "SELECT event_id FROM zzol_inbox_event"))
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("quick")
 def test_a_second_repair_does_not_outlast_the_inbox(shop, effects, engine):  # noqa: F811
     """Another group has not handled the event. The first repair gives its outbox row a new time, but not the inbox."""
@@ -101,6 +103,7 @@ def test_a_second_repair_does_not_outlast_the_inbox(shop, effects, engine):  # n
     assert len(effects.all()) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("quick")
 def test_the_start_of_a_consumer_is_no_inactive_channel(shop, effects, engine):  # noqa: F811
     """Its row is written once, so it becomes old while the outbox still has events from before the start."""
@@ -123,12 +126,14 @@ def test_the_start_of_a_consumer_is_no_inactive_channel(shop, effects, engine): 
     assert effects.of("B") == []
 
 
+@pytest.mark.extended
 def test_the_start_of_a_consumer_goes_when_no_earlier_event_can_come(engine, database, worker):
     GroupStore(database, "room").note_start("removed", KEY, "5-0")
     execute(engine, "UPDATE zzol_inbox_checkpoint SET updated_at = updated_at - INTERVAL 91 DAY")
     assert worker.cleanup() == 1
 
 
+@pytest.mark.extended
 def test_an_inbox_row_goes_with_the_first_cleanup_after_its_event(engine, database, worker):
     """Chat keeps its rows longer, so a cleanup does not read the day of this row again unless it has to."""
     declare(database, "chat", keep="365d")

@@ -62,6 +62,7 @@ def here(engine, make_worker, monkeypatch):
     return here
 
 
+@pytest.mark.extended
 def test_it_warns_while_a_days_cleanup_takes_more_than_half_a_day(here):
     here.clean(after=24, hours=11)
     assert here.warnings() == []
@@ -76,6 +77,7 @@ def test_it_warns_while_a_days_cleanup_takes_more_than_half_a_day(here):
     assert here.warnings() == []
 
 
+@pytest.mark.extended
 def test_the_pauses_count(here, monkeypatch):
     here.worker = here.make_worker(cleanup_share=0.25)
     monkeypatch.setattr("zzol_relay.cleanup.job.rest_after", lambda worked, share, longest: 13 * HOUR)
@@ -85,6 +87,7 @@ def test_the_pauses_count(here, monkeypatch):
     assert "13 h" in warning.problem, "the empty batches of the other tables do not count"
 
 
+@pytest.mark.extended
 def test_a_long_cleanup_after_a_long_absence_is_no_warning(here):
     here.clean(after=10 * 24, hours=30)
     assert here.warnings() == []
@@ -92,6 +95,7 @@ def test_a_long_cleanup_after_a_long_absence_is_no_warning(here):
     assert here.warnings() == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stored", [None, b'{"inbox_event": {"": "2001-01-01T00:00:00"}}', b'{"pace": {"worked": []}}'])
 def test_the_first_cleanup_that_is_measured_is_no_warning(here, stored):
     """Nobody knows of how many days its rows are."""
@@ -103,6 +107,7 @@ def test_the_first_cleanup_that_is_measured_is_no_warning(here, stored):
     assert len(here.warnings()) == 1
 
 
+@pytest.mark.extended
 def test_several_cleanups_of_a_day_count_together(here):
     for _ in range(3):
         assert here.warnings() == []
@@ -110,6 +115,7 @@ def test_several_cleanups_of_a_day_count_together(here):
     assert len(here.warnings()) == 1
 
 
+@pytest.mark.extended
 def test_a_restart_does_not_forget_the_hours_before_it(here):
     first = here.worker
     here.let_pass(24)
@@ -123,6 +129,7 @@ def test_a_restart_does_not_forget_the_hours_before_it(here):
     assert "18 h" in warning.problem
 
 
+@pytest.mark.extended
 def test_the_warning_ends_if_only_an_earlier_release_has_cleaned_up_for_days(here):
     """It notes the end of its cleanups, and measures nothing."""
     here.clean(after=24, hours=14)

@@ -61,6 +61,7 @@ def count_deletes(relay):
     return deletes
 
 
+@pytest.mark.extended
 def test_each_table_takes_one_delete_for_each_batch_and_consumer(engine, make_worker):
     for table in OF_CONSUMERS:
         add(engine, table, 150, OLD, ("mail", "rank", "shop"))
@@ -74,6 +75,7 @@ def test_each_table_takes_one_delete_for_each_batch_and_consumer(engine, make_wo
     assert deletes == {table.name: 3 for table in (*OF_CONSUMERS, *others, TABLES.outbox)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("young", "old", "batch"), [(0, 150, 200), (5000, 1200, 10_000)], ids=["most", "a part"])
 def test_it_reads_only_old_rows_and_waits_for_no_handler(young, old, batch, engine, make_worker):
     for table in OF_CONSUMERS:
@@ -94,6 +96,7 @@ def test_it_reads_only_old_rows_and_waits_for_no_handler(young, old, batch, engi
     assert read < 3 * 2 * old + 100
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("table", OTHERS, ids=lambda table: table.name)
 def test_it_waits_for_no_open_transaction_in_the_other_tables(table, engine, make_worker):
     """Nearly all rows go, so a server would rather read the whole table."""
@@ -107,6 +110,7 @@ def test_it_waits_for_no_open_transaction_in_the_other_tables(table, engine, mak
     assert worker.facts.of(DeadlockRetried) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("table", OTHERS, ids=lambda table: table.name)
 def test_a_batch_does_not_read_what_earlier_batches_have_read(table, engine, make_worker):
     young, old = 300, 600
@@ -119,6 +123,7 @@ def test_a_batch_does_not_read_what_earlier_batches_have_read(table, engine, mak
     assert read < young + 3 * old + 200
 
 
+@pytest.mark.extended
 def test_a_checkpoint_that_is_used_meanwhile_stays_and_new_rows_need_not_wait(engine, make_worker):
     table = TABLES.checkpoint
     add(engine, table, 100, OLD)
@@ -148,6 +153,7 @@ def test_a_checkpoint_that_is_used_meanwhile_stays_and_new_rows_need_not_wait(en
         assert connection.scalar(select(func.count()).select_from(table)) == 51
 
 
+@pytest.mark.extended
 def test_the_tables_may_be_in_another_database_than_the_connection(engine, make_relay):
     """The form of DELETE that takes a hint names its table twice."""
     add(engine, TABLES.inbox, 3, OLD)

@@ -90,6 +90,7 @@ def test_unreachable_servers_fail_and_passwords_stay_hidden(migrated, redis_serv
     assert (answer.code, "Access denied for user" in answer.err, "s3cret" in answer.err) == (3, True, False)
 
 
+@pytest.mark.extended
 def test_without_the_right_to_read_the_database_fails(engine, migrated, durable_redis):
     """The revision of the schema cannot be read either."""
     answer = check(create_user(engine, "INSERT, UPDATE, DELETE"), durable_redis.url)
@@ -97,6 +98,7 @@ def test_without_the_right_to_read_the_database_fails(engine, migrated, durable_
     assert "SELECT command denied" in found(answer, "database")
 
 
+@pytest.mark.extended
 def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redis):
     """An operator deletes only pauses and needs no XREAD, and an application does not need PING."""
     with redis.Redis.from_url(durable_redis.url) as client:
@@ -120,6 +122,7 @@ def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redi
     assert check(*urls, "--role", "somebody").code == 2
 
 
+@pytest.mark.extended
 def test_a_read_only_database_fails(engine, migrated, durable_redis):
     """For an administrator, who could write all the same, and for an ordinary user."""
     ordinary = create_user(engine, "SELECT, INSERT, UPDATE, DELETE")
@@ -156,6 +159,7 @@ def sqlite(sqlite_url: str) -> str:
     return sqlite_url
 
 
+@pytest.mark.extended
 def test_a_redis_that_evicts_is_full_or_is_a_replica_fails(sqlite, redis_server, redis_client):
     redis_client.config_set("maxmemory-policy", "allkeys-lru")
     redis_client.replicaof("127.0.0.1", 1)
@@ -169,6 +173,7 @@ def test_a_redis_that_evicts_is_full_or_is_a_replica_fails(sqlite, redis_server,
     assert bad(check(sqlite, redis_server.url))["redis commands"] == "fail"
 
 
+@pytest.mark.extended
 def test_missing_redis_privileges_are_named(sqlite, redis_server, redis_client):
     url = redis_server.url.replace("redis://", "redis://relay:pw@")
     allowed = ["+@read", "+@write", "+@scripting", "+info", "+time", "+ping", "-xadd", "-set"]
@@ -184,12 +189,14 @@ def test_missing_redis_privileges_are_named(sqlite, redis_server, redis_client):
     assert bad(check(sqlite, url, ZZOL_KEY_PREFIX="other"))["redis commands"] == "fail"
 
 
+@pytest.mark.extended
 def test_a_search_that_is_not_allowed_is_not_called_ok(sqlite, redis_server, redis_client):
     redis_client.acl_setuser("relay", enabled=True, passwords=["+pw"], keys=["*"], commands=["+@all", "-scan"])
     answer = check(sqlite, redis_server.url.replace("redis://", "redis://relay:pw@"))
     assert (answer.code, unchecked(answer)) == (0, {"formats", "old shards"}), answer.out
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("reader", "method", "lines"),
     [
@@ -209,6 +216,7 @@ def test_a_server_that_fails_during_the_check_leaves_no_line_out(
     assert all("it has gone" in found(answer, name) for name in lines)
 
 
+@pytest.mark.extended
 def test_a_patient_setting_makes_check_and_status_patient(sqlite, redis_server, monkeypatch):
     patient = {"ZZOL_REDIS_TIMEOUT": "600"}
     look = Inspector.look
@@ -225,6 +233,7 @@ def test_a_patient_setting_makes_check_and_status_patient(sqlite, redis_server, 
     assert "no answer" not in status.out + status.err
 
 
+@pytest.mark.extended
 def test_a_proxy_that_changes_the_isolation_level_is_noticed(migrated, durable_redis, monkeypatch):
     make_engine = Database._mysql_engine
 

@@ -4,11 +4,14 @@ import re
 import signal
 import socket
 
+import pytest
+
 from tests.support.cli import WORKER, run_cli
 from tests.support.dashboard import PASSWORD, READONLY, Visitor
 from tests.support.waiting import PATIENCE
 
 
+@pytest.mark.extended
 def test_password_prefix_and_port(sqlite_engine, cli_env, run_child, tmp_path):
     file = tmp_path / "password"
     file.write_text(f"{PASSWORD}\n")

@@ -58,6 +58,7 @@ def test_list_shows_dead_letters_without_payloads(operator):
     assert "4nn" not in listed.out + of_consumers.out
 
 
+@pytest.mark.extended
 def test_list_in_a_pipe_prints_one_line_each_without_control_characters(operator):
     rows, of_consumers = operator.run("list").rows, operator.run("list", "--consumers").rows
     assert [len(row) for row in (*rows, *of_consumers)] == [8] * 4 + [9] * 4
@@ -65,6 +66,7 @@ def test_list_in_a_pipe_prints_one_line_each_without_control_characters(operator
     assert {row[-1] for row in (*rows[1:], *of_consumers[1:])} == {r"ERR\tno\n\x1b[31mred"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [(), ("--consumers",)], ids=["outbox", "consumers"])
 def test_list_continues_after_a_number(operator, kind):
     first = operator.run("list", *kind, "--json", "--limit", "2").json
@@ -72,6 +74,7 @@ def test_list_continues_after_a_number(operator, kind):
     assert [row["id"] for row in (*first, *rest)] == [1, 2, 3]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("filters", "count"),
     [
@@ -87,6 +90,7 @@ def test_list_counts_what_matches(operator, filters, count):
     assert operator.run("list", "--count", *filters.split()).out == f"{count}\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["list", "list --count", "errors"])
 def test_an_empty_outbox_points_to_consumer_dead_letters(operator, command):
     operator.run("discard", "--all", "--yes")
@@ -94,6 +98,7 @@ def test_an_empty_outbox_points_to_consumer_dead_letters(operator, command):
     assert operator.run(*command.split(), "--consumers").err == ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["list", "errors", "replay --all --yes --type x", "discard --all --yes --type x"])
 def test_each_kind_points_to_the_other_while_that_has_entries(operator, command):
     assert "also consumer dead letters: 3. Add --consumers" in operator.run(*command.split()).err
@@ -102,6 +107,7 @@ def test_each_kind_points_to_the_other_while_that_has_entries(operator, command)
     assert operator.run(*command.split()).err == ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["show", "replay", "discard --yes"])
 def test_the_event_id_of_a_consumer_dead_letter_leads_to_its_numbers(operator, command):
     event_id = uuid.UUID(int=3)
@@ -116,6 +122,7 @@ def test_the_event_id_of_a_consumer_dead_letter_leads_to_its_numbers(operator, c
     assert "consumer" not in operator.run(*command.split(), str(discarded)).err
 
 
+@pytest.mark.extended
 def test_a_number_from_the_list_of_the_outbox_gets_a_warning_before_the_question(operator):
     unconfirmed = operator.run("discard", "1")
     assert unconfirmed.code == 2
@@ -124,12 +131,14 @@ def test_a_number_from_the_list_of_the_outbox_gets_a_warning_before_the_question
     assert operator.run("discard", "1", "--yes").err == ""
 
 
+@pytest.mark.extended
 def test_a_number_with_a_filter_is_not_only_sent_to_all(operator):
     answer = operator.run("replay", "3", "--consumer", "mail")
     assert answer.code == 2
     assert "leave out" in answer.err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["list", "errors", "replay --all --yes", "discard --all --yes"])
 def test_a_mistyped_consumer_leads_to_those_that_have_dead_letters(operator, command):
     assert "These have some: billing, mail." in operator.run(*command.split(), "--consumer", "mial").err
@@ -138,6 +147,7 @@ def test_a_mistyped_consumer_leads_to_those_that_have_dead_letters(operator, com
     assert "These have some" not in operator.run(*command.split(), "--consumer", "mail").err
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_the_notes_on_consumers_work_on_a_server(engine, database_url, redis_server):
     add_consumer_dead_letter(engine, 7)
@@ -159,6 +169,7 @@ def test_show_prints_the_payload_only_on_request(operator):
     assert "4nn" not in plain.out + of_consumer.out + operator.run("show", event_id, "--json").out
 
 
+@pytest.mark.extended
 def test_show_fails_for_other_ids(operator):
     for id, error in (
         (operator.events[3], "is PENDING, not a dead letter"), (str(uuid.uuid4()), "does not exist"),
@@ -169,6 +180,7 @@ def test_show_fails_for_other_ids(operator):
         assert error in answer.err
 
 
+@pytest.mark.extended
 def test_replay_and_discard_ignore_rows_that_are_not_dead_letters(operator):
     for table, ids in ((OUTBOX, operator.events), (CONSUMERS, ["1", "2", "3", "4"])):
         last = operator.statuses(table)[3]
@@ -204,6 +216,7 @@ def test_all_that_match(operator, command, status, table, filters, rest):
     assert (nothing.code, nothing.out) == (1, f"{command}ed 0\n")
 
 
+@pytest.mark.extended
 def test_a_terminal_asks_for_confirmation_with_the_count(operator):
     arguments = ("dead-letters", "discard", "--all", "--channel", "room")
     code, screen = run_on_a_terminal(*arguments, answer="y", **operator.env)
@@ -214,6 +227,7 @@ def test_a_terminal_asks_for_confirmation_with_the_count(operator):
     assert "failed_before" in operator.run("audit", "--json").json[0]["detail"]["filter"], "only what was confirmed"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["replay", "discard"])
 def test_the_history_of_an_event_has_no_action_that_left_it_alone(operator, command):
     dead, pending = operator.events[0], operator.events[3]
@@ -228,6 +242,7 @@ def test_the_history_of_an_event_has_no_action_that_left_it_alone(operator, comm
     assert [row[2:] for row in operator.run("audit").rows[1:]] == [[command, "0", pending], [command, "1", dead]]
 
 
+@pytest.mark.extended
 def test_audit_shows_the_filter_and_the_events(operator):
     operator.run("discard", "--all", "--error", "red", "--yes")
     (entry,) = operator.run("audit", "--json").json

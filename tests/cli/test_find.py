@@ -44,6 +44,7 @@ def test_find_shows_the_history_of_an_event(ids, cli_env):
     assert "payload" not in found
 
 
+@pytest.mark.extended
 def test_find_shows_errors_and_what_operators_did(relay, sqlite_engine, cli_env):
     id = str(record(relay, sqlite_engine)[0].event_id)
     execute(sqlite_engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER', retry_count = 10, last_error = 'no'")
@@ -54,6 +55,7 @@ def test_find_shows_errors_and_what_operators_did(relay, sqlite_engine, cli_env)
     assert ["earlier_error", "no"] in run_cli("find", id, **cli_env).rows
 
 
+@pytest.mark.extended
 def test_find_by_channel_and_by_correlation(ids, cli_env):
     by_channel = run_cli("find", "--channel", "room:A", "--json", **cli_env).json
     assert [(row["event_id"], row["sequence"]) for row in by_channel] == [(ids[0], 1), (ids[1], 2), (ids[2], 3)]
@@ -63,6 +65,7 @@ def test_find_by_channel_and_by_correlation(ids, cli_env):
     assert [row[1] for row in newest[1:]] == ids[2:]
 
 
+@pytest.mark.extended
 def test_find_by_any_text_also_finds_direct_events(relay, ids, cli_env):
     relay.beat()
     relay.publish_sync("room:A", "tap")
@@ -72,12 +75,14 @@ def test_find_by_any_text_also_finds_direct_events(relay, ids, cli_env):
     assert "Added to its stream" in run_cli("find", tap["event_id"], **cli_env).out
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("sqlite_engine")
 def test_finding_nothing_ends_with_1(cli_env):
     for arguments in ([str(uuid.uuid4())], ["--channel", "room:ZZ"], ["--correlation", "req-2"]):
         assert run_cli("find", *arguments, **cli_env).code == 1, arguments
 
 
+@pytest.mark.extended
 def test_republish_counts_missing_events_and_sends_them_after_confirmation(ids, cli_env, redis_client):
     intact = run_cli("republish", "--since", "1h", **cli_env)
     assert (intact.code, intact.out) == (0, "examined\t3\nabsent\t0\ntrimmed\t0\nunknown\t0\n")
@@ -100,6 +105,7 @@ def test_republish_counts_missing_events_and_sends_them_after_confirmation(ids, 
     assert run_cli("republish", "--since", "1h", "--yes", **without_redis).code == 3
 
 
+@pytest.mark.extended
 def test_republish_says_what_to_do_about_events_that_it_has_not_sent(ids, cli_env, redis_client, sqlite_engine):
     command = ("republish", "--since", "1h", "--include-trimmed", "--yes")
     first, second, _ = entries(redis_client)

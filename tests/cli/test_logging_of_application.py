@@ -35,6 +35,7 @@ def start(tmp_path, run_child, sqlite_url):
     return start
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "configure", [DEFAULTS, TO_CONSOLE, TO_FILE, SILENT], ids=["defaults", "console", "file", "off"]
 )
@@ -46,6 +47,7 @@ def test_a_failed_import_is_printed_once(configure, start, tmp_path):
         assert "not_installed" in (tmp_path / "app.log").read_text()
 
 
+@pytest.mark.extended
 def test_a_missing_relay_is_explained_in_json(start):
     child = start(TO_CONSOLE, "--log-json")
     assert child.wait(60) == 2
@@ -61,6 +63,7 @@ def test_wrong_settings_of_the_application_are_named_but_not_shown(start):
     assert "hunter2" not in "".join(child.lines)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("configure", [DEFAULTS, TO_CONSOLE, NO_HANDLER], ids=["defaults", "console", "no handler"])
 def test_a_running_worker_goes_on_logging(configure, start):
     child = start(f"from zzol_relay import Relay\nrelay = Relay(os.environ['ZZOL_DATABASE_URL'])\n{configure}")

@@ -98,6 +98,7 @@ def test_it_polls_consumes_and_lets_a_handler_finish(kind, start, engine, tmp_pa
     assert not any("is not served" in line or "Traceback" in line for line in child.lines)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("kind", ["def", "async"])
 def test_a_handler_that_hangs_cannot_keep_it_alive(kind, start, engine):
@@ -107,6 +108,7 @@ def test_a_handler_that_hangs_cannot_keep_it_alive(kind, start, engine):
     assert column(engine, "SELECT type FROM seen") == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_signal_ends_the_children_of_a_handler(start):
     assert "children -15 -15" in start("def", "children").lines
@@ -115,6 +117,7 @@ def test_a_signal_ends_the_children_of_a_handler(start):
 RELAY = "from zzol_relay import Relay\nbus = Relay('sqlite:///game.db')\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "source", "code", "text"),
     [
@@ -140,5 +143,6 @@ def test_a_wrong_application_is_explained(arguments, source, code, text, tmp_pat
     assert text in answer.err
 
 
+@pytest.mark.extended
 def test_the_help_names_the_fallback_scheduler():
     assert "fallback scheduler" in run_cli("worker", "--help").out

@@ -23,7 +23,7 @@ from zzol_relay.core.telemetry import HubRefused, HubSubscribed
 from zzol_relay.hub import Limits, Rules, Snapshot
 from zzol_relay.metrics.samples import Samples
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")
+pytestmark = [pytest.mark.upgrades, pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")]
 
 STREAMS = [Stream(name="room", shards=2)]
 BOTH_SERVERS = pytest.mark.parametrize("adapter", ["websockets", "asgi"])

@@ -7,6 +7,8 @@ import pytest
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.compat.channels import aggregate_of, channel_of
 
+pytestmark = pytest.mark.upgrades
+
 TYPES = ["room", "player", "t" * 64]
 IDS = ["A", "player/A", "room/A", "room/player/A", "/A", "A/", "a: b/{c}", "방/1", "x" * 128, "x" * 127 + "y"]
 IDS += ["a/" + "b c" * 42]

@@ -9,7 +9,7 @@ from tests.support.outbox import execute
 from tests.support.waiting import wait_until
 from zzol_relay import stream_keys
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.upgrades, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 BOTH = {"id", "event_id", "stream_key", "aggregate_type", "aggregate_id", "sequence", "event_type", "status", "replays"}
 BOTH |= {"last_error", "created_at", "updated_at"}

@@ -42,6 +42,8 @@ from zzol_relay import Entry, Event, InvalidEventError, Stream
 from zzol_relay.embedded import free_port
 from zzol_relay.hub import Tokens
 
+pytestmark = pytest.mark.upgrades
+
 FIRST, V0_1, LATER = "676a3a6", "a060b0e", "05d6208"
 OLD_SPELLINGS = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
 # The programs of 05d6208 must not even warn. Those of 0.1 are the same, except for the hub.

@@ -16,7 +16,7 @@ from zzol_relay.base import telemetry
 from zzol_relay.base.early.lazy_adapters import add_arguments
 from zzol_relay.testing import recorded_events, stream_entries
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
+pytestmark = [pytest.mark.upgrades, pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")]
 
 
 def old_event(kind="room", id="A", stream="room", **more):

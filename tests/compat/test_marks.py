@@ -5,8 +5,12 @@ import inspect
 import pkgutil
 from pathlib import Path
 
+import pytest
+
 import zzol_relay
 from zzol_relay import old_names
+
+pytestmark = pytest.mark.upgrades
 
 PACKAGE = Path(zzol_relay.__file__).parent
 MARK = "# old_names.attach() "

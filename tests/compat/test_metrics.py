@@ -13,6 +13,8 @@ from zzol_relay.compat.telemetry import HubDetached, HubRefusedInStream
 from zzol_relay.core.telemetry import EntriesMissed, HubClosed, HubSubscribed, ListenerFailed
 from zzol_relay.metrics import Metrics
 
+pytestmark = pytest.mark.upgrades
+
 KEY = {"stream_key": "zzol:{room:0}"}
 ROOM = {"stream": "room"}
 

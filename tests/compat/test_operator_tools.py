@@ -10,7 +10,7 @@ import zzol_relay
 from tests.support.outbox import add_consumer_dead_letter, make_dead
 from zzol_relay import ConfigurationError, DeadLetterError, DeadLetterFilter, Event, Relay, Stream, dashboard, testing
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
+pytestmark = [pytest.mark.upgrades, pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")]
 
 AGGREGATES = [
     ("room", "room", "A"), ("room", "room", "A"), ("room", "player", "A"), ("room", "room", "a"), ("room", None, None),

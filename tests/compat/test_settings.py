@@ -8,6 +8,8 @@ import pytest
 from tests.support.cli import run_cli
 from zzol_relay import ConfigurationError, Relay, Settings
 
+pytestmark = pytest.mark.upgrades
+
 RENAMED = [
     ("backoff_base", "retry_delay", 0.7),
     ("backoff_cap", "retry_delay_max", 70),

@@ -58,6 +58,7 @@ def read(client: redis.Redis, group: str, count: int, *, but: str = "") -> None:
     client.xack(KEY, group, *[id_ for id_, _ in found[0][1] if id_ != but])
 
 
+@pytest.mark.extended
 @ON_EACH
 async def test_trimming_stops_at_the_bookmark_of_a_group_that_exists(exact, group):
     all_ = add(exact, 10)
@@ -95,6 +96,7 @@ async def test_trimming_keeps_what_any_group_still_needs(exact, group):
     assert young[1] < str(exact.hget(SHARD, "trimmed_to"))
 
 
+@pytest.mark.extended
 async def test_trimming_removes_more_than_redis_removes_in_one_call(redis_client, group):
     """Redis removes up to 10,000 entries in a call."""
     redis_client.xgroup_create(KEY, "quick", "0", mkstream=True)
@@ -106,6 +108,7 @@ async def test_trimming_removes_more_than_redis_removes_in_one_call(redis_client
     assert (await group.trim(60)).dropped == 25_000
 
 
+@pytest.mark.extended
 async def test_trimmed_entries_can_be_told_from_lost_ones(exact, group, redis_server):
     first, second, third = add(exact, 3)
     exact.xgroup_create(KEY, "quick", "0")
@@ -136,6 +139,7 @@ def done(facts: Facts, count: int) -> bool:
     return sum(fact.applied for fact in facts.of(ConsumerHandled)) == count
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("runner_trims")
 def test_republish_does_not_send_trimmed_events_again(sqlite_engine, make_relay, exact, facts):
     """All consumers have had them. Events that Redis lost are sent again."""
@@ -160,6 +164,7 @@ def test_republish_does_not_send_trimmed_events_again(sqlite_engine, make_relay,
     assert relay.republish(since) == Republished(examined=4, trimmed=3, absent=1, restored=1)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("runner_trims")
 def test_a_stream_that_is_trimmed_by_time_causes_a_warning(
@@ -199,6 +204,7 @@ CHECKPOINT = """
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_the_inbox_remembers_what_can_still_be_republished(engine, make_worker):
     relay = make_worker(retention=3 * DAY, inbox_retention=DAY)
@@ -231,6 +237,7 @@ def test_cleanup_deletes_old_inbox_rows(engine, facts, make_worker):
     assert relay.cleanup() == 0
 
 
+@pytest.mark.extended
 def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
     sqlite_engine, make_relay, facts, monkeypatch, request
 ):

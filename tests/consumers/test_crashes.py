@@ -42,6 +42,7 @@ def test_killed_in_the_handler_or_between_commit_and_ack(point, before, member, 
     assert heir.wait() == 0, heir.errors
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_backlog_while_members_are_killed_at_random(member, effects, redis_client):
     """Each event has its effect once, in the order of its channel."""
@@ -73,6 +74,7 @@ def test_a_backlog_while_members_are_killed_at_random(member, effects, redis_cli
     assert found == dict.fromkeys(rooms, numbers)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("empty", [False, True], ids=["with data", "without data"])
 def test_redis_restarts_under_a_consumer(empty, start_consumer, effects, own_redis, own_client):
@@ -90,6 +92,7 @@ def test_redis_restarts_under_a_consumer(empty, start_consumer, effects, own_red
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("saved", ["before the group was made", "with entries pending", "when all was handled"])
 def test_no_event_is_handled_twice_after_redis_was_restored_from_a_dump(saved, start_consumer, effects):
@@ -129,6 +132,7 @@ def test_no_event_is_handled_twice_after_redis_was_restored_from_a_dump(saved, s
         relay.stop()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("fault", ["lost replies", "cut", "stall"])
 def test_the_network_fails_under_a_consumer(fault, start_consumer, effects, redis_proxy, proxied_url, redis_client):

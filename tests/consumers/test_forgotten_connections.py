@@ -13,7 +13,7 @@ from tests.support.network import network  # noqa: F401 - a fixture
 from tests.support.waiting import until, wait_until
 from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.second_part, ON_ONE_DATABASE]
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended, ON_ONE_DATABASE]
 
 IMPATIENT = {"database_timeout": 2.0, "max_attempts": 1}
 

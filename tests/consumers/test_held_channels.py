@@ -54,6 +54,7 @@ def test_other_channels_go_on_and_the_wait_costs_no_attempt(
     assert relay.facts.of(ConsumerFailed) == relay.facts.of(ConsumerDeadLettered) == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_status_says_how_to_find_the_transaction(engine, vanished, start_consumer, redis_client, effects, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.stalls._NOTABLE", 0.3)
@@ -75,6 +76,7 @@ def test_status_says_how_to_find_the_transaction(engine, vanished, start_consume
     wait_until(lambda: "held:billing" not in findings())
 
 
+@pytest.mark.extended
 def test_a_replay_in_a_held_channel_lets_others_pass(
     engine, vanished, make_engine, start_consumer, redis_client, effects
 ):
@@ -95,6 +97,7 @@ def test_a_replay_in_a_held_channel_lets_others_pass(
     assert column(own, "SELECT @@innodb_lock_wait_timeout") == [50]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.slow
 def test_a_server_that_rolls_back_at_a_lock_timeout_loses_no_event(make_engine, start_consumer, redis_client):
@@ -114,6 +117,7 @@ def test_a_server_that_rolls_back_at_a_lock_timeout_loses_no_event(make_engine, 
         own.dispose()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_consumer_without_progress_is_a_problem(start_consumer, redis_client):
     go_on = threading.Event()
@@ -127,6 +131,7 @@ def test_a_consumer_without_progress_is_a_problem(start_consumer, redis_client):
     assert "consumer billing" not in str(relay.health().problems)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_worker_with_such_a_consumer_stays_ready_and_delivers(make_shop, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.runner.ConsumerRunner.problem", lambda runner: "no progress")
@@ -139,6 +144,7 @@ def test_a_worker_with_such_a_consumer_stays_ready_and_delivers(make_shop, monke
         assert "stalled" not in [finding.name for finding in relay.diagnose()]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_consumer_with_only_held_channels_is_a_problem(vanished, start_consumer, redis_client, effects):
     hold(vanished, "A")

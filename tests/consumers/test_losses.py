@@ -107,6 +107,7 @@ def wait_for_trimming(monkeypatch, group="billing"):
     wait_until(lambda: rounds.count(group) >= 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("meanwhile", ["paused", "stopped"])
 @pytest.mark.parametrize("start", ["begin", "end"])
 def test_a_consumer_that_comes_back_after_a_loss_and_the_retention_handles_everything(
@@ -144,6 +145,7 @@ def test_a_consumer_that_comes_back_after_a_loss_and_the_retention_handles_every
     wait_until(lambda: here.redis.xlen(KEY) == 0)
 
 
+@pytest.mark.extended
 def test_a_group_that_was_destroyed_by_hand_begins_at_the_end_again(shop, effects):
     here = shop()
     here.consume(declare={"start": "end"}).stop()
@@ -156,6 +158,7 @@ def test_a_group_that_was_destroyed_by_hand_begins_at_the_end_again(shop, effect
     assert effects.of("A") == [2]
 
 
+@pytest.mark.extended
 def test_a_repair_brings_no_events_from_before_the_consumers_start(shop, effects):
     here = shop()
     here.record("A", [1, 2])
@@ -174,6 +177,7 @@ def test_a_repair_brings_no_events_from_before_the_consumers_start(shop, effects
     assert effects.all() == [("A", 3), ("B", 2)]
 
 
+@pytest.mark.extended
 def test_an_older_copy_takes_the_backlog_away_and_no_entry_counts_as_lost(engine, make_relay, effects):
     """The copy has the consumer's turn and pending list. The process has only the ids of most entries."""
     with older_redis() as older, older.client() as client:
@@ -196,6 +200,7 @@ def test_an_older_copy_takes_the_backlog_away_and_no_entry_counts_as_lost(engine
         billing.stop()
 
 
+@pytest.mark.extended
 def test_restarts_of_redis_cost_no_attempts(engine, make_relay, effects):
     with older_redis() as older, older.client() as client:
         here, held, deliveries = Shop(engine, make_relay, client, redis_url=older.server.url), Held(), []
@@ -215,6 +220,7 @@ def test_restarts_of_redis_cost_no_attempts(engine, make_relay, effects):
         billing.stop()
 
 
+@pytest.mark.extended
 def test_an_entry_that_gets_the_id_of_a_lost_one_is_not_taken_for_it(shop, effects):
     """A Redis whose clock is behind gives the same ids again."""
     here, held = shop(), Held()
@@ -232,6 +238,7 @@ def test_an_entry_that_gets_the_id_of_a_lost_one_is_not_taken_for_it(shop, effec
     assert effects.of("A") == [1, 2]
 
 
+@pytest.mark.extended
 def test_a_dead_letter_with_the_entry_id_of_an_earlier_one_is_kept(shop):
     here = shop()
     here.consume(lambda session, event: 1 / 0, max_attempts=1)
@@ -274,6 +281,7 @@ def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, eff
     assert (inbox(here.engine), len(entry_ids(here.redis))) == ({"applied": 5, "dead": 2}, 7)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("days", "handled"), [(0, [(2, False), (1, True)]), (8, [(2, False)])])
 def test_a_repaired_event_behind_later_ones_is_a_replay(shop, days, handled):
     """As after a republish that Redis has lost again. But the inbox forgets after a week what was handled."""
@@ -285,6 +293,7 @@ def test_a_repaired_event_behind_later_ones_is_a_replay(shop, days, handled):
     assert seen == handled
 
 
+@pytest.mark.extended
 def test_a_running_consumer_follows_the_number_of_shards(shop, effects):
     """It misses nothing of a new shard, even if it comes there later than the first events."""
     here = shop()
@@ -302,6 +311,7 @@ def test_a_running_consumer_follows_the_number_of_shards(shop, effects):
     wait_until(lambda: sum(loop.startswith("consumer") for loop in billing.health().loops) == 2)
 
 
+@pytest.mark.extended
 async def test_the_trimmer_for_other_languages_follows_the_shards_and_waits_for_a_lost_group(shop, database_url):
     here = shop(BRIEF, database_url=database_url)
     keys = stream_keys("zzol", "orders", 2)
@@ -318,6 +328,7 @@ async def test_the_trimmer_for_other_languages_follows_the_shards_and_waits_for_
         assert here.redis.xlen(keys[0]) == 1
 
 
+@pytest.mark.extended
 def test_a_consumer_with_a_database_of_its_own_meets_no_gap(shop, sqlite_engine):
     here, effects = shop(), Effects(sqlite_engine)
     billing = here.consume(on=sqlite_engine)

@@ -32,6 +32,7 @@ def fail_unless_healthy(session, event):
     write(session, event)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("channels", "events", "capacity"), [(16, 64, 1000), (1, 2000, 50), (60, 20, 10)])
 def test_failing_channels_hold_up_no_other(channels, events, capacity, start_consumer, redis_client, effects):
     add_many(redis_client, [f"c{n}" for n in range(channels)], range(1, events + 1))
@@ -42,6 +43,7 @@ def test_failing_channels_hold_up_no_other(channels, events, capacity, start_con
     assert len(runner._lanes._held) <= 20 * capacity
 
 
+@pytest.mark.extended
 def test_channels_that_wait_for_a_gap_hold_up_neither_others_nor_the_missing_events(
     start_consumer, redis_client, effects
 ):
@@ -55,6 +57,7 @@ def test_channels_that_wait_for_a_gap_hold_up_neither_others_nor_the_missing_eve
     assert all(effects.of(channel) == list(range(1, 9)) for channel in channels)
 
 
+@pytest.mark.extended
 def test_what_was_left_in_redis_is_handled_once_and_in_order(engine, start_consumer, redis_client, effects):
     """Far more entries wait than the process remembers, and another process takes over meanwhile."""
     mended = threading.Event()
@@ -92,6 +95,7 @@ def test_a_slow_channel_takes_turns_with_the_others(start_consumer, redis_client
     assert effects.all().index(("healthy", 1)) == 1
 
 
+@pytest.mark.extended
 def test_retries_that_hang_leave_room_for_other_channels(start_consumer, redis_client, effects):
     go_on = threading.Event()
     hanging = []
@@ -116,6 +120,7 @@ def test_retries_that_hang_leave_room_for_other_channels(start_consumer, redis_c
     effects.wait_for(14)
 
 
+@pytest.mark.extended
 def test_a_channel_whose_table_is_missing_stops_no_worker(start_consumer, redis_client, effects):
     def handler(session, event):
         session.execute(text("SELECT 1" if event.key == "healthy" else "SELECT 1 FROM not_migrated"))
@@ -129,6 +134,7 @@ def test_a_channel_whose_table_is_missing_stops_no_worker(start_consumer, redis_
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 @ON_VALKEY_TOO
 @pytest.mark.parametrize("group_exists", [True, False])
 def test_a_consumer_works_while_redis_is_full(group_exists, start_consumer, redis_client, effects):
@@ -142,6 +148,7 @@ def test_a_consumer_works_while_redis_is_full(group_exists, start_consumer, redi
     wait_until(lambda: not pending(redis_client))
 
 
+@pytest.mark.extended
 def test_a_dead_member_is_replaced_after_the_clock_of_redis_was_set_back(start_consumer, redis_client, effects):
     """Its leases then end 600 seconds too late."""
     ends = redis_client.time()[0] * 1000 + 600_000

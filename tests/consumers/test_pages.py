@@ -43,6 +43,7 @@ def grown(size=None):
     return size
 
 
+@pytest.mark.extended
 def test_a_page_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
     size, sizes = PageSize(50, shares=True), []
     for _ in range(6):
@@ -51,6 +52,7 @@ def test_a_page_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
     assert sizes == [1, 2, 4, 8, 16, 16]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("lanes", "seconds", "per_handler", "is_cut_short", "expected"),
     [(4, 0.1, 0.001, False, 2), (1, 0.011, 0.011, False, 1), (3, 0.001, 0.0, True, 3), (1, 0.001, 0.0, True, 1)],
@@ -75,6 +77,7 @@ def clock(monkeypatch):
     return clock
 
 
+@pytest.mark.extended
 async def test_only_an_entry_soon_after_another_waits(clock):
     size = grown()
     size.after_page(80, 0.001, 0.0001, is_cut_short=False)
@@ -90,6 +93,7 @@ async def test_only_an_entry_soon_after_another_waits(clock):
     assert await read_after(0.001) == 0, "the load is light again"
 
 
+@pytest.mark.extended
 @pytest.mark.product_defaults
 def test_pages_grow_only_while_the_load_is_heavy(clock):
     size = PageSize(50, shares=True)
@@ -105,6 +109,7 @@ def test_pages_grow_only_while_the_load_is_heavy(clock):
     assert size.lanes == 1
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.product_defaults
 def test_with_little_traffic_a_handler_can_wait_for_that_of_another_channel(
@@ -130,6 +135,7 @@ def test_with_little_traffic_a_handler_can_wait_for_that_of_another_channel(
     assert sorted(batches) == ["A", "B", "W"]
 
 
+@pytest.mark.extended
 def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
     lanes = Lanes(capacity=100, depth=10, batch=10)
     for number, name in enumerate("ABCDE", 1):
@@ -141,6 +147,7 @@ def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
     assert [batch.lane for batch in lanes.take_page(16, most=10)] == ["C", "D", "E"]
 
 
+@pytest.mark.extended
 def test_lanes_that_are_put_back_do_not_overtake_a_retry():
     lanes = Lanes(capacity=100, depth=10, batch=10)
     for number, name in enumerate(["A", "retry", "B", "C"], 1):
@@ -149,6 +156,7 @@ def test_lanes_that_are_put_back_do_not_overtake_a_retry():
     assert [lanes.take().lane for _ in range(3)] == ["retry", "B", "C"]
 
 
+@pytest.mark.extended
 def test_batches_grow_again_right_after_a_slow_handler(after_a_burst):
     size = grown()
     size.after_page(1, 0.5, 0.5, is_cut_short=False)
@@ -202,12 +210,14 @@ def test_new_channels_share_a_page(locked, handle_all, effects, engine):
     assert (effects.count(), inbox(engine)) == (7, {"applied": 7})
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_handlers_that_cannot_share_get_pages_of_one(locked, handle_all, effects):
     handle_all("ABCD", declare={"own_transaction": True})
     assert locked == list("ABCD")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_slow_upcast_counts_as_a_slow_handler(locked, handle_all, effects, monkeypatch):
     clock = SimpleNamespace(now=0.0)
@@ -221,6 +231,7 @@ def test_a_slow_upcast_counts_as_a_slow_handler(locked, handle_all, effects, mon
     assert locked == list("ABCD")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_engine_may_translate_the_schema(locked, handle_all, engine, make_engine):
     """The relay's own connections use the database of the URL, so that has the tables too."""
@@ -237,6 +248,7 @@ def test_an_engine_may_translate_the_schema(locked, handle_all, engine, make_eng
     assert column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel LIKE 'orders:%'") == [1] * 3
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_last_outcome_of_an_event_in_two_lanes_is_stored(relay_tables, engine):
     statements, books = Inbox(TABLES, "billing"), OpenBooks()
@@ -249,6 +261,7 @@ def test_the_last_outcome_of_an_event_in_two_lanes_is_stored(relay_tables, engin
     assert inbox(engine) == {"applied": 1}
 
 
+@pytest.mark.extended
 @ON_MARIADB_11_TOO
 def test_a_held_channel_holds_up_no_other_of_its_page(locked, start_consumer, redis_client, effects, engine):
     with engine.connect().execution_options(isolation_level="READ COMMITTED") as vanished:
@@ -280,6 +293,7 @@ def test_a_failure_costs_the_rest_of_its_page_nothing(fault, locked, handle_all,
     assert [call for call in calls if call[0] in "FG"] == [("F", 1), ("G", 1)]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_upcast_that_ends_its_thread_is_blamed_on_its_own_event(locked, handle_all, effects):
     def upcast(event):
@@ -292,6 +306,7 @@ def test_an_upcast_that_ends_its_thread_is_blamed_on_its_own_event(locked, handl
     assert effects.count() == 6
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_that_two_channels_of_a_transaction_have_is_applied_once(locked, handle_all, redis_client, effects):
     for channel in "ABCD":
@@ -300,6 +315,7 @@ def test_an_event_that_two_channels_of_a_transaction_have_is_applied_once(locked
     assert (locked, effects.all()) == (["A", "BC", "D"], [("A", 1)])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_with_linger_a_consumer_that_keeps_up_shares_transactions(
     locked, handle_all, redis_client, effects, engine, make_engine, monkeypatch
@@ -328,6 +344,7 @@ def test_with_linger_a_consumer_that_keeps_up_shares_transactions(
     assert sum(each.startswith("INSERT INTO zzol_inbox_event") for each in statements) == len(locked)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 def test_status_names_a_consumer_that_waiting_channels_have_filled(start_consumer, redis_client, effects):
@@ -355,6 +372,7 @@ def test_status_names_a_consumer_that_waiting_channels_have_filled(start_consume
     wait_until(lambda: not finding())
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_page_does_not_push_other_commits_out_of_the_proof(locked, handle_all, effects, monkeypatch):
     """A commit that was reported earlier may be the database's last, and so the only one that a failover loses."""
@@ -370,6 +388,7 @@ def test_a_page_does_not_push_other_commits_out_of_the_proof(locked, handle_all,
     assert (locked[-1], sizes) == ("HIJKLMNO", [1, 2, 3, 4])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_channels_of_several_shards_share_pages_and_stay_in_order(locked, make_relay, engine, effects):
     relay = make_relay(engine, [Stream(name="orders", groups=True, shards=4)], start=False)
@@ -383,6 +402,7 @@ def test_the_channels_of_several_shards_share_pages_and_stay_in_order(locked, ma
     assert max(map(len, locked)) > 1
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_deadlock_of_a_shared_transaction_names_its_cure(locked, handle_all, effects, monkeypatch, caplog):
     close, deadlocks = Inbox.close, []

@@ -83,6 +83,7 @@ def handle_three(start_consumer, redis_client):
     return run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("writes", WRITES)
 def test_a_consumer_goes_on_and_warns_once_of_its_reads(handle_three, engine, replica, caplog, writes):
     handle_three(count, splitting(engine, replica, WRITES[writes]))
@@ -96,6 +97,7 @@ def test_a_consumer_goes_on_and_warns_once_of_its_reads(handle_three, engine, re
     assert (warning.consumer, warning.engine) == ("billing", str(replica.url))
 
 
+@pytest.mark.extended
 def test_the_cure_of_the_warning(handle_three, engine, replica, caplog):
     class OnPrimary(splitting(engine, replica)):
         def get_bind(self, *arguments, **others):
@@ -105,6 +107,7 @@ def test_the_cure_of_the_warning(handle_three, engine, replica, caplog):
     assert (total(engine), warnings(caplog)) == (3, [])
 
 
+@pytest.mark.extended
 def test_writes_to_the_primary_are_in_the_transaction_of_the_inbox(handle_three, engine, replica, caplog):
     """The session names the engine itself, and not the copy that has the consumer's isolation level."""
     seen = []
@@ -119,6 +122,7 @@ def test_writes_to_the_primary_are_in_the_transaction_of_the_inbox(handle_three,
     assert (total(engine), seen, warnings(caplog)) == (3, [(1, True)] * 3, [])
 
 
+@pytest.mark.extended
 def test_a_session_that_needs_to_be_told_to_write(start_consumer, redis_client, engine, replica, caplog):
     class Explicit(Session):
         def get_bind(self, *arguments, **others):
@@ -137,6 +141,7 @@ def test_a_session_that_needs_to_be_told_to_write(start_consumer, redis_client, 
     assert ["get_bind()" in each.getMessage() for each in warnings(caplog)] == [True]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_default", [False, True])
 def test_models_of_another_database_cause_no_warning(handle_three, engine, make_engine, sqlite_url, caplog, is_default):
     other = make_engine(sqlite_url)
@@ -151,6 +156,7 @@ def test_models_of_another_database_cause_no_warning(handle_three, engine, make_
     assert (total(other), total(engine), warnings(caplog)) == (3, 0, [])
 
 
+@pytest.mark.extended
 def test_another_address_of_the_primary_keeps_one_transaction(handle_three, replicated, make_engine, caplog):  # noqa: F811
     by_proxy, seen = make_engine(replicated.url), []
 
@@ -161,6 +167,7 @@ def test_another_address_of_the_primary_keeps_one_transaction(handle_three, repl
     assert (seen, warnings(caplog)) == ([1, 1, 1], [])
 
 
+@pytest.mark.extended
 def test_a_reader_that_leads_to_the_primary_keeps_one_transaction(handle_three, engine, make_engine, caplog):
     seen = []
 
@@ -171,6 +178,7 @@ def test_a_reader_that_leads_to_the_primary_keeps_one_transaction(handle_three, 
     assert (seen, warnings(caplog)) == ([1, 1, 1], [])
 
 
+@pytest.mark.extended
 async def test_an_async_session(engine, replica, make_relay, redis_client, caplog):
     engines = [create_async_engine(each.url.set(drivername="mysql+asyncmy")) for each in (engine, replica)]
 
@@ -196,6 +204,7 @@ async def test_an_async_session(engine, replica, make_relay, redis_client, caplo
     assert ["get_bind()" in each.getMessage() for each in warnings(caplog)] == [True]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("writes", WRITES)
 def test_events_are_recorded_where_the_session_writes(make_relay, engine, replica, redis_client, writes):
     relay = make_relay(engine)
@@ -210,6 +219,7 @@ def test_events_are_recorded_where_the_session_writes(make_relay, engine, replic
         relay.record(session, "room:A", "counted")
 
 
+@pytest.mark.extended
 def test_a_position_is_read_where_the_state_is(make_relay, engine, replica, caplog):
     relay = make_relay(engine, [Stream(name="room", durable=True)])
     with Session(engine) as session, session.begin():

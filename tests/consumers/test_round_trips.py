@@ -74,20 +74,24 @@ def statements_for(engine, distant, make_relay, start_consumer, redis_client, ef
     return count
 
 
+@pytest.mark.extended
 def test_a_lone_event(statements_for):
     assert statements_for([order("A", 1)]) <= 11
 
 
+@pytest.mark.extended
 def test_events_in_many_channels(statements_for, engine):
     assert statements_for([order(f"C{number}", number) for number in range(100)]) <= 500
     checkpoints = column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel LIKE 'orders:%'")
     assert checkpoints == 100 * [1]
 
 
+@pytest.mark.extended
 def test_events_in_one_channel(statements_for):
     assert statements_for([order("A", number) for number in range(200)]) <= 3.4 * 200
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(("handler_takes", "shared"), [(0.0, [1, 2, 1]), (0.011, [1, 1, 1, 1])])
 def test_only_the_time_of_a_handler_keeps_channels_apart(
@@ -109,6 +113,7 @@ def test_only_the_time_of_a_handler_keeps_channels_apart(
     assert list(Counter(sessions).values()) == shared
 
 
+@pytest.mark.extended
 @ON_MARIADB_11_TOO
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("listens_to", ["checkout", "begin"])
@@ -130,6 +135,7 @@ def test_the_level_holds_only_for_the_consumer(listens_to, engine, make_engine, 
         assert (seen, sees_later_commits(connection, engine)) == ([True], False)
 
 
+@pytest.mark.extended
 def test_a_server_that_chains_transactions(engine, make_engine, start_consumer, redis_client, effects):
     chaining = {"init_command": "SET completion_type = 'CHAIN'"}
     own = make_engine(engine.url, pool_size=1, max_overflow=0, connect_args=chaining)
@@ -145,6 +151,7 @@ def test_a_server_that_chains_transactions(engine, make_engine, start_consumer, 
 AUTOCOMMIT = [{"isolation_level": "AUTOCOMMIT"}, {"connect_args": {"autocommit": True}}]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("options", AUTOCOMMIT, ids=["of SQLAlchemy", "of the driver"])
 @pytest.mark.parametrize("driver", ["pymysql", "aiomysql", "asyncmy"])
@@ -177,6 +184,7 @@ async def test_an_engine_in_autocommit_gets_transactions(
     assert (calls, effects.of("A")) == ([1, 1], [1])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_handler_may_open_a_connection_with_another_level(start_consumer, redis_client, effects):
     def handler(session, event):

@@ -41,6 +41,7 @@ def back_up_all(engine, effects):
     return restore
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_running", [True, False])
 def test_events_of_the_backup_that_were_handled_after_it(
     is_running, engine, shop, effects, start_consumer, redis_client
@@ -68,6 +69,7 @@ def test_events_of_the_backup_that_were_handled_after_it(
     assert [data for _, _, data in undone(engine)] == [-4, -5]
 
 
+@pytest.mark.extended
 def test_a_backup_from_before_the_first_start(engine, shop, effects, start_consumer, redis_client):
     sell(shop, engine, 1, 2)
     restore = back_up_all(engine, effects)
@@ -81,6 +83,7 @@ def test_a_backup_from_before_the_first_start(engine, shop, effects, start_consu
     assert (effects.of("A"), deliveries) == ([1, 2], [1, 1])
 
 
+@pytest.mark.extended
 def test_a_backup_from_before_any_process(database_server, make_relay, make_engine, start_consumer, redis_client):
     engine = make_engine(database_server.create_database("unused"))
     migrate(engine)
@@ -121,6 +124,7 @@ def test_lost_work_comes_before_the_next_event(engine, effects, start_consumer, 
     assert effects.of("A") == [1, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_an_undone_entry_waits_for_the_worker(engine, make_relay, effects, start_consumer, redis_client):
     shop = make_relay(engine, [ORDERS], worker=False)
     shop.run_once()
@@ -137,6 +141,7 @@ def test_an_undone_entry_waits_for_the_worker(engine, make_relay, effects, start
     assert effects.all() == [("B", 1)]
 
 
+@pytest.mark.extended
 def test_an_undone_entry_from_between_two_restarts_waits_too(
     engine, database_server, make_relay, effects, start_consumer, redis_client
 ):
@@ -160,6 +165,7 @@ def test_an_undone_entry_from_between_two_restarts_waits_too(
     assert effects.all() == [("B", 1)]
 
 
+@pytest.mark.extended
 def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start_consumer, redis_client, caplog):
     shop = make_relay(engine, [ORDERS], worker=False)
     first = start_consumer()
@@ -185,6 +191,7 @@ def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start
     assert effects.of("A") == [1, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_tables_that_are_made_anew_get_no_old_events(engine, shop, effects, start_consumer, redis_client):
     consumer = start_consumer()
     sell(shop, engine, -1, -2)
@@ -198,6 +205,7 @@ def test_tables_that_are_made_anew_get_no_old_events(engine, shop, effects, star
     assert effects.of("A") == [-1, -2, 1, 2, 3]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("redis_forgets", [False, True])
 def test_another_database_takes_reused_numbers(
     redis_forgets, engine, shop, database_server, make_relay, start_consumer, redis_client
@@ -230,6 +238,7 @@ def test_another_database_takes_reused_numbers(
         database_server.drop_database("billing")
 
 
+@pytest.mark.extended
 def test_a_webhook_gets_its_lost_events_again_with_their_ids(engine, shop, make_relay, redis_client):
     with closing(Backend().start()) as backend:
         sell(shop, engine, 1)
@@ -246,6 +255,7 @@ def test_a_webhook_gets_its_lost_events_again_with_their_ids(engine, shop, make_
     assert backend.accepted[0]["id"] == backend.accepted[2]["id"]
 
 
+@pytest.mark.extended
 def test_an_undone_entry_whose_id_a_change_of_shards_has_raised(engine, make_relay, effects, redis_client):
     streams = [Stream(name="orders", groups=True, shards=2)]
     shop = make_relay(engine, streams, worker=False)
@@ -270,6 +280,7 @@ def test_an_undone_entry_whose_id_a_change_of_shards_has_raised(engine, make_rel
     assert effects.all() == []
 
 
+@pytest.mark.extended
 def test_redis_returns_with_a_copy_in_which_the_lost_work_is_acknowledged(
     engine, effects, start_consumer, own_redis, own_client
 ):

@@ -150,6 +150,7 @@ def one_by_one(engine, handle, listened, steps):
                 break
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "listeners", "seed"),
     [("def", "flush", 1), ("def", "flush", 2), ("def", "commit", 3), ("async", "flush", 4), ("async", "commit", 5)],
@@ -231,6 +232,7 @@ def test_plain_handlers_share_unless_they_ask_for_their_own_transaction(transact
     assert transactions(write, declare={"own_transaction": True}) == [[1], [2], [3], [4]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way", ["record", "record_at_commit"])
 def test_no_handler_runs_while_a_channel_is_locked(way, transactions, make_shop):
     recorder = make_shop(Stream(name="mail"), mode="polling")
@@ -242,6 +244,7 @@ def test_no_handler_runs_while_a_channel_is_locked(way, transactions, make_shop)
     assert transactions(handle) == [[1, 2], [3, 4]]
 
 
+@pytest.mark.extended
 def test_a_handler_that_records_in_a_session_of_its_own_is_the_last_too(transactions, make_shop):
     recorder = make_shop(Stream(name="mail"), mode="polling")
 
@@ -253,6 +256,7 @@ def test_a_handler_that_records_in_a_session_of_its_own_is_the_last_too(transact
     assert transactions(handle) == [[1, 2], [3, 4]]
 
 
+@pytest.mark.extended
 def test_a_class_with_a_state_of_its_own_is_not_shared(transactions):
     class Collecting(Session):
         def __init__(self, *arguments, **options):
@@ -262,12 +266,14 @@ def test_a_class_with_a_state_of_its_own_is_not_shared(transactions):
     assert transactions(lambda session, event: None, declare={"session_class": Collecting}) == [[1], [2], [3], [4]]
 
 
+@pytest.mark.extended
 def test_a_listener_of_the_engine_sees_a_commit_for_each_event(transactions, engine, make_engine):
     own = make_engine(engine.url)
     events.listen(own, "commit", lambda connection: None)
     assert transactions(lambda session, event: None, on=own) == [[1], [2], [3], [4]]
 
 
+@pytest.mark.extended
 def test_an_option_of_the_connection_stays_with_its_handler(transactions):
     seen = []
 
@@ -280,6 +286,7 @@ def test_an_option_of_the_connection_stays_with_its_handler(transactions):
     assert seen == [None] * 4
 
 
+@pytest.mark.extended
 def test_a_listener_of_the_connection_stays_with_its_handler(transactions):
     def handle(session, event):
         if event.data == 2:
@@ -309,6 +316,7 @@ def look(session, statement):
     return result.all() if result.returns_rows else "done"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ["returns", "rejects"])
 def test_a_handler_finds_what_it_would_find_on_a_pooled_connection(ending, transactions, engine, make_engine):
     def make_handler(found):
@@ -345,6 +353,7 @@ def test_a_handler_finds_what_it_would_find_on_a_pooled_connection(ending, trans
     assert shared[0] == ([1, 2, 3, 4] if ending == "returns" else [1, 2])
 
 
+@pytest.mark.extended
 def test_a_failed_handler_saves_nothing_on_another_connection(transactions, engine, make_engine, effects):
     other = make_engine(engine.url)
 
@@ -358,6 +367,7 @@ def test_a_failed_handler_saves_nothing_on_another_connection(transactions, engi
     assert effects.all() == [("A", 1), ("A", 3), ("A", 4)]
 
 
+@pytest.mark.extended
 def test_an_object_keeps_its_values_after_its_handler(transactions):
     kept = []
 
@@ -369,6 +379,7 @@ def test_an_object_keeps_its_values_after_its_handler(transactions):
     assert [row.number for row in kept] == [1, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_a_listener_that_never_ends_fails_the_event(transactions, engine):
     def handle(session, event):
         if event.data == 2:
@@ -380,6 +391,7 @@ def test_a_listener_that_never_ends_fails_the_event(transactions, engine):
     assert "100 flushes" in column(engine, "SELECT last_error FROM zzol_inbox_dead_letter")[0]
 
 
+@pytest.mark.extended
 def test_no_handler_begins_that_would_outlast_the_turn(transactions, monkeypatch):
     class Clock:
         now = 0.0
@@ -396,6 +408,7 @@ def test_no_handler_begins_that_would_outlast_the_turn(transactions, monkeypatch
     assert transactions(take_25_seconds) == [[1, 2], [3, 4]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["stop", "pause"])
 def test_the_running_handler_is_committed_and_no_other_begins(how, start_consumer, redis_client, effects, monkeypatch):
     runs, may_end, is_closed, calls = threading.Event(), threading.Event(), threading.Event(), []
@@ -427,6 +440,7 @@ def test_the_running_handler_is_committed_and_no_other_begins(how, start_consume
     assert calls == effects.of("A") == [1, 2]
 
 
+@pytest.mark.extended
 async def test_the_connection_tells_the_level_of_the_transaction(engine, make_shop, start_consumer, redis_client):
     levels = []
     on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))

@@ -114,6 +114,7 @@ def leave_a_savepoint_and_fail(session):
     raise ValueError("in the savepoint")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("step", "failures"),
     [
@@ -135,6 +136,7 @@ def test_a_handler_that_ends_the_transaction(step, failures, engine, handle_all,
     assert (inbox(engine), len(failed)) == ({"applied": 10}, failures)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_handler_that_always_rolls_back_is_told_so(engine, start_consumer, redis_client):
     add_numbers(redis_client, "A", [1])
@@ -156,6 +158,7 @@ def test_only_the_event_that_failed_runs_again(error, engine, handle_all, effect
     assert effects.of("A") == list(range(1, 101 + again))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_entry_that_is_no_event_repeats_no_handler(after_a_burst, start_consumer, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.execution.SHARED_TIME", 60.0)
@@ -189,6 +192,7 @@ async def test_an_async_handler_that_fails_leaves_no_row_and_no_event(engine, ma
     assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event") == [3]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_on_sqlite_only_the_event_that_failed_runs_again(sqlite_engine, make_shop, redis_client):
     relay, effects, calls = make_shop(on=sqlite_engine, consumer_lease=30.0), Effects(sqlite_engine), []
@@ -206,6 +210,7 @@ def test_on_sqlite_only_the_event_that_failed_runs_again(sqlite_engine, make_sho
     assert (calls, effects.of("A")) == ([1, 2, 3, 3], [1, 2, 3])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     "code", [1020, 1021, 1047, 1180, 1874, 3032, 3100, 3101, 3781, 3782, 3783, 3796, 4094, 6400, 6401, 9001, 9002]
@@ -216,6 +221,7 @@ def test_refusals_of_a_cluster_or_a_proxy_are_no_attempts(code, handle_all, effe
     assert (effects.of("A"), failed) == ([1], [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("_database_kind", ["mysql"], indirect=True)
 def test_offline_mode_is_an_outage(engine, make_engine, start_consumer, redis_client, effects):
     url = create_user(engine)

@@ -32,6 +32,7 @@ def fail(session, event):
     raise ValueError("a bug")
 
 
+@pytest.mark.extended
 def test_an_event_that_was_only_read_gets_its_one_attempt(start_consumer, redis_client, effects):
     for channel in "ABC":
         add_numbers(redis_client, channel, [1, 2])
@@ -42,6 +43,7 @@ def test_an_event_that_was_only_read_gets_its_one_attempt(start_consumer, redis_
     assert (effects.count(), relay.consumer_dead_letters.count()) == (6, 0)
 
 
+@pytest.mark.extended
 def test_a_redis_that_hangs_beyond_the_lease_makes_no_dead_letters(
     start_consumer, redis_client, redis_proxy, proxied_url, effects
 ):
@@ -67,6 +69,7 @@ def test_a_redis_that_hangs_beyond_the_lease_makes_no_dead_letters(
     assert (effects.count(), first.consumer_dead_letters.count()) == (40, 0)
 
 
+@pytest.mark.extended
 def test_an_event_with_one_attempt_is_dead_after_it_has_crashed_alone(
     start_consumer, redis_client, effects, run_child, child_env
 ):
@@ -95,6 +98,7 @@ def replayed(start_consumer, redis_client):
     return make
 
 
+@pytest.mark.extended
 def test_a_replay_that_crashes_three_processes_is_a_dead_letter_again(
     replayed, start_consumer, effects, run_child, child_env
 ):
@@ -110,6 +114,7 @@ def test_a_replay_that_crashes_three_processes_is_a_dead_letter_again(
     effects.wait_for(1)
 
 
+@pytest.mark.extended
 def test_a_replay_that_waits_survives_any_number_of_restarts(replayed, start_consumer, effects):
     replayed("A")
     for _ in range(4):
@@ -126,6 +131,7 @@ def test_a_replay_that_waits_survives_any_number_of_restarts(replayed, start_con
     effects.wait_for(1)
 
 
+@pytest.mark.extended
 def test_a_replay_needs_no_redis(replayed, start_consumer, effects, redis_proxy, proxied_url):
     replayed("A")
     redis_proxy.refuse()
@@ -133,6 +139,7 @@ def test_a_replay_needs_no_redis(replayed, start_consumer, effects, redis_proxy,
     effects.wait_for(1)
 
 
+@pytest.mark.extended
 def test_the_search_for_a_replay_does_not_grow_with_those_that_wait(replayed, start_consumer, engine, effects):
     replayed(*(f"C{number}" for number in range(60)))
     sizes = []
@@ -154,6 +161,7 @@ def test_the_search_for_a_replay_does_not_grow_with_those_that_wait(replayed, st
     assert 0 < max(sizes) <= 5
 
 
+@pytest.mark.extended
 def test_an_older_replay_goes_first_in_its_channel_while_others_wait(start_consumer, redis_client, engine, effects):
     """The search has passed the older one's place when the operator replays it."""
     ids = [uuid.uuid4() for _ in range(4)]
@@ -179,6 +187,7 @@ def test_an_older_replay_goes_first_in_its_channel_while_others_wait(start_consu
     assert effects.of("A") == [1, 2]
 
 
+@pytest.mark.extended
 @pytest.mark.timed
 @pytest.mark.parametrize(("seconds", "is_committed"), [(6.5, True), (60, False)])
 async def test_a_stop_gives_a_handler_nearly_all_of_its_time(

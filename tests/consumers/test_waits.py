@@ -78,6 +78,7 @@ def test_its_channel_waits_and_the_others_go_on(engine, start_consumer, redis_cl
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 def test_an_event_that_nobody_tries_again_does_not_go_on_waiting(engine, start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1])
     relay = start_consumer(Mailer())
@@ -97,6 +98,7 @@ def test_a_waiting_event_can_be_discarded(start_consumer, redis_client, effects)
     assert effects.of("A") == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("on_gap", ["apply", "wait"])
 def test_an_event_that_is_left_for_a_newer_release_can_be_discarded(on_gap, start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1])
@@ -111,6 +113,7 @@ def test_an_event_that_is_left_for_a_newer_release_can_be_discarded(on_gap, star
     assert (effects.of("A"), relay.facts.of(ConsumerFailed)) == ([1, 3], [])
 
 
+@pytest.mark.extended
 def test_an_unknown_event_that_a_newer_release_has_handled_holds_up_nothing(start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1], type="order.strange")
     newer = start_consumer()
@@ -133,6 +136,7 @@ def upcast_that_raises(error):
     return upcast
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("error", [RetryLater("down", after=3600), BrokerUnavailableError("no answer")], ids=repr)
 def test_an_event_whose_upcast_waits_can_be_discarded(error, start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1, 2])
@@ -142,6 +146,7 @@ def test_an_event_whose_upcast_waits_can_be_discarded(error, start_consumer, red
     assert effects.of("A") == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_replay", [False, True])
 def test_an_upcast_can_reject_an_event(is_replay, engine, start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1, 2])
@@ -154,6 +159,7 @@ def test_an_upcast_can_reject_an_event(is_replay, engine, start_consumer, redis_
     wait_until(lambda: inbox(engine) == {"rejected": 1, "applied": 1})
 
 
+@pytest.mark.extended
 def test_the_tasks_of_a_group_can_ask_to_wait(start_consumer, redis_client, effects):
     waits = [RetryLater("soon", after=1), ExceptionGroup("inner", [RetryLater("down", after=3600)])]
     add_numbers(redis_client, "A", [1])
@@ -162,12 +168,14 @@ def test_the_tasks_of_a_group_can_ask_to_wait(start_consumer, redis_client, effe
     assert [each.last_error for each in relay.retries.list()] == ["RetryLater: down"]
 
 
+@pytest.mark.extended
 def test_a_group_with_a_real_error_costs_an_attempt(engine, start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1])
     start_consumer(Mailer(ExceptionGroup("", [RetryLater(after=3600), ValueError("a bug")])), max_attempts=1)
     wait_until(lambda: inbox(engine) == {"dead": 1})
 
 
+@pytest.mark.extended
 async def test_an_async_handler_waits_with_the_cause_as_its_reason(engine, make_shop, redis_client, effects):
     on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     relay, calls = make_shop(on=on, max_attempts=1), []
@@ -189,6 +197,7 @@ async def test_an_async_handler_waits_with_the_cause_as_its_reason(engine, make_
     assert (failure.status, failure.last_error) == ("APPLIED", "RetryLater: ConnectionError: refused <data>")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["stopped", "killed"])
 def test_twenty_restarts_cost_no_attempt(how, engine, start_consumer, redis_client, effects, monkeypatch):
@@ -207,6 +216,7 @@ def test_twenty_restarts_cost_no_attempt(how, engine, start_consumer, redis_clie
     assert (effects.of("A"), mailer.calls, inbox(engine)) == ([1, 2, 3], 21 * [1], {"applied": 3})
 
 
+@pytest.mark.extended
 def test_a_deploy_costs_no_attempt_for_events_that_were_only_read(engine, start_consumer, redis_client, effects):
     mailer = Mailer()
     add_numbers(redis_client, "A", [1])
@@ -222,6 +232,7 @@ def test_a_deploy_costs_no_attempt_for_events_that_were_only_read(engine, start_
     assert inbox(engine) == {"applied": 3}
 
 
+@pytest.mark.extended
 def test_events_that_were_read_and_then_trimmed_count_as_lost_after_a_stop(start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", range(1, 21))
     relay = start_consumer(Mailer())
@@ -235,6 +246,7 @@ def test_events_that_were_read_and_then_trimmed_count_as_lost_after_a_stop(start
     assert sum(fact.lost for fact in relay.facts.of(ConsumerHandled)) == 20
 
 
+@pytest.mark.extended
 def test_a_handover_costs_no_attempt_for_events_behind_the_running_one(
     engine, start_consumer, redis_client, effects, monkeypatch
 ):
@@ -261,6 +273,7 @@ def test_a_handover_costs_no_attempt_for_events_behind_the_running_one(
     assert (effects.of("A"), inbox(engine)) == ([1, 2, 3], {"applied": 3})
 
 
+@pytest.mark.extended
 def test_a_handler_that_crashes_after_a_wait_ends_as_a_dead_letter(
     start_consumer, redis_client, effects, child_env, run_child
 ):
@@ -279,6 +292,7 @@ def test_a_handler_that_crashes_after_a_wait_ends_as_a_dead_letter(
     assert (mailer.calls, "delivered 2 times and never finished" in dead.last_error) == ([], True)
 
 
+@pytest.mark.extended
 def test_the_last_attempt_after_a_crash_is_made_alone(start_consumer, redis_client):
     sessions = []
     add_numbers(redis_client, "A", [1, 2])
@@ -312,6 +326,7 @@ def replaying(start_consumer, redis_client, effects):
     return run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ["applied", "discarded", "declined", "dead"])
 def test_a_replay_waits(ending, replaying, effects, engine, redis_client):
     mailer = Mailer()
@@ -334,6 +349,7 @@ def lose_the_connection(session, event):
     session.execute(text("KILL CONNECTION_ID()"))
 
 
+@pytest.mark.extended
 def test_a_replay_that_loses_its_connection_holds_up_no_other(replaying, engine):
     relay = replaying(lose_the_connection)
     assert relay.retries.discard([the_retry(relay).id]) == 1
@@ -355,6 +371,7 @@ def lose_it_in_the_commit(session, event):
     events.listen(session, "before_commit", lambda session: lose_the_connection(session, event))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("step", [lose_the_connection, outlast_wait_timeout, exceed_the_packet, lose_it_in_the_commit])
 def test_an_event_that_always_loses_its_connection_is_named_and_can_be_discarded(
     step, engine, start_consumer, redis_client, effects
@@ -378,6 +395,7 @@ def test_an_event_that_always_loses_its_connection_is_named_and_can_be_discarded
     assert (effects.of("A"), inbox(engine)) == ([1, 3], {"applied": 2, "discarded": 1})
 
 
+@pytest.mark.extended
 def test_a_handler_that_misses_redis_stands_in_the_retries(start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1])
     relay = start_consumer(Mailer(BrokerUnavailableError("no answer")), max_attempts=1)
@@ -407,6 +425,7 @@ def three_spared_and_two_others(start_consumer, redis_client, effects):
     return relay
 
 
+@pytest.mark.extended
 def test_a_filter_discards_nothing_that_waits_for_a_release_or_through_an_outage(three_spared_and_two_others, caplog):
     relay = three_spared_and_two_others
     assert relay.retries.discard(ALL, limit=1) == 1
@@ -417,6 +436,7 @@ def test_a_filter_discards_nothing_that_waits_for_a_release_or_through_an_outage
     assert relay.retries.discard([each.id for each in left]) == 3
 
 
+@pytest.mark.extended
 def test_the_command_says_how_many_it_has_spared(three_spared_and_two_others, database_url, redis_server):
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     result = run_cli("retries", "discard", "--all", "--yes", **env)
@@ -425,6 +445,7 @@ def test_the_command_says_how_many_it_has_spared(three_spared_and_two_others, da
     assert "have ended" not in result.err
 
 
+@pytest.mark.extended
 def test_a_dead_letter_that_cannot_be_saved_stands_in_the_retries(engine, start_consumer, redis_client, effects):
     refuse = "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'too large'"
     execute(engine, f"CREATE TRIGGER refuse BEFORE INSERT ON zzol_inbox_dead_letter FOR EACH ROW {refuse}")
@@ -435,6 +456,7 @@ def test_a_dead_letter_that_cannot_be_saved_stands_in_the_retries(engine, start_
     assert effects.of("A") == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_started", [False, True])
 async def test_run_consumers_tries_all_waiting_channels_again(is_started, make_shop, redis_client, effects):
     """The handler of B meets the outage, and asks to wait only during the next call."""
@@ -462,6 +484,7 @@ async def test_run_consumers_tries_all_waiting_channels_again(is_started, make_s
     assert sorted(effects.all()) == [("A", 1), ("B", 2)]
 
 
+@pytest.mark.extended
 async def test_run_consumers_tries_a_waiting_replay_again(replaying, engine):
     mailer = Mailer()
     relay = replaying(mailer)
@@ -471,6 +494,7 @@ async def test_run_consumers_tries_a_waiting_replay_again(replaying, engine):
     assert (len(mailer.calls), inbox(engine)) == (2, {"applied": 2})
 
 
+@pytest.mark.extended
 async def test_run_consumers_says_at_once_that_a_handler_waits(make_shop, redis_client, effects):
     relay, mailer = make_shop(), Mailer()
     relay.consumer("billing", stream="orders", max_attempts=1)(mailer)
@@ -483,6 +507,7 @@ async def test_run_consumers_says_at_once_that_a_handler_waits(make_shop, redis_
     assert (effects.of("A"), mailer.calls) == ([1, 2], [1, 1, 1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("of_relay", "own"), [(10, 2), (1, 5)])
 def test_a_consumer_has_its_own_limit_and_each_attempt_is_counted(of_relay, own, start_consumer, redis_client, effects):
     mailer = Mailer(ValueError("a bug"))
@@ -494,12 +519,14 @@ def test_a_consumer_has_its_own_limit_and_each_attempt_is_counted(of_relay, own,
     assert (counts["consumer_failed"], counts["consumer_dead_lettered"]) == (own, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", [0, -1, 2.5, True, "3"])
 def test_a_limit_that_is_no_count_is_refused(limit, make_shop):
     with pytest.raises(ConfigurationError, match="1 or more"):
         make_shop().consumer("billing", stream="orders", max_attempts=limit)(write)
 
 
+@pytest.mark.extended
 def test_the_time_to_wait_is_seconds_up_to_an_hour():
     given = [timedelta(minutes=2), 0.5, -3, 7200, math.inf]
     assert [RetryLater(after=each).after for each in given] == [120, 0.5, 0, 3600, 3600]

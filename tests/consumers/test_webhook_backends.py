@@ -22,7 +22,7 @@ from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed
 from zzol_relay.embedded import free_port
 from zzol_relay.embedded.process import ChildProcess, find_program
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 NEVER = {"retry_delay": 600, "retry_delay_max": 600}
 NGINX = """

@@ -26,7 +26,7 @@ from zzol_relay.cli.dashboard import under_prefix
 from zzol_relay.core.telemetry import DeadLettered
 from zzol_relay.dashboard import Viewer
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.browsers, pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
 
 # A machine that runs the whole suite is slow at times; nobody waits longer for what is there.
 expect.set_options(timeout=20_000)

@@ -15,7 +15,7 @@ from tests.support.consumers import add_entry, write
 from tests.support.databases import TABLES
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.browsers, pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
 
 DEAD = TABLES.inbox_dead_letter
 CAUSES = {"order.paid": 3610, "order.shipped": 1310, "order.refunded": 80}

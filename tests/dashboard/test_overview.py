@@ -51,6 +51,7 @@ def test_events_from_before_the_dashboard_was_opened_are_measured(database, visi
     assert "since the processes started" in page
 
 
+@pytest.mark.extended
 def test_dead_letters_of_consumers_count_as_dead_letters(producer, engine, visit):
     for number in range(1, 17):
         add_consumer_dead_letter(engine, number)
@@ -68,6 +69,7 @@ def test_dead_letters_of_consumers_count_as_dead_letters(producer, engine, visit
     assert figure(visitor.get("/").text, "Dead letters") == "18"
 
 
+@pytest.mark.extended
 def test_each_list_of_dead_letters_names_the_other(producer, engine, admin):
     assert "There are also" not in admin.get("/dead-letters").text
     add_consumer_dead_letter(engine, 1)
@@ -84,6 +86,7 @@ def entrance(page):
     return address, text_of(label)
 
 
+@pytest.mark.extended
 def test_the_menu_counts_both_kinds_of_dead_letters_and_leads_to_the_longer_list(producer, engine, admin):
     assert entrance(admin.get("/audit").text) == ("/dead-letters", "Dead letters")
     add_consumer_dead_letter(engine, 1)
@@ -101,6 +104,7 @@ def unfolded(page):
     return text_of(re.sub(r"<details(?![^>]* open).*?</details>", "", page, flags=re.DOTALL))
 
 
+@pytest.mark.extended
 def test_loops_are_folded_unless_their_process_hangs(database, admin):
     beat(database, "well", health={"loops": {"busy-loop": 1.0}})
     beat(database, "hung", health={"live": False, "loops": {"stuck-loop": 90.0}})
@@ -110,6 +114,7 @@ def test_loops_are_folded_unless_their_process_hangs(database, admin):
     assert "stuck-loop" in unfolded(page)
 
 
+@pytest.mark.extended
 def test_the_raw_fields_of_a_dead_letter_are_folded_unless_it_is_no_valid_event(engine, admin):
     fields = msgspec.msgpack.encode({"specversion": b"1.0", "data": b"1"})
     add_consumer_dead_letter(engine, 1, fields=fields)
@@ -120,6 +125,7 @@ def test_the_raw_fields_of_a_dead_letter_are_folded_unless_it_is_no_valid_event(
     assert "specversion" in unfolded(broken)
 
 
+@pytest.mark.extended
 def test_events_that_wait_for_a_consumer_are_counted(database, redis_client, admin):
     beat(database, "box", declared={"streams": {"orders": 1}})
     redis_client.xgroup_create("zzol:{orders:0}", "billing", "0", mkstream=True)
@@ -130,6 +136,7 @@ def test_events_that_wait_for_a_consumer_are_counted(database, redis_client, adm
     assert (figure(page, "Waiting for Redis"), figure(page, "Consumer backlog")) == ("0", "7")
 
 
+@pytest.mark.extended
 def test_like_problems_share_their_advice_and_come_after_the_figures(database, admin):
     failing = {f"c{n}": {"event_id": "e", "attempts": 4, "error": "no"} for n in range(20)}
     beat(database, "box", failing=failing)
@@ -140,12 +147,14 @@ def test_like_problems_share_their_advice_and_come_after_the_figures(database, a
     assert len(json.loads(admin.get("/state.json").text)["findings"]) == 20
 
 
+@pytest.mark.extended
 def test_the_audit_names_the_event_of_a_replay_that_changed_nothing(producer, engine, admin):
     (event,) = record(producer, engine)
     assert producer.dead_letters.replay([event.event_id]) == 0
     assert f"/events/{event.event_id}" in admin.get("/audit").text
 
 
+@pytest.mark.extended
 def test_many_pauses_take_few_lines_on_other_pages(database, engine, admin):
     for number in range(6):
         execute(engine, f"INSERT INTO zzol_relay_pause VALUES ('consumer', 'c{number}', 'why', 'ann', UTC_TIMESTAMP)")
@@ -157,6 +166,7 @@ def test_many_pauses_take_few_lines_on_other_pages(database, engine, admin):
     assert len(set(re.findall(r"zzol-relay resume consumer c\d", page))) == 6
 
 
+@pytest.mark.extended
 def test_every_new_dashboard_shows_the_last_hour(producer, engine, visit):
     """120 events waited from 40 to 38 minutes ago, and 60 were published at once in the last minute."""
     record(producer, engine, count=180)
@@ -177,6 +187,7 @@ def test_every_new_dashboard_shows_the_last_hour(producer, engine, visit):
         assert figure(page, "Published / s") == "1.0", "no two heartbeats were seen yet"
 
 
+@pytest.mark.extended
 def test_the_last_hour_has_the_direct_events_of_running_processes(database, admin):
     beat(database, "box", direct_totals=[[7200, 0], [3700, 500], [0, 500 + 3 * 3700]])
     beat(database, "other", direct_totals=[["of", "another", "release"]])
@@ -184,6 +195,7 @@ def test_the_last_hour_has_the_direct_events_of_running_processes(database, admi
     assert (len(found), found["30 min ago"]) == (60, "3.0")
 
 
+@pytest.mark.extended
 def test_without_the_database_nothing_is_shown_as_zero(database, admin, database_server):
     beat(database, "box")
     admin.get("/")
@@ -195,6 +207,7 @@ def test_without_the_database_nothing_is_shown_as_zero(database, admin, database
     assert json.loads(admin.get("/state.json").text)["consumer_dead_letters"] is None
 
 
+@pytest.mark.extended
 def test_the_statements_of_an_advice_can_be_copied(visit, monkeypatch):
     grants = grant_statements("EXECUTE", "game", ["zzol_record", "zzol_cancel"], "<ann>@%")
     calls = FailingCalls("each call fails", f"run these: {grants} Then try again", is_certain=True)
@@ -207,6 +220,7 @@ def test_the_statements_of_an_advice_can_be_copied(visit, monkeypatch):
     assert unescape(block) == grants.replace("; ", ";\n")
 
 
+@pytest.mark.extended
 def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engine, visit):
     declared = {"consumers": {"mail": {"stream": "room"}}}
     bucket = AGE_BOUNDS.index(0.1)
@@ -231,6 +245,7 @@ def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engi
     assert "of-one, in the process one. It is at shop/mail.py:7 in send. This is the oldest of 4 slow calls." in page
 
 
+@pytest.mark.extended
 def test_a_shard_that_is_behind_is_shown_however_many_there_are():
     shards = [SimpleNamespace(key=number, groups=[]) for number in range(200)]
     shards[-1].groups.append(SimpleNamespace(behind=40.0))

@@ -24,6 +24,7 @@ pytestmark = ON_ONE_DATABASE
 MANAGE = "from django.core.management import execute_from_command_line; execute_from_command_line()"
 
 
+@pytest.mark.extended
 def test_the_worker_publishes_although_the_setting_says_no_worker(project, run_child, django_env, redis_client):
     project(worker=False, mode="polling")
     with transaction.atomic():
@@ -38,6 +39,7 @@ def test_the_worker_publishes_although_the_setting_says_no_worker(project, run_c
     assert "relay stopped" in worker.errors
 
 
+@pytest.mark.extended
 def test_the_commands_enable_the_loggers_that_the_project_has_disabled(project, monkeypatch):
     monkeypatch.setattr(logging.getLogger("zzol_relay.cli"), "disabled", True)
     project()
@@ -60,6 +62,7 @@ def test_mistakes_end_the_commands_with_advice(project, monkeypatch):
         call_command("zzol_worker", database="other")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("stream", "advice"), [("room", '"groups": True'), ("rooms", "'rooms'")])
 def test_check_finds_a_consumer_that_does_not_fit_the_setting(project, tmp_path, monkeypatch, stream, advice):
     program = f"from zzol_relay.django import consumer; consumer('billing', stream={stream!r})(lambda event: None)"
@@ -69,6 +72,7 @@ def test_check_finds_a_consumer_that_does_not_fit_the_setting(project, tmp_path,
         call_command("check")
 
 
+@pytest.mark.extended
 def test_record_says_what_to_do_about_models_and_a_missing_application(project, monkeypatch):
     for data, advice in ((Order(), "dict of its fields"), ({"all": Order.objects.all()}, "values")):
         with pytest.raises(InvalidEventError, match=advice), transaction.atomic():

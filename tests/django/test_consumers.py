@@ -142,6 +142,7 @@ def test_a_handler_that_fails_is_undone_alone(handle_five, step):
     assert (calls, len(failed)) == ({1: 1, 2: 1, 3: 2, 4: 1, 5: 1}, 1)
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize(
     "step",
@@ -153,6 +154,7 @@ def test_a_transaction_that_ends_under_the_handler_runs_again_and_costs_no_attem
     assert (calls[1], failed, inbox(engine)) == (2, [], {"applied": 5})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["raised", "caught", "caught around a savepoint"])
 def test_a_deadlock_costs_no_attempt(handle_five, engine, how):
     execute(engine, "CREATE TABLE hot (id INT PRIMARY KEY, number INT)")
@@ -183,6 +185,7 @@ def test_a_deadlock_costs_no_attempt(handle_five, engine, how):
     assert (codes, failed) == ([1213], [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(("code", "failures"), [(1205, 0), (1290, 0), (1146, 0), (1644, 1)])
 def test_errors_of_django_mean_what_those_of_sqlalchemy_do(handle_five, code, failures):
@@ -190,6 +193,7 @@ def test_errors_of_django_mean_what_those_of_sqlalchemy_do(handle_five, code, fa
     assert len(failed) == failures
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_statement_that_commits_applies_nothing_twice(handle_five, caplog):
     calls, failed = handle_five(lambda: sql("CREATE TABLE made (id INT)"))
@@ -197,6 +201,7 @@ def test_a_statement_that_commits_applies_nothing_twice(handle_five, caplog):
     assert "ran a statement that commits" in caplog.text
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_callback_that_fails_harms_no_event_and_no_other_callback(handle_five, caplog):
     calls, failed = handle_five(lambda: transaction.on_commit(functools.partial(fail)))
@@ -204,6 +209,7 @@ def test_a_callback_that_fails_harms_no_event_and_no_other_callback(handle_five,
     assert "on_commit callback of a handler failed" in caplog.text
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_rejected_event_leaves_nothing(handle_five, engine):
     def reject():
@@ -224,6 +230,7 @@ def test_a_dead_letter_is_applied_once_when_it_is_replayed(handle_five, engine):
     assert names(engine) == ["1", "2", "4", "5", "3"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     "differences", [{}, {"AUTOCOMMIT": False}, {"OPTIONS": {"isolation_level": "repeatable read"}}], ids=str
@@ -260,6 +267,7 @@ def test_connections_are_kept_replaced_and_closed(
     wait_until(lambda: used[-1] not in column(engine, "SELECT id FROM information_schema.processlist"))
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_a_held_channel_lets_others_pass(project, redis_client, engine):
     project(**OUTBOX | {"max_attempts": 1, "consumer_concurrency": 1})
@@ -275,7 +283,7 @@ def test_a_held_channel_lets_others_pass(project, redis_client, engine):
 
 @ON_ONE_DATABASE
 @ON_MYSQLDB_TOO
-@pytest.mark.second_part
+@pytest.mark.extended
 def test_a_nat_forgets_the_connections(project, network, redis_client, engine):  # noqa: F811
     project(**OUTBOX | {"max_attempts": 1, "consumer_concurrency": 1, "database_timeout": 2.0})
     relay = start(lambda event: Order.objects.create(name=event.data))
@@ -287,6 +295,7 @@ def test_a_nat_forgets_the_connections(project, network, redis_client, engine): 
     assert (names(engine), relay.facts.of(ConsumerFailed)) == (["1", "2"], [])
 
 
+@pytest.mark.extended
 def test_it_works_on_sqlite(configure, sqlite_engine, redis_client):
     configure({"default": project_settings.database(sqlite_engine.url)}, OUTBOX)
     with connection.schema_editor() as editor:
@@ -304,6 +313,7 @@ def test_it_works_on_sqlite(configure, sqlite_engine, redis_client):
     assert names(sqlite_engine) == ALL
 
 
+@pytest.mark.extended
 def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_url):
     configure({"default": project_settings.database(sqlite_url)}, OUTBOX)
 
@@ -333,6 +343,7 @@ def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_ur
         consumer("billing", stream="orders")(lambda event: None)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_linger_reaches_the_consumer(project):
     project(**OUTBOX)

@@ -57,6 +57,7 @@ def turned_on(site):  # noqa: F811
         yield
 
 
+@pytest.mark.extended
 async def test_without_the_setting_the_paths_are_the_applications(serve):  # noqa: F811
     async def application(scope, receive, send):
         if scope["type"] == "http":
@@ -88,12 +89,14 @@ async def test_the_cookie_counts_for_our_own_and_trusted_pages(turned_on, serve,
         stream.response.close()
 
 
+@pytest.mark.extended
 async def test_the_paths_are_below_that_of_the_websocket(turned_on, serve, http):  # noqa: F811
     url = f"http://127.0.0.1:{serve(path='/ws/').port}"
     statuses = [(await http.options(url + path)).status for path in ("/ws/emulation", "/emulation")]
     assert statuses == [204, 404]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "stop"), [("uvicorn", signal.SIGINT), ("daphne", signal.SIGTERM)])
 async def test_a_real_server_drops_a_deaf_client_and_stops(run_child, sqlite_url, redis_server, http, name, stop):
     port = free_port()

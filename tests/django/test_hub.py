@@ -150,6 +150,7 @@ async def test_nothing_is_allowed_by_default_and_no_token_changes_that(site, ser
         assert await (await server.open(**headers)).ask("connect", token="any") == {"closed": CloseCode.INVALID_TOKEN}
 
 
+@pytest.mark.extended
 async def test_anonymous_clients_follow_the_rules(site, serve):
     server = serve(subscribe=None, anonymous=True, rules={"room": Rules(subscribe="user")})
     await server.enter(await orm(logins.log_in, "ann"))
@@ -198,6 +199,7 @@ async def test_the_end_of_a_login_closes_its_connections_at_once(site, serve, en
     assert await other.ask("unsubscribe", channel="room:A") == {}
 
 
+@pytest.mark.extended
 async def test_what_sends_no_signal_is_noticed_later_and_an_outage_closes_nobody(site, serve, caplog):
     server = serve(recheck=0.05, rpc=lambda user, client, method, data: user.email)
     names = ("inactive", "password", "expired", "stays")
@@ -221,6 +223,7 @@ async def test_what_sends_no_signal_is_noticed_later_and_an_outage_closes_nobody
     assert await stays.ask("rpc", method="email") == {"data": "new@example.org"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("logout", [auth.logout, async_to_sync(auth.alogout)], ids=["logout", "alogout"])
 async def test_the_hubs_hear_of_a_logout_when_its_session_is_gone(site, monkeypatch, logout):
     """Django sends its signal before that. A client that came back at once would be let in again."""
@@ -248,6 +251,7 @@ class SilentCache(RedisCache):
             return super().has_key(*arguments, **keywords)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("backend", ["django.core.cache.backends.redis.RedisCache", f"{__name__}.SilentCache"])
 async def test_an_outage_of_the_cache_with_the_sessions_logs_nobody_out(site, serve, caplog, backend):
     with RedisServer() as cache:
@@ -269,6 +273,7 @@ async def test_an_outage_of_the_cache_with_the_sessions_logs_nobody_out(site, se
             server.stop()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_without_autocommit_the_hub_sees_what_others_commit(project, configure, default_database, serve, engine):
     await orm(logins.create_tables)
@@ -281,6 +286,7 @@ async def test_without_autocommit_the_hub_sees_what_others_commit(project, confi
     assert await ann.closed() == CloseCode.FORCE_RECONNECT
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("code", "sent"), [(1009, 3501), (1011, 3004), (1001, 3004), (3001, 3001)])
 async def test_an_old_server_tells_only_a_client_that_is_wrong_to_stay_away(code, sent):
     messages = asyncio.Queue()
@@ -299,6 +305,7 @@ class CarelessBackend(ModelBackend):
         return user
 
 
+@pytest.mark.extended
 async def test_a_user_that_cannot_be_loaded_does_not_keep_the_others_in(site, serve, caplog):
     with override_settings(AUTHENTICATION_BACKENDS=[f"{__name__}.CarelessBackend"]):
         server = serve(recheck=0.05)
@@ -311,6 +318,7 @@ async def test_a_user_that_cannot_be_loaded_does_not_keep_the_others_in(site, se
         server.stop()
 
 
+@pytest.mark.extended
 async def test_logins_are_checked_if_a_view_has_started_the_hub(site, monkeypatch):
     """Behind a sync middleware, the view's context names a thread that ends with the request."""
     application, checked = with_hub(ASGIHandler(), "room", recheck=0.02), []
@@ -323,6 +331,7 @@ async def test_logins_are_checked_if_a_view_has_started_the_hub(site, monkeypatc
         await application._stop()
 
 
+@pytest.mark.extended
 async def test_a_new_secret_key_does_not_end_the_browsers_session(site, serve):
     login = await orm(logins.log_in, "ann")
     with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=[project_settings.SECRET_KEY]):
@@ -331,6 +340,7 @@ async def test_a_new_secret_key_does_not_end_the_browsers_session(site, serve):
         await server.enter(login)
 
 
+@pytest.mark.extended
 async def test_a_logout_works_without_redis(site, redis_server, caplog):
     login = await orm(logins.log_in, "ann")
     redis_server.kill()
@@ -338,6 +348,7 @@ async def test_a_logout_works_without_redis(site, redis_server, caplog):
     assert "could not tell the hubs" in caplog.text
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_a_change_during_the_snapshot_comes_once(project, serve):
     def order(name):
@@ -361,6 +372,7 @@ async def test_a_change_during_the_snapshot_comes_once(project, serve):
     assert peer.snapshot == ["before"]
 
 
+@pytest.mark.extended
 async def test_an_application_with_a_lifespan_keeps_it(site, serve):
     seen = []
 
@@ -377,6 +389,7 @@ async def test_an_application_with_a_lifespan_keeps_it(site, serve):
     assert get_relay().clients.hubs() == {}
 
 
+@pytest.mark.extended
 def test_mistakes_are_refused_at_once(site):
     async def snapshot(user, member): ...
 
@@ -403,6 +416,7 @@ CommandLineInterface().run(["--port", sys.argv[1], "served:app"])
 """
 
 
+@pytest.mark.extended
 async def test_daphne_has_no_lifespan_and_drops_the_reason(site, run_child, sqlite_url, redis_server):
     port = free_port()
     env = {"DATABASE_URL": sqlite_url, "REDIS_URL": redis_server.url}
@@ -439,6 +453,7 @@ execute_from_command_line(["manage.py", "runserver", "--noreload", sys.argv[1]])
 """
 
 
+@pytest.mark.extended
 async def test_runserver_with_daphne_sends_a_message_to_one_user(site, run_child, sqlite_url, redis_server):
     port = free_port()
     env = {"DATABASE_URL": sqlite_url, "REDIS_URL": redis_server.url}

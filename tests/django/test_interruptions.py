@@ -18,6 +18,7 @@ OURS = "zzol_relay.django."
 """Django's own statements are not interrupted: the relay does not see them."""
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("method", [record, record_at_commit])

@@ -121,6 +121,7 @@ def count(event=None):
     counter.save()
 
 
+@pytest.mark.extended
 async def test_a_client_connects_right_after_its_login(route, serve):  # noqa: F811
     await orm(route, Splitting())
     peer = await serve().open(await orm(logins.log_in, "ann"))
@@ -128,6 +129,7 @@ async def test_a_client_connects_right_after_its_login(route, serve):  # noqa: F
     assert await orm(User.objects.count) == 1, "the project's own reads still go to the replica"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("store", ["db", "cached_db"])
 def test_a_login_that_has_ended_is_not_found_on_the_replica(route, old_login, store):
     route(Splitting(), SESSION_ENGINE=f"django.contrib.sessions.backends.{store}")
@@ -138,6 +140,7 @@ def test_a_login_that_has_ended_is_not_found_on_the_replica(route, old_login, st
     assert user_of(old_login.session.session_key).username == "old"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_cured", [False, True])
 def test_a_handler_that_reads_and_saves(route, engine, redis_client, caplog, is_cured):
     route(cured(route) if is_cured else Splitting())
@@ -149,6 +152,7 @@ def test_a_handler_that_reads_and_saves(route, engine, redis_client, caplog, is_
     assert router.db_for_read(Order) == "replica"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_cured", [False, True])
 async def test_a_snapshot(route, serve, caplog, is_cured):  # noqa: F811
     def change():
@@ -164,6 +168,7 @@ async def test_a_snapshot(route, serve, caplog, is_cured):  # noqa: F811
     assert (peer.snapshot, len(warnings(caplog))) == ((1, 0) if is_cured else (0, 1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("silenced", [[], [ID]])
 def test_a_position_warns_once_unless_the_check_is_silenced(route, caplog, silenced):
     route(Splitting(), SILENCED_SYSTEM_CHECKS=silenced)
@@ -173,6 +178,7 @@ def test_a_position_warns_once_unless_the_check_is_silenced(route, caplog, silen
     assert len(warnings(caplog)) == (0 if silenced else 1)
 
 
+@pytest.mark.extended
 def test_the_check_names_the_models_and_does_not_stop_a_deploy(route):
     route(Splitting())
     (message,) = messages()
@@ -181,6 +187,7 @@ def test_the_check_names_the_models_and_does_not_stop_a_deploy(route):
     assert "'replica'" in message.msg
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("chosen", [Elsewhere, OnlyRead, NeedsRequest])
 def test_other_routers_cause_no_message(route, caplog, chosen):
     route(chosen())
@@ -189,6 +196,7 @@ def test_other_routers_cause_no_message(route, caplog, chosen):
     assert messages() == warnings(caplog) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("chosen", [Elsewhere, OnlyRead, WithoutAWordOnWrites, BlocksWrites])
 def test_logins_in_another_database_are_found_there(route, configure, sqlite_url, chosen):
     configure({"default": database_entry(sqlite_url)})

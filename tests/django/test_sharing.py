@@ -78,6 +78,7 @@ def take_results(engine, run):
     return {"rows": by_channel(rows), "recorded": by_channel(recorded), "effects": dict(run.effects)}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("_signal")
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_backlog_has_the_effects_of_single_transactions(seed, project, engine, redis_client):
@@ -106,6 +107,7 @@ def test_a_backlog_has_the_effects_of_single_transactions(seed, project, engine,
     assert results == take_results(engine, single)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "expected"), [({}, [[1, 2], [3, 4]]), ({"own_transaction": True}, [[1], [2], [3], [4]])]
 )
@@ -124,6 +126,7 @@ def test_a_handler_that_has_recorded_is_the_last(options, expected, project, red
     assert list(found.values()) == expected
 
 
+@pytest.mark.extended
 def test_a_handler_waits_without_an_attempt_and_has_its_own_limit(project, redis_client, engine):
     project(**OUTBOX)
     calls = []
@@ -139,6 +142,7 @@ def test_a_handler_waits_without_an_attempt_and_has_its_own_limit(project, redis
     assert (calls, names(engine), relay.consumer_dead_letters.count()) == ([1, 1, 1, 1, 2], [], 1)
 
 
+@pytest.mark.extended
 def test_an_event_that_always_loses_the_connection_can_be_discarded(project, redis_client, engine):
     project(**OUTBOX)
 

@@ -4,9 +4,13 @@ import importlib
 import inspect
 import re
 
+import pytest
+
 from tests.support import surface
 from tests.support.api_pages import FOLDER, pages
 from zzol_relay import Relay
+
+pytestmark = pytest.mark.docs
 
 
 def test_the_pages_are_up_to_date():

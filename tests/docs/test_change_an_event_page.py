@@ -6,6 +6,8 @@ from sqlalchemy.orm import Session
 from zzol_relay import Event, InboundEvent, Stream
 from zzol_relay.testing import run_consumers
 
+pytestmark = pytest.mark.docs
+
 
 async def test_the_recipe(page, relay_tables, engine, make_relay, capsys):
     old = make_relay(engine, [Stream(name="room", groups=True)], start=False)

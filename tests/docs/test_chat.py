@@ -11,6 +11,8 @@ from tests.support.processes import ROOT
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
 
+pytestmark = pytest.mark.docs
+
 CHAT = ROOT / "docs" / "examples" / "chat"
 FILES = ("app.py", "servers.py", "static/index.html")
 SLOW = 60_000

@@ -4,12 +4,15 @@ import asyncio
 import json
 import re
 
+import pytest
 from websockets.asyncio.client import connect
 
 from tests.support.hub import TOKENS, serving
 from tests.support.pages import Page
 from zzol_relay import Stream
 from zzol_relay.hub import Limits
+
+pytestmark = pytest.mark.docs
 
 FRAME = re.compile(r"^([<>]) (\{.*\})$", re.MULTILINE)
 CHOSEN_BY_THE_HUB = ("client", "epoch", "offset", "ttl")

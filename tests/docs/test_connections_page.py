@@ -13,7 +13,7 @@ from loadtest.harness.proxy import HOST, TcpProxy
 from tests.support.databases import ON_MYSQLDB_TOO
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timed, pytest.mark.timeout(60)]
+pytestmark = [pytest.mark.docs, pytest.mark.usefixtures("relay_tables"), pytest.mark.timed, pytest.mark.timeout(60)]
 
 
 @pytest.fixture

@@ -13,6 +13,8 @@ from tests.support.dashboard import Visitor, served
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream
 
+pytestmark = pytest.mark.docs
+
 
 @pytest.fixture
 def mail_service():

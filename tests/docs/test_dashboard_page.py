@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.dashboard import Visitor
 from tests.support.pages import Page
 from tests.support.waiting import wait_until
@@ -11,6 +13,8 @@ from zzol_relay.embedded import free_port
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.disagreements import disagreements
 from zzol_relay.operations.slow_handlers import slow_handlers
+
+pytestmark = pytest.mark.docs
 
 
 def test_the_dashboard_inside_an_application(page, run_program, engine, relay_tables):

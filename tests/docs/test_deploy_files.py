@@ -16,6 +16,8 @@ import yaml
 from zzol_relay.base.settings import Settings
 from zzol_relay.cli.program import app
 
+pytestmark = pytest.mark.docs
+
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGES = (
     "deploy.md",

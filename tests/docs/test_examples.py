@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.docs
+
 EXAMPLES = sorted((ROOT / "docs" / "examples").glob("*.py"))
 
 

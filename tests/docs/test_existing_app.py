@@ -18,6 +18,8 @@ from tests.support.waiting import wait_until
 from tests.support.web import request
 from zzol_relay.embedded import free_port
 
+pytestmark = pytest.mark.docs
+
 UVICORN = "from uvicorn.main import main; main()"
 GUNICORN = "from gunicorn.app.wsgiapp import run; run()"
 MOVES = 10

@@ -17,6 +17,8 @@ from tests.support.waiting import wait_until
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
 
+pytestmark = pytest.mark.docs
+
 SLOW = 60_000
 WITH_A_TEST_CLIENT = """
 import pytest

@@ -6,7 +6,11 @@ Sphinx checks only the pages of docs/, and not the headings of the files outside
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes import ROOT
+
+pytestmark = pytest.mark.docs
 
 FOLDERS = ("docs", "game_server", "loadtest", "migrations", "zzol_relay")
 LINK = re.compile(r"]\((?![a-z]+:)(?P<path>[^)#\s]*)(?:#(?P<heading>[^)\s]+))?\)")

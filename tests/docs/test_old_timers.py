@@ -9,6 +9,8 @@ import pytest
 from tests.support.pages import Page
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.docs
+
 CARDS = (ROOT / "docs/examples/cards/conftest.py").read_text()
 TWO_TESTS = """
 import asyncio

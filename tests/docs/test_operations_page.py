@@ -23,6 +23,8 @@ from zzol_relay.base import telemetry
 from zzol_relay.cli.program import app
 from zzol_relay.hub import CloseCode
 
+pytestmark = pytest.mark.docs
+
 
 @pytest.fixture
 def run(database_url, redis_server):

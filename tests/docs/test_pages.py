@@ -11,6 +11,8 @@ from tests.support.waiting import wait_until
 from zzol_relay import Event, InvalidEventError, Relay, Stream, sql_api
 from zzol_relay.base.redis.entry import Entry
 
+pytestmark = pytest.mark.docs
+
 
 @pytest.fixture
 def relay(engine, make_relay, relay_tables) -> Relay:

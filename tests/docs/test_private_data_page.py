@@ -11,6 +11,8 @@ from tests.support.hub import TOKENS, Peer
 from tests.support.outbox import column
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.docs
+
 CHANNEL = "village:A"
 ROLES = {"ann": "wolf", "bob": "wolf", "eve": "villager"}
 # One token for the whole game: nothing takes it from a player who dies.

@@ -16,6 +16,8 @@ from zzol_relay import Event, Relay, Settings, Stream
 from zzol_relay.embedded import free_port
 from zzol_relay.hub import Tokens
 
+pytestmark = pytest.mark.docs
+
 UVICORN = "import sys; from uvicorn.main import main; main()"
 GUNICORN = "import sys; from gunicorn.app.wsgiapp import run; run()"
 ROOMS = [f"R{number}" for number in range(10)]

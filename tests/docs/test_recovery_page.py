@@ -1,6 +1,9 @@
 """The snippets of docs/recovery.md run as they are written."""
 
+import pytest
 from sqlalchemy.orm import Session
+
+pytestmark = pytest.mark.docs
 
 
 async def test_durable_streams(page, engine, relay_tables, redis_server, monkeypatch):

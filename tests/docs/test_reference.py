@@ -13,6 +13,8 @@ from zzol_relay import Event, EventError, Settings
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import entry_fields, validate
 
+pytestmark = pytest.mark.docs
+
 EVENTS = (ROOT / "docs" / "events.md").read_text(encoding="utf-8")
 ENTRIES = (ROOT / "docs" / "read-streams.md").read_text(encoding="utf-8")
 

@@ -2,10 +2,14 @@
 
 import re
 
+import pytest
+
 from tests.support.processes import ROOT
 from tests.support.releases import LISTS
 from zzol_relay import __version__
 from zzol_relay.base.database.migrate import head_revision
+
+pytestmark = pytest.mark.docs
 
 DOCS = ROOT / "docs"
 UPGRADE_PAGES = (DOCS / "upgrading.md", DOCS / "upgrading-early.md")

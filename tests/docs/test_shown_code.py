@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.docs
+
 DOCS = ROOT / "docs"
 SHOWN = re.compile(r"^<!-- (All|Part) of (\S+) -->\n```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
 BLOCKS = {"any-language.md": 4, "cards.md": 8, "chat.md": 5, "node-game.md": 4, "read-streams.md": 1}

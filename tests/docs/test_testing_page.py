@@ -10,6 +10,8 @@ import pytest
 from tests.support.pages import Page
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.docs
+
 CLEAN_DATABASE = """
 from sqlalchemy import text
 

@@ -2,8 +2,12 @@
 
 import re
 
+import pytest
+
 from tests.support.pages import Page
 from tests.support.processes import ROOT
+
+pytestmark = pytest.mark.docs
 
 
 def test_each_quoted_message_is_in_the_source():

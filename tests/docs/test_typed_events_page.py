@@ -4,8 +4,12 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.processes import ROOT
 from zzol_relay.testing import run_consumers
+
+pytestmark = pytest.mark.docs
 
 PROJECT = {
     "dice/messages.py": "from tests.typed.models import *",

@@ -16,6 +16,8 @@ import pytest
 from tests.support.pages import Page
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.docs
+
 CONFIG = """
 [mypy]
 strict = True

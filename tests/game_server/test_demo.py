@@ -5,6 +5,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.processes import ROOT
 from zzol_relay.embedded.mysql import find_database
 
@@ -45,6 +47,7 @@ def test_no_event_is_lost_duplicated_or_out_of_order(redis_server):
     assert verdict["instances"] == 2
 
 
+@pytest.mark.extended
 def test_the_output_is_readable_in_a_pipe_and_says_if_sqlite_is_used(redis_server):
     done = run("--db", "sqlite")
     assert done.returncode == 0, done.stderr + done.stdout

@@ -8,6 +8,8 @@ from tests.support.processes import ROOT
 from tests.support.protocol_page import render
 from zzol_relay.hub import RefusedError
 
+pytestmark = pytest.mark.integration
+
 
 def test_docs_protocol_md_is_up_to_date():
     page = (ROOT / "game_server" / "PROTOCOL.md").read_text(encoding="utf-8")

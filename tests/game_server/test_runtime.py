@@ -7,6 +7,8 @@ import pytest
 from game_server.runtime import is_gc_due, scheduled_gc
 from tests.support.rooms import lobby, started
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(
     ("seconds", "idle", "due"),

@@ -14,6 +14,8 @@ from game_server.rules.reducer import apply_entry
 from game_server.rules.view import public_view
 from tests.support.rooms import created
 
+pytestmark = pytest.mark.integration
+
 
 def entry(number: int, type_: str, data: Any, sequence: int | None = None, event: str = "") -> StreamEntry:
     raw = msgspec.json.encode(data)

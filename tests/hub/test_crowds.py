@@ -95,6 +95,7 @@ def spy(monkeypatch, owner, name):
     return calls
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["presence", "presence_stats"])
 async def test_a_room_that_asks_who_is_there_is_looked_at_once(command, serve, connect, monkeypatch):
     here, there = await serve(), await serve()
@@ -111,6 +112,7 @@ async def test_a_room_that_asks_who_is_there_is_looked_at_once(command, serve, c
     assert looks.call_count + owner.call_count <= 3 * 250
 
 
+@pytest.mark.extended
 async def test_members_that_come_one_by_one_and_ask_are_each_looked_at_once(serve, connect, monkeypatch):
     server = await serve()
     wires = await connect(server, users(30))
@@ -121,6 +123,7 @@ async def test_members_that_come_one_by_one_and_ask_are_each_looked_at_once(serv
     assert encoded.call_count <= 3 * 30
 
 
+@pytest.mark.extended
 async def test_answers_follow_each_change_on_any_server(serve):
     here, there = await serve(), await serve()
     ann = await here.peer("A")
@@ -147,6 +150,7 @@ async def test_answers_follow_each_change_on_any_server(serve):
     await shows(("ann", None))
 
 
+@pytest.mark.extended
 async def test_a_join_does_not_look_at_all_members(serve, connect, monkeypatch):
     wires, user, looks = await connect(await serve(), users()), Member.user.fget, Mock()
     monkeypatch.setattr(Member, "user", property(lambda member: (looks(), user(member))[1]))
@@ -154,6 +158,7 @@ async def test_a_join_does_not_look_at_all_members(serve, connect, monkeypatch):
     assert looks.call_count <= 10 * SIZE
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["subscribe", "presence", "history"])
 async def test_another_room_is_answered_before_most_of_a_crowd(command, serve, connect):
     server = await serve()
@@ -168,6 +173,7 @@ async def test_another_room_is_answered_before_most_of_a_crowd(command, serve, c
     assert connect.writes.index(other) < SIZE / 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [5, 50_000])
 async def test_an_event_for_a_crowd_lets_other_rooms_pass_and_keeps_its_order(serve, connect, size):
     server = await serve()
@@ -188,6 +194,7 @@ async def test_an_event_for_a_crowd_lets_other_rooms_pass_and_keeps_its_order(se
     assert got == [[large, "small"]] * (SIZE - 1) + [[large, "small", "bye"]]
 
 
+@pytest.mark.extended
 async def test_the_joins_of_a_crowd_let_those_of_another_room_pass(serve, connect):
     here, there = await serve(), await serve()
     crowd, (other,) = await connect(here, users()), await connect(here, ["other"])
@@ -208,6 +215,7 @@ async def test_the_joins_of_a_crowd_let_those_of_another_room_pass(serve, connec
     assert [each["push"]["join"]["info"]["client"] for each in crowd[-1].take()] == [id_ for id_, _ in places[:-1]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["recovery", "snapshot"])
 async def test_what_comes_while_a_client_waits_for_its_turn_is_not_lost(how, serve, connect, redis_client):
     async def snapshot(member):
@@ -241,6 +249,7 @@ async def test_what_comes_while_a_client_waits_for_its_turn_is_not_lost(how, ser
     assert [each["data"] for each in got] == [1, 2, 3]
 
 
+@pytest.mark.extended
 async def test_a_crowd_shares_the_read_of_a_history(serve, connect, redis_client, monkeypatch):
     add(redis_client, "A", 1, 2)
     crowd = await connect(await serve(), users(50))
@@ -250,6 +259,7 @@ async def test_a_crowd_shares_the_read_of_a_history(serve, connect, redis_client
     assert reads.call_count == 1
 
 
+@pytest.mark.extended
 async def test_a_crowd_that_has_missed_too_much_is_measured_once(serve, connect, redis_client, monkeypatch):
     position = (await (await serve()).peer("A")).positions["room:A"]
     add(redis_client, "A", *range(200))
@@ -261,6 +271,7 @@ async def test_a_crowd_that_has_missed_too_much_is_measured_once(serve, connect,
     assert measured.call_count == 1
 
 
+@pytest.mark.extended
 async def test_many_disconnects_do_not_each_look_at_all_clients(serve, connect, redis_client, monkeypatch):
     wires, looks = await connect(await serve(), users()), spy(monkeypatch, directives, "_users")
     with redis_client.pipeline() as at_once:
@@ -272,6 +283,7 @@ async def test_many_disconnects_do_not_each_look_at_all_clients(serve, connect, 
     assert looks.call_count <= 100
 
 
+@pytest.mark.extended
 async def test_a_drain_closes_everybody_in_time_however_many_they_are(serve, connect):
     server = await serve()
     wires = await connect(server, users())
@@ -281,6 +293,7 @@ async def test_a_drain_closes_everybody_in_time_however_many_they_are(serve, con
     assert {wire.closed for wire in wires} == {3001}
 
 
+@pytest.mark.extended
 async def test_a_dead_hub_is_removed_although_the_clock_of_redis_was_set_back(serve, redis_client):
     server = await serve()
     redis_client.zadd("zzol:{hubs}", {"killed": (redis_client.time()[0] + 600) * 1000})
@@ -288,6 +301,7 @@ async def test_a_dead_hub_is_removed_although_the_clock_of_redis_was_set_back(se
     assert (redis_client.zscore("zzol:{hubs}", "killed") or 0) / 1000 - redis_client.time()[0] < 8
 
 
+@pytest.mark.extended
 async def test_no_hub_is_removed_because_the_clock_of_redis_was_set_forward(serve, redis_client):
     registry = (await serve()).hub._registry
     registry._main._healthy_since -= 60

@@ -41,6 +41,7 @@ async def settled(served, peer):
         await peer.ask("unsubscribe", channel="room:none")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["log:A", "room:A"])
 @pytest.mark.parametrize("back", ["at once", "later", "after the hub has stopped"])
 async def test_the_next_connection_gets_the_subscription(backend, redis_client, channel, back):
@@ -70,6 +71,7 @@ async def test_the_next_connection_gets_the_subscription(backend, redis_client, 
     assert (third.data, third.pushes) == ([7], [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("protobuf", [False, True])
 async def test_the_official_client_has_the_chat_after_a_change_of_network(backend, protobuf):
     served, seen = await backend.serve(), Sdk()
@@ -91,6 +93,7 @@ async def test_the_official_client_has_the_chat_after_a_change_of_network(backen
             await client.disconnect()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slow", [False, True])
 async def test_a_new_page_does_not_get_a_subscription_that_has_arrived(backend, redis_client, slow):
     served = await backend.serve()
@@ -111,6 +114,7 @@ async def test_a_new_page_does_not_get_a_subscription_that_has_arrived(backend, 
     assert ((await new.push())["channel"], served.hub.members("log:A")) == ("log:B", ())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["unsubscribe", "block"])
 async def test_a_subscription_that_has_ended_is_not_made_up_for(backend, redis_client, end):
     served = await backend.serve()
@@ -132,6 +136,7 @@ async def test_a_subscription_that_has_ended_is_not_made_up_for(backend, redis_c
     assert ((await again.push())["channel"], served.hub.members("log:A"), again.data) == ("log:B", (), [])
 
 
+@pytest.mark.extended
 async def test_a_subscription_that_takes_too_long_is_made_when_that_is_possible(backend, monkeypatch):
     monkeypatch.setattr(directives, "_OWN_WAIT", 0.1)
     failing = [True]
@@ -150,6 +155,7 @@ async def test_a_subscription_that_takes_too_long_is_made_when_that_is_possible(
     await ann.has(1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["log:A", "room:A"])
 @pytest.mark.parametrize("at_once", [False, True])
 async def test_a_client_that_has_missed_its_unsubscribe_does_not_go_on(backend, redis_client, channel, at_once):
@@ -174,6 +180,7 @@ async def test_a_client_that_has_missed_its_unsubscribe_does_not_go_on(backend, 
     await until(lambda: not noted(redis_client))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["without a position", "with getState", "on a connection that was told"])
 async def test_a_user_that_means_to_come_back_may_do_so(backend, redis_client, how):
     served = await backend.serve()
@@ -193,6 +200,7 @@ async def test_a_user_that_means_to_come_back_may_do_so(backend, redis_client, h
     assert (await again.ask("subscribe", channel="log:A", **position))["recovered"]
 
 
+@pytest.mark.extended
 async def test_a_removed_note_refuses_nobody_while_its_announcement_is_late(backend, redis_client, monkeypatch):
     served = await backend.serve()
     notes = served.hub._registry.unconfirmed

@@ -50,6 +50,7 @@ def say_goodbye_and_reset(transport):
     reset(transport)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("leave", [say_goodbye, hang_up, reset, say_goodbye_and_reset])
 def test_the_library_ends_the_connections_of_a_crowd_over_several_turns(
@@ -90,6 +91,7 @@ def test_the_library_ends_the_connections_of_a_crowd_over_several_turns(
     assert [each.message for each in caplog.records if each.levelname in ("WARNING", "ERROR")] == []
 
 
+@pytest.mark.extended
 async def test_a_client_that_waits_for_its_turn_has_its_last_input_done_and_can_be_kicked(serve, caplog):
     got = []
     server = await serve(send=lambda client, data: got.append(data))
@@ -109,6 +111,7 @@ async def test_a_client_that_waits_for_its_turn_has_its_last_input_done_and_can_
     assert [each.message for each in caplog.records if each.levelname in ("WARNING", "ERROR")] == []
 
 
+@pytest.mark.extended
 async def test_refused_handshakes_do_not_wait_for_a_turn(serve, monkeypatch):
     server = await serve()
     server.hub.draining = True
@@ -122,6 +125,7 @@ async def test_refused_handshakes_do_not_wait_for_a_turn(serve, monkeypatch):
     assert waited == []
 
 
+@pytest.mark.extended
 async def test_the_members_of_any_transport_leave_over_several_turns(serve, connect):  # noqa: F811
     left = []
     server = await serve(presence=True, unsubscribe=left.append)
@@ -133,6 +137,7 @@ async def test_the_members_of_any_transport_leave_over_several_turns(serve, conn
     assert await server.hub.presence("room:A") == []
 
 
+@pytest.mark.extended
 async def test_the_rooms_of_a_crowd_are_removed_over_several_turns(serve):
     server = await serve()
     rooms = server.hub._rooms

@@ -162,6 +162,7 @@ async def test_a_client_recovers_on_another_server_after_redis_has_lost_everythi
     assert second.how() == ["outbox"]
 
 
+@pytest.mark.extended
 async def test_render_gets_the_same_entry_from_the_outbox_as_from_the_stream(on_mysql, no_checks):
     seen = []
     first = await on_mysql.serve(render=lambda entry: seen.append((entry.id, entry.fields)))
@@ -176,6 +177,7 @@ async def test_render_gets_the_same_entry_from_the_outbox_as_from_the_stream(on_
     assert seen[1:] == seen[:1]
 
 
+@pytest.mark.extended
 async def test_a_long_way_back_comes_in_pages_and_survives_a_cut(backend):
     backend.record(*range(1, 701), send=False)
     server = await backend.serve(max_buffered=8000)
@@ -193,6 +195,7 @@ async def test_a_long_way_back_comes_in_pages_and_survives_a_cut(backend):
     assert not back.pushes
 
 
+@pytest.mark.extended
 async def test_a_client_that_is_behind_gets_direct_events_and_may_refresh_its_token(backend, outbox, no_checks):
     server = await backend.serve(anonymous=True)
     ann, token = await server.open(), TOKENS.issue("", channel="room:A")
@@ -226,6 +229,7 @@ async def test_deleted_rows_give_false_and_never_a_gap(on_mysql):
     assert (await peer.subscribe(**on_mysql.since(600)))["recovered"]
 
 
+@pytest.mark.extended
 async def test_rows_that_are_deleted_while_a_client_catches_up_end_its_subscription(backend):
     backend.record(*range(1, 601), send=False)
 
@@ -241,6 +245,7 @@ async def test_rows_that_are_deleted_while_a_client_catches_up_end_its_subscript
     assert not (await ann.subscribe())["recovered"]
 
 
+@pytest.mark.extended
 async def test_sequences_of_the_application_may_have_holes(on_mysql):
     for sequence in (10, 20, 1 << 50):
         on_mysql.record(sequence, sequence=sequence)
@@ -250,6 +255,7 @@ async def test_sequences_of_the_application_may_have_holes(on_mysql):
         assert (reply["recovered"], offsets(reply)) == (True, missed)
 
 
+@pytest.mark.extended
 async def test_an_event_that_render_cannot_make_gives_false(backend):
     def render(entry):
         if entry.json() == "lost":
@@ -266,6 +272,7 @@ async def test_an_event_that_render_cannot_make_gives_false(backend):
 # Live
 
 
+@pytest.mark.extended
 async def test_a_gap_is_filled_before_the_event_that_shows_it(backend, no_checks):
     ann = await (await backend.serve()).peer("A")
     backend.record("a")
@@ -280,6 +287,7 @@ async def test_a_gap_is_filled_before_the_event_that_shows_it(backend, no_checks
     await ann.has("a", "dead", "b", "c")
 
 
+@pytest.mark.extended
 async def test_a_loss_in_redis_is_invisible(backend, redis_client):
     ann = await (await backend.serve()).peer("A")
     backend.record("a")
@@ -297,6 +305,7 @@ async def test_a_loss_in_redis_is_invisible(backend, redis_client):
     assert not ann.pushes
 
 
+@pytest.mark.extended
 async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend, redis_server, monkeypatch):
     monkeypatch.setattr("zzol_relay.hub.rooms.rooms._OPENING", 0.2)
     redis_server.kill()
@@ -311,6 +320,7 @@ async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend,
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.extended
 async def test_direct_events_are_live_only_and_do_not_move_the_position(backend, no_checks):
     server = await backend.serve()
     ann = await server.peer("A")
@@ -325,6 +335,7 @@ async def test_direct_events_are_live_only_and_do_not_move_the_position(backend,
     assert offsets(await (await server.peer()).subscribe(**START)) == [1, 2]
 
 
+@pytest.mark.extended
 async def test_a_client_that_comes_back_gets_no_older_direct_event_from_a_hub_that_is_behind(
     backend, redis_client, no_checks
 ):
@@ -343,6 +354,7 @@ async def test_a_client_that_comes_back_gets_no_older_direct_event_from_a_hub_th
     await bob.has("new")
 
 
+@pytest.mark.extended
 async def test_entries_of_an_earlier_release_move_the_position(on_mysql, redis_client, no_checks):
     ann = await (await on_mysql.serve()).peer("A")
     with Session(on_mysql.engine) as session, session.begin():
@@ -353,6 +365,7 @@ async def test_entries_of_an_earlier_release_move_the_position(on_mysql, redis_c
     assert ann.positions["room:A"]["offset"] == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("held_by", ["pause", "block"])
 async def test_events_that_an_operator_holds_back_wait(on_mysql, held_by):
     settings = {"on_dead_letter": "block"} if held_by == "block" else {}
@@ -380,6 +393,7 @@ async def test_events_that_an_operator_holds_back_wait(on_mysql, held_by):
     await eve.has("d")
 
 
+@pytest.mark.extended
 async def test_rooms_follow_a_change_of_shards(backend, no_checks):
     server = await backend.serve()
     rooms = "ABCDEFGH"
@@ -402,6 +416,7 @@ async def test_rooms_follow_a_change_of_shards(backend, no_checks):
 # Epochs
 
 
+@pytest.mark.extended
 async def test_a_new_epoch_and_each_switch_give_false(backend):
     # This process does not say whether the stream is durable.
     server = await backend.serve([Stream(name="room", shards=2)])
@@ -417,6 +432,7 @@ async def test_a_new_epoch_and_each_switch_give_false(backend):
     assert not (await (await server.peer()).subscribe(recover=True, offset=0, epoch="_"))["recovered"]
 
 
+@pytest.mark.extended
 async def test_a_client_may_know_a_new_epoch_before_the_hub(backend, no_checks):
     server = await backend.serve()
     backend.record("a")
@@ -425,6 +441,7 @@ async def test_a_client_may_know_a_new_epoch_before_the_hub(backend, no_checks):
     assert offsets(await (await server.peer()).subscribe(**backend.since(0))) == [1]
 
 
+@pytest.mark.extended
 async def test_a_database_that_has_gone_back_ends_the_subscriptions(backend):
     backend.record("a", "b")
     ann = await (await backend.serve()).peer("A")
@@ -455,6 +472,7 @@ async def test_a_snapshot_of_the_database_is_followed_by_the_later_events(backen
     await bob.has("after 2")
 
 
+@pytest.mark.extended
 async def test_a_snapshot_of_the_stream_gets_the_sequence_of_its_entry(on_mysql):
     on_mysql.record(*range(1, 13))
     ids = column(on_mysql.engine, "SELECT stream_entry_id FROM zzol_outbox_event ORDER BY sequence")
@@ -493,6 +511,7 @@ async def test_history_pages_through_all_that_the_outbox_has(on_mysql):
             await server.hub.history("room:A", 3, since)
 
 
+@pytest.mark.extended
 async def test_large_events_make_short_pages(backend):
     backend.record(*[str(number) * 30_000 for number in range(9)], send=False)
     server = await backend.serve(max_buffered=200_000)
@@ -503,6 +522,7 @@ async def test_large_events_make_short_pages(backend):
     await ann.has(*[str(number) * 30_000 for number in range(9)])
 
 
+@pytest.mark.extended
 async def test_a_busy_room_is_exact_for_clients_that_come_and_go(backend, redis_client):
     chance, count = random.Random(7), 0
     servers = [await backend.serve(replay_entries=5), await backend.serve(replay_bytes=10)]
@@ -528,6 +548,7 @@ async def test_a_busy_room_is_exact_for_clients_that_come_and_go(backend, redis_
 # The database
 
 
+@pytest.mark.extended
 async def test_without_the_database_live_delivery_and_memory_go_on(backend, outbox):
     backend.record("a")
     server = await backend.serve()
@@ -573,6 +594,7 @@ async def test_a_gap_is_filled_when_the_database_is_back(on_mysql, make_relay, s
     assert not ann.pushes
 
 
+@pytest.mark.extended
 async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, outbox, no_checks):
     rooms, chance = [f"r{number}" for number in range(60)], random.Random(1)
     with Session(on_mysql.engine) as session, session.begin():
@@ -595,6 +617,7 @@ async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, ou
     assert outbox.most_at_once <= 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("deleted", "recovered"), [("0", True), ("sequence < 99", False), ("sequence = 500", False)])
 async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_checks, deleted, recovered):
     backend.record(*range(1, 601), send=False)
@@ -612,6 +635,7 @@ async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_check
     assert outbox.reads <= 12
 
 
+@pytest.mark.extended
 async def test_the_rules_of_a_stream_and_short_names(backend):
     rules = {"room": Rules(history=2, show_sender=True, binary=True)}
     server = await backend.serve(rules=rules, default_stream="room", publish=Forward())

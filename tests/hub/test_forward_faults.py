@@ -68,6 +68,7 @@ class Player:
             assert not set(self.refused) & set(stored)
 
 
+@pytest.mark.extended
 async def test_on_a_cluster_while_a_shard_moves(sqlite_engine, make_relay):
     with start_cluster(down_after_ms=120_000) as cluster:
         streams = [Stream(name="room", shards=4)]
@@ -80,6 +81,7 @@ async def test_on_a_cluster_while_a_shard_moves(sqlite_engine, make_relay):
         player.check([entry for key in stream_keys("zzol", "room", 4) for entry in cluster.entries(key)])
 
 
+@pytest.mark.extended
 async def test_when_sentinel_names_another_primary(sqlite_engine, make_relay):
     with (
         RedisServer() as old,
@@ -100,6 +102,7 @@ async def test_when_sentinel_names_another_primary(sqlite_engine, make_relay):
         player.check(before.xrange(key) + after.xrange(key))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 async def test_during_a_pause_and_a_change_of_shards(engine, make_relay, redis_client):

@@ -40,6 +40,7 @@ async def test_a_trimmed_shard_gives_what_is_left(serve, redis_client, trimmed, 
     assert (await (await server.peer(like=old)).subscribe())["recovered"]
 
 
+@pytest.mark.extended
 async def test_other_positions_are_refused(serve, trimmed):
     server = await serve()
     epoch = (await server.hub.history("room:A"))["epoch"]
@@ -47,6 +48,7 @@ async def test_other_positions_are_refused(serve, trimmed):
         assert (await (await server.peer()).subscribe(**GET_STATE, **position))["code"] == 112
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "count"),
     [
@@ -63,6 +65,7 @@ async def test_the_limits_keep_the_newest(serve, redis_client, trimmed, options,
     await peer.has(*range(301 - count, 302))
 
 
+@pytest.mark.extended
 async def test_only_a_client_that_loads_its_own_state_goes_without_the_snapshot(serve, redis_client, trimmed):
     server = await serve(snapshot=lambda member: Snapshot("state"))
     own, other = await server.peer(), await server.peer()
@@ -73,6 +76,7 @@ async def test_only_a_client_that_loads_its_own_state_goes_without_the_snapshot(
     await other.has(301)
 
 
+@pytest.mark.extended
 async def test_a_room_reads_the_shard_for_its_first_client_only(serve, trimmed, monkeypatch):
     reads, read_back = [], HistoryReader._read_back
 
@@ -87,6 +91,7 @@ async def test_a_room_reads_the_shard_for_its_first_client_only(serve, trimmed, 
     assert len(reads) == 1
 
 
+@pytest.mark.extended
 async def test_events_that_are_repaired_later_arrive(backend, redis_client):
     backend.record("room:A", 1, 2)
     backend.send()
@@ -98,6 +103,7 @@ async def test_events_that_are_repaired_later_arrive(backend, redis_client):
     await peer.has(1, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("deleted", "rules", "first"),
     [

@@ -18,6 +18,7 @@ def data_of(history):
     return [each["data"] for each in history["publications"]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("adapter", ["websockets", "asgi"])
 async def test_the_largest_event_is_delivered_recovered_and_in_the_history(adapter, serve):
     server = await serve(adapter)
@@ -33,11 +34,13 @@ async def test_the_largest_event_is_delivered_recovered_and_in_the_history(adapt
     await away.has(LARGEST, LARGEST)
 
 
+@pytest.mark.extended
 async def test_a_history_has_its_full_count_and_its_full_size(serve, redis_client):
     add(redis_client, "A", *["x" * 1022] * 257)
     assert len((await (await serve()).hub.history("room:A", -1))["publications"]) == 256
 
 
+@pytest.mark.extended
 async def test_full_rooms_take_no_history_from_others(serve, redis_client):
     hub = (await serve(replay_total_bytes=10_000)).hub
     for room in "ABC":
@@ -46,6 +49,7 @@ async def test_full_rooms_take_no_history_from_others(serve, redis_client):
         assert len((await hub.history(f"room:{room}", -1))["publications"]) == 8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("missed", "recovered"), [(150, True), (151, False)])
 async def test_a_client_recovers_over_exactly_history_entries(missed, recovered, serve, redis_client):
     add(redis_client, "A", 0)
@@ -57,6 +61,7 @@ async def test_a_client_recovers_over_exactly_history_entries(missed, recovered,
     assert (await (await (await serve(history_entries=150)).peer(like=away)).subscribe())["recovered"] is recovered
 
 
+@pytest.mark.extended
 async def test_a_client_with_all_channels_recovers_and_reads_their_histories_at_once(serve, redis_client):
     server = await serve(max_buffered=100_000, presence=True, **PATIENT)
     away = await server.peer(*ROOMS)
@@ -75,6 +80,7 @@ async def test_a_client_with_all_channels_recovers_and_reads_their_histories_at_
     assert len(peer.data) == 128
 
 
+@pytest.mark.extended
 async def test_a_client_with_all_channels_gets_full_snapshots_that_are_each_made_once(serve):
     made = []
 
@@ -88,6 +94,7 @@ async def test_a_client_with_all_channels_gets_full_snapshots_that_are_each_made
     assert sorted(made) == sorted(ROOMS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("latest", [None, "kind"])
 async def test_one_message_above_the_buffer_does_not_close_a_client(latest, serve):
     """Such as the presence of a full room whose tokens have much info."""
@@ -105,6 +112,7 @@ async def test_one_message_above_the_buffer_does_not_close_a_client(latest, serv
     await slow.has("next")
 
 
+@pytest.mark.extended
 async def test_a_client_that_does_not_read_is_told_to_ask_again(serve):
     server = await serve(max_buffered=2_000_000, command_timeout=SHORT)
     slow = await server.deaf_peer()
@@ -116,6 +124,7 @@ async def test_a_client_that_does_not_read_is_told_to_ask_again(serve):
     assert (await asked)["temporary"]
 
 
+@pytest.mark.extended
 async def test_a_user_with_all_connections_replaces_the_oldest_in_a_full_room(serve):
     server = await serve(room_connections=3, user_connections=2)
     peers = [await server.peer("A", user=user) for user in ("bob", "ann", "ann")]
@@ -124,5 +133,6 @@ async def test_a_user_with_all_connections_replaces_the_oldest_in_a_full_room(se
     assert (await peers[1].closed(), len(server.hub.members("room:A"))) == (3504, 3)
 
 
+@pytest.mark.extended
 def test_limits_take_units():
     assert Limits(ping_interval="1m", max_data="64KiB") == Limits(ping_interval=60, max_data=65536)

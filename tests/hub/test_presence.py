@@ -56,6 +56,7 @@ async def test_clients_see_who_comes_and_goes_on_any_server(serve):
     assert not bob.pushes, "it has not asked for them"
 
 
+@pytest.mark.extended
 async def test_a_client_that_stays_for_a_moment_is_announced(serve):
     server = await serve(presence=True)
     ann, bob = await server.peer(), await server.peer(user="bob")
@@ -92,6 +93,7 @@ async def test_the_members_of_a_killed_server_leave(serve, run_child, sqlite_url
     assert redis_client.ttl(news) > 0
 
 
+@pytest.mark.extended
 async def test_a_killed_server_is_removed_from_a_shard_without_other_members(
     serve, run_child, sqlite_url, redis_server, redis_client
 ):
@@ -111,6 +113,7 @@ async def test_a_killed_server_is_removed_from_a_shard_without_other_members(
     assert redis_client.keys("*:presence:*") == [f"{key(ELSEWHERE)}:presence:2:news"]
 
 
+@pytest.mark.extended
 async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
     serve, redis_proxy, proxied_url, redis_client
 ):
@@ -135,6 +138,7 @@ async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
         await sees(watcher, "bob")
 
 
+@pytest.mark.extended
 async def test_the_last_hub_can_stop_while_a_dead_one_is_still_listed(serve, redis_client):
     server = await serve()
     redis_client.zadd("zzol:{hubs}", {"killed": 0})
@@ -143,6 +147,7 @@ async def test_the_last_hub_can_stop_while_a_dead_one_is_still_listed(serve, red
     assert set(redis_client.zrange("zzol:{hubs}", 0, -1)) <= {"killed"}
 
 
+@pytest.mark.extended
 async def test_other_servers_see_the_info_of_a_new_token(serve):
     server = await serve()
     peer, members = await server.peer("A"), server.relay.clients.members
@@ -153,6 +158,7 @@ async def test_other_servers_see_the_info_of_a_new_token(serve):
     await until(lambda: [each.chan_info for each in members("room:A")] == [2])
 
 
+@pytest.mark.extended
 async def test_a_crowd_that_leaves_costs_each_member_few_writes(serve, monkeypatch):
     first, second = await serve(presence=True), await serve(presence=True)
     ann = await first.peer()
@@ -167,6 +173,7 @@ async def test_a_crowd_that_leaves_costs_each_member_few_writes(serve, monkeypat
     assert write.call_count < 5
 
 
+@pytest.mark.extended
 async def test_many_questions_share_a_few_reads(serve, redis_client):
     first, second = await serve(), await serve()
     await first.peer("A")
@@ -187,6 +194,7 @@ async def test_a_user_is_disconnected_on_all_servers(serve):
             await first.hub.disconnect(**wrong)
 
 
+@pytest.mark.extended
 async def test_an_operator_sees_rooms_and_slow_clients_and_acts_on_them(serve, redis_client):
     server = await serve(max_buffered=10_000_000)
     ann, _ = await server.peer("B", user="<ann>"), await server.deaf_peer("snail")

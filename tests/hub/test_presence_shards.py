@@ -58,6 +58,7 @@ def cluster():
         yield running
 
 
+@pytest.mark.extended
 async def test_each_of_eight_hubs_reads_an_eighth_and_a_watcher_reads_all(serve_shards, monkeypatch):
     read, execute = Counter(), AsyncClient.execute
 
@@ -88,6 +89,7 @@ async def test_each_of_eight_hubs_reads_an_eighth_and_a_watcher_reads_all(serve_
     assert +read == {**dict.fromkeys(range(8), 12), "watcher": 96}
 
 
+@pytest.mark.extended
 async def test_a_watcher_hears_of_streams_that_it_does_not_serve(serve_shards, monkeypatch):
     # On a slow machine, the heartbeat that tells it of the other stream comes late.
     monkeypatch.setattr(hub_registry, "_LOOK_BACK", PATIENCE)
@@ -97,6 +99,7 @@ async def test_a_watcher_hears_of_streams_that_it_does_not_serve(serve_shards, m
     assert heard == [("room:A", True, "ann")]
 
 
+@pytest.mark.extended
 async def test_an_operator_pages_through_the_rooms_of_all_shards(serve_shards):
     server = await serve_shards(4)
     rooms = [rooms_in(shard, 4, 2)[index] for index in range(2) for shard in range(4)]
@@ -108,6 +111,7 @@ async def test_an_operator_pages_through_the_rooms_of_all_shards(serve_shards):
     assert server.relay.clients.rooms(8, 2) == (8, [])
 
 
+@pytest.mark.extended
 async def test_members_spread_over_a_cluster_and_a_node_that_hangs_holds_up_no_other(cluster, serve_shards):
     here, there = [await serve_shards(8, redis_url=cluster.url, redis_timeout=120) for _ in range(2)]
     rooms = [rooms_in(shard, 8)[0] for shard in range(8)]
@@ -141,6 +145,7 @@ async def test_members_spread_over_a_cluster_and_a_node_that_hangs_holds_up_no_o
     await until(lambda: (f"room:{rooms[0]}", True, "cat") in heard, 30)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 async def test_members_of_a_durable_stream_stay_through_a_change_of_shards(
@@ -182,6 +187,7 @@ async def test_members_of_a_durable_stream_stay_through_a_change_of_shards(
         assert all(name.endswith(":news") for name in redis_client.keys("*:presence:2*"))
 
 
+@pytest.mark.extended
 def test_what_waits_for_redis_is_bounded():
     table = MemberTable("table", "hub", PresenceLayout("room", 1), announces=True)
     table.put(("stayed", "room:A"), ClientInfo("stayed", ""), announce=True)

@@ -75,6 +75,7 @@ async def test_a_client_that_has_loaded_its_room_again_gets_no_old_events(snapsh
     assert [each["data"] for each in later["publications"]] == [3]
 
 
+@pytest.mark.extended
 async def test_the_history_has_repaired_events_on_every_page(backend, serve):
     await backend.record(1, 2, 3)
     await backend.lose_all()
@@ -88,6 +89,7 @@ async def test_the_history_has_repaired_events_on_every_page(backend, serve):
     assert pages == ["wakes the readers", 1, 2, 3]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("handled", [0, 2])
 @pytest.mark.parametrize("names_entry", [False, True])
 async def test_the_snapshot_of_a_consumer_is_followed_by_the_repaired_events_that_it_lacks(
@@ -135,6 +137,7 @@ async def remembering(serve):
     return server
 
 
+@pytest.mark.extended
 async def test_a_snapshot_from_memory_has_what_its_process_got_before_the_loss(backend, serve):
     server = await remembering(serve)
     peer = await server.peer("A")
@@ -149,6 +152,7 @@ async def test_a_snapshot_from_memory_has_what_its_process_got_before_the_loss(b
     assert (result["recovered"], result["data"], away.data) == (False, [1, 2, 3], []), "any process may have made it"
 
 
+@pytest.mark.extended
 async def test_a_snapshot_from_memory_is_made_again_if_it_may_lack_a_repaired_event(backend, serve):
     await backend.record(1, 2)
     await backend.lose_all()
@@ -162,6 +166,7 @@ async def test_a_snapshot_from_memory_is_made_again_if_it_may_lack_a_repaired_ev
     assert (result["recovered"], result["data"], moved.data) == (False, [1, 2], [])
 
 
+@pytest.mark.extended
 async def test_a_projection_that_the_repair_builds_again_gives_new_snapshots(backend, serve, sqlite_engine, make_relay):
     await backend.record(1, 2)
     await backend.lose_all()
@@ -186,6 +191,7 @@ async def test_a_projection_that_the_repair_builds_again_gives_new_snapshots(bac
         await relay.__aexit__(None, None, None)
 
 
+@pytest.mark.extended
 async def test_a_snapshot_that_names_an_earlier_entry_is_followed_by_the_repaired_events_behind_it(backend, serve):
     await backend.record(1, 2, 3)
     second = backend.redis.xrange(key("A"))[1][0]
@@ -195,6 +201,7 @@ async def test_a_snapshot_that_names_an_earlier_entry_is_followed_by_the_repaire
     await peer.has("wakes the readers", 3)
 
 
+@pytest.mark.extended
 async def test_an_event_that_was_lost_before_its_row_was_marked_does_not_come_twice(backend, serve):
     peer = await (await serve()).peer("A")
     await backend.record(1)

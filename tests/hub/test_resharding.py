@@ -13,6 +13,7 @@ from zzol_relay.base.redis.keys import shard_of, stream_key
 ROOMS = "ABCDEF"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize(("before", "after"), [(1, 4), (4, 1)])

@@ -43,6 +43,7 @@ class Sdk(centrifuge.ClientEventHandler):
         self.got.setdefault(context.channel, []).append(json.loads(data) if isinstance(data, bytes) else data)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("protobuf", [False, True])
 async def test_the_official_client_recovers_all_kinds(backend, protobuf):
     rules = {"user": Rules(personal=True)}
@@ -83,6 +84,7 @@ async def test_the_claims(backend):
     assert (await player(served, "bob", like=ann)).subs == {}
 
 
+@pytest.mark.extended
 async def test_a_slow_room_holds_back_the_events_of_the_others_and_the_commands(backend):
     slow = asyncio.Event()
 
@@ -107,6 +109,7 @@ async def test_a_slow_room_holds_back_the_events_of_the_others_and_the_commands(
     await peer.websocket.close()
 
 
+@pytest.mark.extended
 async def test_a_failed_connect_leaves_nothing_behind(backend):
     def subscribe(member):
         if member.key == "B":
@@ -120,6 +123,7 @@ async def test_a_failed_connect_leaves_nothing_behind(backend):
     assert "subs" not in await peer.ask("connect", token=TOKENS.issue("bob"))
 
 
+@pytest.mark.extended
 async def test_more_than_fits_into_the_reply_follows_it(backend):
     served = await backend.serve(max_buffered=40_000)
     channels = [f"{stream}:{n}" for stream in ("room", "log") for n in range(4)]
@@ -138,6 +142,7 @@ async def test_more_than_fits_into_the_reply_follows_it(backend):
     assert len(json.dumps(back.reply)) < 25_000
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", BOTH)
 async def test_an_directive_loses_no_event_on_its_way(backend, channel):
     entering = asyncio.Event()
@@ -160,6 +165,7 @@ async def test_an_directive_loses_no_event_on_its_way(backend, channel):
     await bob.has("before", "after")
 
 
+@pytest.mark.extended
 async def test_an_directive_means_the_same_channel_on_a_hub_with_another_default_stream(backend):
     here, there = await backend.serve(default_stream="room"), await backend.serve(default_stream="user")
     ann = await player(there)
@@ -167,6 +173,7 @@ async def test_an_directive_means_the_same_channel_on_a_hub_with_another_default
     assert ((await ann.push())["channel"], there.hub.members("user:A")) == ("room:A", ())
 
 
+@pytest.mark.extended
 async def test_an_ordered_subscription_moves_to_a_new_hub_until_it_is_ended(backend):
     first = await backend.serve()
     ann = await player(first)
@@ -182,6 +189,7 @@ async def test_an_ordered_subscription_moves_to_a_new_hub_until_it_is_ended(back
     assert (await player(second, like=back)).subs == {}
 
 
+@pytest.mark.extended
 async def test_after_a_loss_in_redis_the_client_connects_again_and_keeps_its_channels(backend, redis_client):
     served = await backend.serve()
     ann = await player(served, channels=["room:A"])
@@ -216,6 +224,7 @@ async def test_nobody_else_enters_a_personal_channel(backend):
         Rules(personal=True, subscribe="nobody")
 
 
+@pytest.mark.extended
 async def test_bad_directives(backend):
     hub = (await backend.serve()).hub
     for error, call in (
@@ -232,6 +241,7 @@ async def test_bad_directives(backend):
             await call
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("adapter", "query"), [("websockets", "format=protobuf"), ("asgi", "a=1&cf_protocol=protobuf")]
 )

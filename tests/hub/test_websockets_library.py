@@ -24,6 +24,7 @@ OLDER = tuple(map(int, version("websockets").split(".")[:2])) < (17, 4)
 PING, FIRST_PART, NEXT_PART = (kind + b"\x80\0\0\0\0" for kind in (b"\x89", b"\x01", b"\x00"))
 
 
+@pytest.mark.extended
 async def test_with_compression_the_library_makes_the_frames(serve, redis_client):
     server = await serve("deflate")
     peer = await server.peer("A", compression="deflate")
@@ -32,6 +33,7 @@ async def test_with_compression_the_library_makes_the_frames(serve, redis_client
     await peer.has("a" * 70_000, "ü")
 
 
+@pytest.mark.extended
 async def test_whole_messages_do_not_overtake_one_that_came_in_parts(serve):
     got: list[int] = []
     server = await serve(send=lambda client, data: got.append(data))
@@ -53,6 +55,7 @@ async def test_whole_messages_do_not_overtake_one_that_came_in_parts(serve):
     assert got == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.extended
 async def test_a_read_with_one_whole_message_needs_no_parser_and_a_part_of_a_frame_is_none(serve, monkeypatch):
     got: list[object] = []
     server = await serve(send=lambda client, data: got.append(data))
@@ -79,6 +82,7 @@ async def test_a_read_with_one_whole_message_needs_no_parser_and_a_part_of_a_fra
     assert (got, parsed) == ([*texts, "a", "b", "c", "d"], [])
 
 
+@pytest.mark.extended
 async def test_single_messages_count_as_frames(serve):
     server = await serve(frames_burst=10, frames_per_second=0.001)
     peer = await server.peer()
@@ -87,6 +91,7 @@ async def test_single_messages_count_as_frames(serve):
     assert (await peer.closed(), server.refused()) == (CloseCode.FLOOD, ["frames"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("with_options", [True, False])
 async def test_a_handler_may_read_first_and_its_context_reaches_the_callbacks(with_options, serve):
     tenant = contextvars.ContextVar[object]("tenant")
@@ -104,6 +109,7 @@ async def test_a_handler_may_read_first_and_its_context_reaches_the_callbacks(wi
         await peer.cut()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["goodbye", "cut", "reset", "by the server"])
 async def test_a_closed_connection_is_freed_without_a_garbage_collection(how, serve, request):
     server = await serve()
@@ -122,6 +128,7 @@ async def test_a_closed_connection_is_freed_without_a_garbage_collection(how, se
     await until(lambda: protocol() is None)
 
 
+@pytest.mark.extended
 async def test_an_unfinished_handshake_times_out(serve):
     server = await serve(handshake_timeout=0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -129,6 +136,7 @@ async def test_an_unfinished_handshake_times_out(serve):
     writer.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("flood", [PING * 20_000, FIRST_PART + NEXT_PART * 20_000], ids=["pings", "fragments"])
 async def test_a_flood_of_frames_closes_only_its_client(flood, serve, redis_client):
     server = await serve()
@@ -140,6 +148,7 @@ async def test_a_flood_of_frames_closes_only_its_client(flood, serve, redis_clie
     await good.has(1)
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(
     OLDER,
     reason="older versions take a message of any number of parts",

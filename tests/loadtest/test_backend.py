@@ -26,7 +26,7 @@ from zzol_relay.loadtest.game.private.guard import Guard
 from zzol_relay.loadtest.game.private.variables import Addresses
 from zzol_relay.loadtest.sql.logins import add_user, logins_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.load, pytest.mark.slow, pytest.mark.timeout(300)]
 
 BACKEND = """\
 import http.server, os, signal, sys

@@ -13,6 +13,8 @@ from loadtest.bench.benchmark import Aim
 from loadtest.cli import app
 from loadtest.harness.servers import Services
 
+pytestmark = pytest.mark.load
+
 CHECK_A_PROMISE = ("repair", "taps", "whole_way")
 RATIOS = {
     "consume": [

@@ -11,6 +11,8 @@ from zzol_relay.loadtest.errors import EntryError, OpenFilesError, PlanError, Un
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Watcher
 
+pytestmark = pytest.mark.load
+
 
 def trials_of(passes):
     trials = []

@@ -22,6 +22,8 @@ from zzol_relay import Settings
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
+pytestmark = pytest.mark.load
+
 
 @pytest.fixture
 def chaos(monkeypatch, tmp_path):

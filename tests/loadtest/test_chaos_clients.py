@@ -4,10 +4,13 @@ import asyncio
 import json
 
 import centrifuge
+import pytest
 from websockets.asyncio.server import serve
 
 from loadtest.chaos.clients import _Listener
 from loadtest.chaos.shared import ActionLog
+
+pytestmark = pytest.mark.load
 
 
 async def test_a_client_does_not_note_a_position_that_its_sdk_drops(tmp_path):

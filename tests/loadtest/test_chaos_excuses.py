@@ -27,6 +27,8 @@ from tests.loadtest import test_chaos_verdict as plain
 from tests.loadtest.test_chaos_verdict import SHARD, direct, durable, entries, got, handled, ordinary, span, told
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.load
+
 replace = dataclasses.replace
 
 

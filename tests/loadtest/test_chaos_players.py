@@ -5,6 +5,8 @@ import pytest
 from loadtest.chaos.facts import Client, Direct, Evidence, Got, Span
 from loadtest.chaos.verdict import judge
 
+pytestmark = pytest.mark.load
+
 OUTCOMES = {1: "acknowledged", 2: "acknowledged", 3: "refused", 4: "uncertain"}
 TAPS = [Direct(f"ann/{number}", "taps:A", number, outcome, number + 0.5) for number, outcome in OUTCOMES.items()]
 

@@ -12,6 +12,8 @@ from loadtest.chaos.shared import streams
 from loadtest.chaos.verdict import judge
 from tests.loadtest.test_chaos_verdict import SHARD, told
 
+pytestmark = pytest.mark.load
+
 # The database loses u, which was sent, and v, which was not. Then b gets the sequence of u. The entry C of the event c
 # follows u, so c is sent again. Each entry has its second and its sequence.
 SENT = {"a": (1, 1), "u": (3, 2), "C": (7, 3), "b": (9, 2), "c": (10, 3)}

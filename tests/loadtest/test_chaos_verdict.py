@@ -15,6 +15,8 @@ from loadtest.chaos.verdict import examine, judge
 from tests.support.processes import ROOT
 from zzol_relay.loadtest.errors import PlanError
 
+pytestmark = pytest.mark.load
+
 # One event in each second: the recorded a, b and c, and the direct tap and tip.
 SECONDS = {"a": 1, "tap": 2, "b": 3, "tip": 4, "c": 5, "x": 6, "no": 7}
 SHARD = "zzol:{room:0}"

@@ -11,6 +11,8 @@ from loadtest.game.stack import Stack
 from loadtest.harness.program import RunningProgram
 from zzol_relay.loadtest.errors import PlanError
 
+pytestmark = pytest.mark.load
+
 
 def test_the_programs_come_from_the_other_checkout(tmp_path):
     (tmp_path / "game_server").mkdir()

@@ -11,6 +11,8 @@ from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.sql.recorded import PublishedRow
 
+pytestmark = pytest.mark.load
+
 RETURNS = {"|": "recovered", "!": "told"}
 ENDS = {"?": "away", ".": "left"}
 

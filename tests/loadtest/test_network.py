@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.network import own_network
 
+pytestmark = pytest.mark.load
+
 
 def ping(connection, timeout=30):
     connection.settimeout(timeout)

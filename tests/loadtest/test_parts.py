@@ -34,6 +34,8 @@ from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import Fault, Occurrence
 from zzol_relay.loadtest.machine import stolen_seconds
 
+pytestmark = pytest.mark.load
+
 FAULT = Fault("redis-down", 10.0, 5.0)
 
 

@@ -14,6 +14,8 @@ from zzol_relay.loadtest.game.check import run_check
 from zzol_relay.loadtest.game.player import Device, Player
 from zzol_relay.loadtest.game.shared import Shared
 
+pytestmark = pytest.mark.load
+
 
 def player_on(device, on_objection=None):
     return Player(Shared(50, on_objection), device, "ann", 0, {})

@@ -10,6 +10,8 @@ import pytest
 from loadtest.harness.proxy import TcpProxy
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.load
+
 
 class Echo(socketserver.ThreadingTCPServer):
     """A server that sends back what it gets, and remembers it. ``ends`` counts the connections that have ended."""

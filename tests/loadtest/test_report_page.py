@@ -11,6 +11,8 @@ from zzol_relay.loadtest.page import render
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.result import Result
 
+pytestmark = pytest.mark.browsers
+
 FAULTS = [("kill-redis", 0.0, 3.0), ("kill-server", 10.0, 10.0), ("pause-database", 10.5, 14.0), ("drain", 30.0, 31.0)]
 BOXES = "all => all.map(each => each.getBoundingClientRect().toJSON())"
 

@@ -25,6 +25,8 @@ from zzol_relay.hub import Forward, RefusedError, Rules
 from zzol_relay.hub.overload.gate import Gate
 from zzol_relay.loadtest.sql.backlog import waiting_events
 
+pytestmark = pytest.mark.load
+
 KEY = "k" * 32
 SMALL = "--rooms 1 --players 2 --publishers 1 --rate 20 --seconds 1 --drops 0 --patience 30"
 

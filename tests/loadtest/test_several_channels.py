@@ -14,7 +14,7 @@ from tests.support.hub import TOKENS
 from zzol_relay import Stream
 from zzol_relay.hub import Limits, RefusedError, Rules, Snapshot
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.load, pytest.mark.slow]
 
 SMALL = "--rooms 1 --players 2 --rate 10 --seconds 1 --drops 0 --patience 6 --json"
 JOIN = """\

@@ -9,6 +9,8 @@ from zzol_relay.loadtest.plan import LoadPlan, socket_url
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.tally import Heard, Sent, is_complete, judge, tally
 
+pytestmark = pytest.mark.load
+
 
 def test_tally():
     # 1 and 6 were not acknowledged, so they may be late or missing.

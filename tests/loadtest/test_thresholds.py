@@ -10,6 +10,8 @@ from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.thresholds import parse_threshold
 
+pytestmark = pytest.mark.load
+
 
 def plan_with(*thresholds, **more):
     load = {"rooms": 4, "players": 5, "publishers": 5, "rate": 2, "size": 100, "seconds": 2, "drops": 0, "patience": 5}

@@ -8,6 +8,8 @@ from loadtest.bench.whole_way_deployment import Deployment
 from loadtest.bench.whole_way_rule import TOLERANCE, Sample, Trial, find_limit, growth_of
 from loadtest.harness.servers import Services
 
+pytestmark = pytest.mark.load
+
 FAST = {"commit": 900, "publish": 5000, "client": 9000, "consumer": 700, "cleanup": 1200}
 
 

@@ -86,6 +86,7 @@ def test_a_heartbeat_has_no_secret():
     assert "hush" not in str(reported_settings(settings, [], [], polls=True))
 
 
+@pytest.mark.extended
 def test_a_group_that_nobody_declares_is_named_once_it_is_behind():
     def found(behind, *streams, consumer=None, **changes):
         shard = StreamLength("zzol:{room:0}", 9, "9-0", (GroupLag("mail", 1, 0, 7, behind),))
@@ -100,6 +101,7 @@ def test_a_group_that_nobody_declares_is_named_once_it_is_behind():
     assert found(301.0, ROOM, unattended={"mail": 40.0}) == ["no-consumer:mail", "lag:mail"]
 
 
+@pytest.mark.extended
 def test_reports_use_the_values_of_the_deployment():
     stored = {"retention": 30 * DAY, "on_dead_letter": "block"}
     sample = dataclasses.replace(WELL, instances=(process("a", inbox_retention="2h"),), stored=stored)
@@ -109,6 +111,7 @@ def test_reports_use_the_values_of_the_deployment():
     assert [each.name for each in blocked] == ["blocked"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_status_and_check_name_both_values_and_both_processes(make_relay, engine, database_url):
     run_cli("migrate", ZZOL_DATABASE_URL=database_url)

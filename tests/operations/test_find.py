@@ -35,6 +35,7 @@ def test_both_kinds_are_found_by_channel_key_type_and_correlation(app, worker, e
             assert (sorted(event.event_type for event in found.events), found.further) == (list(types), ""), text
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("text", ["t", "7"])
 def test_pages_of_a_search_have_each_event_once(text, app, engine, monkeypatch):
@@ -54,6 +55,7 @@ def test_pages_of_a_search_have_each_event_once(text, app, engine, monkeypatch):
         assert found == sorted(found, key=lambda event: event.created_at, reverse=True)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_text_may_be_both_a_key_and_a_correlation_id(app, engine, monkeypatch):
     monkeypatch.setattr("zzol_relay.operations.sql.find_events.PIECE", 2)
@@ -89,6 +91,7 @@ def test_a_history_has_all_that_happened(engine, start_consumer):
     assert (history.complete, history.failures[0].unsolved) == (True, False)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_dashboard_shows_direct_and_unordered_events(app, engine, visit, redis_server):
     (unordered,) = record(app, engine, [Event("room", "notice")])

@@ -48,6 +48,7 @@ def test_ready_from_the_start_to_the_stop(sqlite_engine, make_relay, monkeypatch
     assert not relay.health().ready
 
 
+@pytest.mark.extended
 def test_loops_without_work_stay_live(sqlite_engine, make_relay, facts):
     """Dispatcher and settler sleep until there is a commit."""
     relay: Relay = make_relay(sqlite_engine, liveness_grace=1.0, heartbeat_interval=0.1)
@@ -57,6 +58,7 @@ def test_loops_without_work_stay_live(sqlite_engine, make_relay, facts):
     wait_until(lambda: relay.health().live)
 
 
+@pytest.mark.extended
 def test_a_dispatcher_that_hangs_is_not_live(sqlite_engine, make_relay, redis_server):
     relay: Relay = make_relay(sqlite_engine, worker=False, liveness_grace=0.4, heartbeat_interval=0.1, commit_wait=0)
     wait_until(lambda: relay.health().ready)
@@ -79,11 +81,13 @@ def test_only_a_running_cleanup_can_hang(sqlite_engine, make_relay, monkeypatch)
     assert set(relay.health().loops) == LOOPS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("state", "live"), [("new", True), ("started", False), ("stopped", True)])
 def test_only_the_loops_of_a_running_relay_can_hang(state, live):
     assert judge(state, "", {"poller": 11.0}, {"poller": 10.0}).live is live
 
 
+@pytest.mark.extended
 def test_a_cleanup_is_live_while_it_makes_progress():
     now = [0.0]
     pulse = LivenessTracker({"poller": 1e9}, lambda: now[0])
@@ -122,6 +126,7 @@ def test_without_redis_a_process_stays_live_and_ready(sqlite_engine, make_relay,
     assert status.backlog.oldest_unpublished_age is not None
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_without_mysql_a_process_stays_live_and_ready(engine, relay_tables, make_relay, database_server, facts):
     relay: Relay = make_relay(engine, liveness_grace=2 * SHORT)
@@ -134,6 +139,7 @@ def test_without_mysql_a_process_stays_live_and_ready(engine, relay_tables, make
     wait_until(lambda: second.health().ready)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("kind", ["application", "application without a worker", "worker"])
 def test_ready_says_that_the_database_is_silent_before_any_timeout(kind, engine, relay_tables, make_relay, monkeypatch):
@@ -157,6 +163,7 @@ def test_ready_says_that_the_database_is_silent_before_any_timeout(kind, engine,
         relay.stop()
 
 
+@pytest.mark.extended
 def test_a_process_is_ready_when_its_tables_fit(engine, make_relay):
     relay: Relay = make_relay(engine)
 
@@ -177,6 +184,7 @@ def test_a_process_is_ready_when_its_tables_fit(engine, make_relay):
     wait_until(lambda: relay.health().ready)
 
 
+@pytest.mark.extended
 def test_a_long_poll_is_live_while_it_makes_progress(sqlite_engine, make_relay):
     relay: Relay = make_relay(sqlite_engine, mode="polling", worker=False, start=False, batch_rows=1)
     record(relay, sqlite_engine, count=3)
@@ -188,6 +196,7 @@ def test_a_long_poll_is_live_while_it_makes_progress(sqlite_engine, make_relay):
     assert next(ticks) > 6, "each claim and each settle is a sign of life"
 
 
+@pytest.mark.extended
 def test_a_hanging_call_runs_once_and_callers_time_out():
     go_on = threading.Event()
     asked: list[int] = []
@@ -248,6 +257,7 @@ def test_probes_over_http(sqlite_engine, make_relay, facts, monkeypatch):
         request(server.port, "/live", "GET")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay, database_server):
     relay: Relay = make_relay(engine, liveness_grace=0.5)
@@ -266,6 +276,7 @@ def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay
         wait_until(lambda: request(server.port, "/status", "GET")[1]["database"]["answers"])
 
 
+@pytest.mark.extended
 def test_a_worker_serves_its_probes(sqlite_url, cli_env, run_child):
     migrate(sqlite_url)
     env = cli_env | {"ZZOL_HEARTBEAT_INTERVAL": "0.2"}

@@ -22,6 +22,7 @@ def shares(relay):
     return [finding for finding in relay.diagnose() if finding.name == "shared-streams"]
 
 
+@pytest.mark.extended
 def test_two_deployments_are_told(engine, sqlite_engine, make_relay, database_url, redis_server, redis_client, caplog):
     one, other = started(make_relay(engine)), started(make_relay(sqlite_engine))
     (finding,) = shares(other)
@@ -39,6 +40,7 @@ def test_two_deployments_are_told(engine, sqlite_engine, make_relay, database_ur
     assert (shared["verdict"], "not checked" in shared["found"]) == ("warn", False), shared
 
 
+@pytest.mark.extended
 def test_a_copy_of_the_database_is_another_deployment(engine, sqlite_engine, make_relay):
     one = started(make_relay(engine))
     (identity,) = column(engine, "SELECT holder FROM zzol_relay_duty WHERE name = 'deployment'")
@@ -47,12 +49,14 @@ def test_a_copy_of_the_database_is_another_deployment(engine, sqlite_engine, mak
     assert shares(one)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"source": "billing"}, {"key_prefix": "b"}, {"streams": [Stream(name="b")]}])
 def test_other_services_prefixes_and_streams_are_fine(options, engine, sqlite_engine, make_relay):
     relays = [started(make_relay(engine)), started(make_relay(sqlite_engine, **options))]
     assert [shares(relay) for relay in relays] == [[], []]
 
 
+@pytest.mark.extended
 def test_processes_of_one_deployment_are_no_neighbours(engine, make_relay):
     started(make_relay(engine)).stop()
     assert not shares(started(make_relay(engine)))

@@ -105,6 +105,7 @@ def test_a_redis_with_an_older_dump_gets_the_missing_events(shaky):
     shaky.check(restored=18)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_worker_that_starts_after_the_loss_notices_it(shaky, engine, make_relay, facts):
     """The newest entry ids in the outbox are not in Redis any more."""
@@ -122,6 +123,7 @@ def test_a_worker_that_starts_after_the_loss_notices_it(shaky, engine, make_rela
     shaky.check(restored=6)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_republishing_does_not_hide_an_unnoticed_loss(shaky, engine, make_relay):
     """The entries sent again make the stream look complete."""
@@ -157,6 +159,7 @@ def lose(client: redis.Redis, *lost: Entry) -> None:
         client.delete(f"{KEY}:seen:{entry.event_id}")
 
 
+@pytest.mark.extended
 def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, engine, redis_client, monkeypatch):
     """The run fails after Redis has stored the entries, but before the rows are updated."""
     publish(relay, engine, 12)
@@ -171,6 +174,7 @@ def test_an_interrupted_run_can_be_repeated_without_duplicates(relay, engine, re
     assert [entry.sequence for entry in entries(redis_client)] == list(range(1, 13))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("interrupted", ["never", "its entries are there", "its entries were deleted too"])
 def test_a_loss_ends_with_all_events_back_although_redis_remembers_them(
@@ -202,6 +206,7 @@ def test_a_loss_ends_with_all_events_back_although_redis_remembers_them(
     assert [row.stream_entry_id for row in outbox_rows(engine)] == [entry.entry_id for entry in found]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_direct_event_is_added_once_also_if_its_entry_was_deleted(relay, redis_client):
     event = Event("room:A", "tap", event_id=uuid.uuid4())
@@ -210,6 +215,7 @@ def test_a_direct_event_is_added_once_also_if_its_entry_was_deleted(relay, redis
     assert (relay.publish_sync(event, once=True), entries(redis_client)) == (entry_id, [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_without_redis_it_raises_and_changes_nothing(relay, engine, redis_server):
     publish(relay, engine)
@@ -220,6 +226,7 @@ def test_without_redis_it_raises_and_changes_nothing(relay, engine, redis_server
     assert outbox_rows(engine) == before
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("age", ["0", "sequence"], ids=["marked at once", "marked in reverse"])
 def test_pages_and_batches_skip_no_event_and_keep_the_order(age, relay, engine, redis_client, monkeypatch):
     """A page may end between rows of the same time. Rows may have been marked as published in another order."""
@@ -235,6 +242,7 @@ def test_pages_and_batches_skip_no_event_and_keep_the_order(age, relay, engine, 
     assert [entry.sequence for entry in entries(redis_client)] == list(range(1, 55))
 
 
+@pytest.mark.extended
 def test_time_and_stream_select_the_events(relay, engine, redis_client):
     record(relay, engine, "A")
     record(relay, engine, "B")
@@ -254,6 +262,7 @@ def test_time_and_stream_select_the_events(relay, engine, redis_client):
         relay.republish(datetime(2026, 1, 1))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_trimmed_entries_do_not_count_as_lost(engine, make_relay, redis_client, facts):
     """Redis removes old entries of a stream on purpose."""
@@ -273,6 +282,7 @@ def test_trimmed_entries_do_not_count_as_lost(engine, make_relay, redis_client, 
     assert [entry.sequence for entry in entries(redis_client)] == [5, 1, 2, 3, 4]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_entry_id_that_belongs_to_another_event_counts_as_missing(relay, engine, redis_client):
     """If its clock goes back, Redis can assign the same id again."""
@@ -284,6 +294,7 @@ def test_an_entry_id_that_belongs_to_another_event_counts_as_missing(relay, engi
     assert [entry.event_id for entry in entries(redis_client)] == ["another", lost.event_id]
 
 
+@pytest.mark.extended
 def test_a_row_with_a_newer_entry_id_is_not_changed(relay, engine, database):
     """Another process may have sent the event again in the meantime."""
     publish(relay, engine, 2)
@@ -293,6 +304,7 @@ def test_a_row_with_a_newer_entry_id_is_not_changed(relay, engine, database):
     assert [row.stream_entry_id for row in outbox_rows(engine)] == [first.stream_entry_id, "3-3"]
 
 
+@pytest.mark.extended
 def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, engine, redis_client):
     publish(relay, engine, 5)
     lose(redis_client, *entries(redis_client)[1:])
@@ -308,6 +320,7 @@ def test_it_is_audited_and_changes_nothing_else_in_the_rows(relay, engine, redis
     assert (entry.detail["stream"], entry.detail["absent"], entry.detail["restored"]) == ("room", 3, 3)
 
 
+@pytest.mark.extended
 def test_two_runs_at_once_send_each_event_once(relay, engine, make_relay, redis_client):
     """The second run begins after the first has found the missing events."""
     publish(relay, engine, 3)
@@ -326,6 +339,7 @@ def test_two_runs_at_once_send_each_event_once(relay, engine, make_relay, redis_
     assert {row.stream_entry_id for row in outbox_rows(engine)} == {entry.entry_id for entry in found}
 
 
+@pytest.mark.extended
 def test_a_missing_entry_between_others_is_a_loss(relay, engine, make_relay, redis_client, facts):
     """A direct event was added after the loss, so the stream looks complete at its end."""
     publish(relay, engine, 2)
@@ -341,6 +355,7 @@ def test_a_missing_entry_between_others_is_a_loss(relay, engine, make_relay, red
     assert republish(relay).restored == 1
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_trimming_the_oldest_entries_is_not_a_loss(relay, engine, make_relay, redis_client, facts):
     publish(relay, engine, 3)
@@ -350,6 +365,7 @@ def test_trimming_the_oldest_entries_is_not_a_loss(relay, engine, make_relay, re
     assert facts.of(DataLossDetected) == []
 
 
+@pytest.mark.extended
 def test_batches_are_limited_by_their_size():
     sizes = {1: 40, 2: 40, 3: 40, 4: 500, 5: 1}
     assert list(slices(sizes, 100)) == [[1, 2], [3], [4], [5]]

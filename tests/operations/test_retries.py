@@ -55,6 +55,7 @@ def test_a_failure_of_a_consumer_is_listed_until_it_is_a_dead_letter(engine, sta
     assert relay.events.failures(event.event_id)[0].status == "DISCARDED"
 
 
+@pytest.mark.extended
 def test_a_retry_ends_when_another_process_succeeds(engine, start_consumer, effects):
     with_bug = start_consumer(refuse_one, **NOT_BY_ITSELF)
     record(with_bug, engine, [order("A", 1)])
@@ -66,6 +67,7 @@ def test_a_retry_ends_when_another_process_succeeds(engine, start_consumer, effe
     wait_until(lambda: outbox.column(engine, "SELECT status FROM zzol_relay_failure") == ["ENDED"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("on_gap", ["apply", "wait"])
 def test_a_consumer_skips_a_discarded_event(on_gap, engine, start_consumer, effects, redis_client):
     relay = start_consumer(refuse_one, declare={"on_gap": on_gap}, consumer_gap_wait=600.0, **NOT_BY_ITSELF)
@@ -76,6 +78,7 @@ def test_a_consumer_skips_a_discarded_event(on_gap, engine, start_consumer, effe
     assert (effects.of("A"), inbox(engine)) == ([2], {"discarded": 1, "applied": 1})
 
 
+@pytest.mark.extended
 def test_a_discard_holds_against_a_handler_that_is_running(engine, start_consumer, effects, redis_client):
     running, discarded = threading.Event(), threading.Event()
 
@@ -113,6 +116,7 @@ def test_no_stored_error_has_the_payload(engine, start_consumer, effects):
     wait_until(lambda: outbox.column(engine, "SELECT reason FROM zzol_inbox_event") == ["no user <data>"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("action", "published"), [("retry", [1, 2]), ("discard", [2])])
 def test_an_event_that_redis_refuses(action, published, engine, make_relay, producer, redis_client):
     first, _ = outbox.record(producer, engine, count=2)
@@ -129,6 +133,7 @@ def test_an_event_that_redis_refuses(action, published, engine, make_relay, prod
     wait_until(lambda: relay.retries.list() == [])
 
 
+@pytest.mark.extended
 def test_an_event_of_a_dead_poller_is_listed_and_not_discarded_while_it_is_claimed(engine, producer):
     outbox.record(producer, engine)
     claim = "UPDATE zzol_outbox_event SET status = 'IN_PROGRESS'"
@@ -139,6 +144,7 @@ def test_an_event_of_a_dead_poller_is_listed_and_not_discarded_while_it_is_claim
     assert producer.retries.discard(ALL) == 0
 
 
+@pytest.mark.extended
 def test_an_event_is_not_discarded_before_those_in_front_of_it(engine, producer):
     """The event behind it would overtake them."""
     outbox.record(producer, engine, count=2)
@@ -150,6 +156,7 @@ def test_an_event_is_not_discarded_before_those_in_front_of_it(engine, producer)
     assert producer.retries.discard([second.id, first.id]) == 2
 
 
+@pytest.mark.extended
 def test_equal_errors_are_one_group_and_move_together(engine, producer):
     outbox.record(producer, engine, count=6)
     outbox.make_dead(engine, "sequence <= 3", "no room 17", ago=600)
@@ -162,6 +169,7 @@ def test_equal_errors_are_one_group_and_move_together(engine, producer):
     assert producer.dead_letters.groups() == [small]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_command_line(engine, database_url, redis_server, start_consumer, effects):
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
@@ -179,6 +187,7 @@ def test_the_command_line(engine, database_url, redis_server, start_consumer, ef
     assert run_cli("retries", "now", "--all", **env).code == 1
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_dashboard_says_how_many_a_filter_spares(engine, start_consumer, admin):
     relay = start_consumer(declare={"types": ["order.other"], "unknown": "leave"})
@@ -189,6 +198,7 @@ def test_the_dashboard_says_how_many_a_filter_spares(engine, start_consumer, adm
     assert "This spares 1 that waits for a release" in question
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_dashboard_discards_nothing_that_failed_after_its_question(engine, producer, admin):
     def fail(channel: str) -> None:

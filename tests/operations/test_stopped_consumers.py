@@ -65,6 +65,7 @@ def test_status_check_and_the_dashboard_say_it_until_the_consumer_runs(
     assert levels(worker) == {}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_check_says_it_at_once_but_does_not_warn_of_a_restart(
     stopped, redis_client, redis_server, database_url, monkeypatch
@@ -79,6 +80,7 @@ def test_check_says_it_at_once_but_does_not_warn_of_a_restart(
     assert "no process runs now: billing" in line["found"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_check_names_a_paused_consumer_although_the_outbox_is_empty(worker, redis_server, database_url):
     migrate(database_url)
@@ -87,6 +89,7 @@ def test_check_names_a_paused_consumer_although_the_outbox_is_empty(worker, redi
     assert "billing is paused" in answer.line("waiting events")["found"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_time_counts_only_while_events_wait(stopped, worker, redis_client):
     sampler = Sampler(worker._process.operator)
@@ -97,6 +100,7 @@ def test_time_counts_only_while_events_wait(stopped, worker, redis_client):
     assert sampler.look().unattended["billing"] <= time.monotonic() - began + 0.01
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @ON_EACH
 def test_a_restart_with_an_old_backlog_is_not_reported(stopped, worker, redis_client):
@@ -109,6 +113,7 @@ def test_a_restart_with_an_old_backlog_is_not_reported(stopped, worker, redis_cl
     assert sample.unattended.get("billing", 0.0) <= time.monotonic() - began + 0.01
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("sign", ["heartbeat", "lease", "pause", "deleted group"])
 def test_what_ends_the_finding(sign, stopped, worker, redis_client, database):
@@ -128,6 +133,7 @@ def test_what_ends_the_finding(sign, stopped, worker, redis_client, database):
     assert "no-consumer:billing" not in levels(worker)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("role", ["worker", "operator"])
 def test_it_needs_no_more_privileges_in_redis(role, stopped, engine, make_relay, redis_client, redis_server):
@@ -140,6 +146,7 @@ def test_it_needs_no_more_privileges_in_redis(role, stopped, engine, make_relay,
     assert levels(relay).get("no-consumer:billing") != "critical"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_group_of_another_program_is_no_stopped_consumer(stopped, worker, redis_client):
     """It sends no heartbeats, and may read only once an hour."""

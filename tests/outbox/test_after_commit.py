@@ -83,6 +83,7 @@ def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_op
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine, behind_proxy, redis_proxy, facts):
     """Others can use the only connection of the application's pool while a commit waits."""
@@ -117,6 +118,7 @@ def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine,
     small.dispose()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("moment", ["in the middle of a reply", "while connecting"])
 @ON_ONE_DATABASE
 def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, behind_proxy, redis_proxy, facts):
@@ -133,6 +135,7 @@ def test_commit_wait_holds_whenever_redis_stops_answering(moment, engine, behind
     redis_proxy.cut()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_while_redis_hangs_a_handful_of_commits_wait(engine, behind_proxy, redis_proxy, facts):
     relay = behind_proxy(engine)
@@ -185,6 +188,7 @@ def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, 
     assert len(entries_in_order(redis_client)) == 120
 
 
+@pytest.mark.extended
 def test_the_database_proves_the_order_if_redis_has_forgotten_it(engine, make_relay, redis_client):
     """The last sequence of a channel expires after ``sequence_ttl``."""
     relay: Relay = make_relay(engine, STREAMS, worker=False)
@@ -209,6 +213,7 @@ def test_an_event_waits_for_an_earlier_one_that_is_unpublished(engine, make_rela
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 
+@pytest.mark.extended
 def test_recording_behind_another_programs_event_wakes_the_poller(engine, make_relay, redis_client, facts, producer):
     """Neither waits for the next poll, nor for the lease of the row that was recorded here."""
     relay: Relay = make_relay(engine, STREAMS, commit_wait=BOUND, poll_interval=60.0, poller_delay=60.0, wake="off")
@@ -220,6 +225,7 @@ def test_recording_behind_another_programs_event_wakes_the_poller(engine, make_r
     assert values(redis_client) == [1, 2]
 
 
+@pytest.mark.extended
 def test_recording_behind_a_dead_process_waits_for_its_lease_only(engine, make_relay, redis_client, facts):
     dead: Relay = make_relay(engine, STREAMS, worker=False, poller_delay=60.0)
     relay: Relay = make_relay(engine, STREAMS, commit_wait=0.1, poller_delay=60.0)
@@ -233,6 +239,7 @@ def test_recording_behind_a_dead_process_waits_for_its_lease_only(engine, make_r
     assert values(redis_client) == [1, 2]
 
 
+@pytest.mark.extended
 def test_events_recorded_in_an_outage_need_not_wait_for_poller_delay(engine, make_relay, own_redis, facts):
     """The process that recorded them will not publish them, so the poller may do so at once."""
     relay: Relay = make_relay(engine, STREAMS, redis_url=own_redis.url, worker=False, poller_delay=300.0)
@@ -245,6 +252,7 @@ def test_events_recorded_in_an_outage_need_not_wait_for_poller_delay(engine, mak
     wait_until(lambda: relay.run_once() >= 0 and statuses(engine) == {"PUBLISHED": 2})
 
 
+@pytest.mark.extended
 def test_events_that_overflow_the_queue_are_left_to_the_poller(
     engine, make_relay, redis_proxy, facts, monkeypatch, proxied_url
 ):
@@ -257,6 +265,7 @@ def test_events_that_overflow_the_queue_are_left_to_the_poller(
     assert waits(facts)[0] < NOT_WAITED
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_relay_that_is_not_started_records_and_does_not_wait(engine, make_relay, facts):
     relay: Relay = make_relay(engine, STREAMS, worker=False, start=False)
@@ -266,6 +275,7 @@ def test_a_relay_that_is_not_started_records_and_does_not_wait(engine, make_rela
     assert facts.of(Deferred)[0].reason == "stopping"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_start_while_redis_is_down_succeeds_and_publishes_when_it_comes(engine, make_relay, own_redis, facts):
     own_redis.kill()
@@ -276,6 +286,7 @@ def test_a_start_while_redis_is_down_succeeds_and_publishes_when_it_comes(engine
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 async def test_an_async_session_waits_without_blocking_the_loop(
     engine, behind_proxy, redis_proxy, redis_client, facts, driver
@@ -314,6 +325,7 @@ async def test_an_async_session_waits_without_blocking_the_loop(
     assert len(outbox_rows(engine)) == 3
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_new_events_do_not_shorten_the_settlers_pause_after_an_error(engine, make_relay, facts, monkeypatch):
     monkeypatch.setattr(after_commit, "BATCH", 1)

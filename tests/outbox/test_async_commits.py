@@ -79,6 +79,7 @@ async def by_rollback(driver):
     await driver.rollback()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lose", [to_a_savepoint, with_an_error, by_rollback])
 async def test_an_event_that_was_lost_through_the_bare_driver_is_not_published(
     relay, one_connection, engine, redis_client, lose
@@ -111,6 +112,7 @@ async def test_a_rollback_by_another_task_between_our_statements_makes_no_ghost(
     assert 3 not in values(redis_client)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("calls", ["two records", "one record_all"])
 async def test_a_rollback_by_another_task_between_two_events_makes_no_ghost(
     calls, one_connection, make_relay, engine, redis_client
@@ -163,6 +165,7 @@ class CancelledAt:
                 resume = self._work.throw, error
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(
     Version(sqlalchemy.__version__) < Version("2.0.55") or sqlalchemy.__version__ in ("2.1.0", "2.1.1"),
     reason="also without a relay, its pool loses a connection whose task is cancelled while the pool resets it",

@@ -22,6 +22,7 @@ COMPRESSED = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_it_hears_every_format_and_survives_faults(database_server, make_relay, redis_client, facts, monkeypatch):
     monkeypatch.setattr("zzol_relay.outbox.sql.binlog._SILENCE", 1.0)
@@ -72,6 +73,7 @@ def test_it_hears_every_format_and_survives_faults(database_server, make_relay, 
         engine.dispose()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 def test_without_a_binary_log_it_says_so_and_events_still_arrive(engine, make_relay, redis_client, facts):

@@ -77,6 +77,7 @@ def test_the_clock_of_the_database(last_poller, engine, producer, make_relay, ma
     wait_until(lambda: [entry.sequence for entry in entries(redis_client)] == [1, 2, 3, 4])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_dead_pollers_claims_are_taken_before_their_times_are_corrected(engine, producer, make_worker):
     """The correction runs in another thread. Its locks would hide the claims, which then wait for a whole lease."""
@@ -91,6 +92,7 @@ def test_a_dead_pollers_claims_are_taken_before_their_times_are_corrected(engine
     assert seen == [{"PENDING": 2}]
 
 
+@pytest.mark.extended
 def test_old_events_that_wait_for_their_next_attempt(engine, producer, make_relay, redis_client):
     record(producer, engine)
     later = "created_at = created_at - INTERVAL 1 HOUR, due_at = due_at + INTERVAL 60 SECOND, retry_count = 7"
@@ -100,6 +102,7 @@ def test_old_events_that_wait_for_their_next_attempt(engine, producer, make_rela
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_worker_that_died_before_does_not_look_alive(engine, make_relay, producer):
     make_relay(engine, start=False).beat()

@@ -50,6 +50,7 @@ def test_loops_survive_an_outage_of_the_database(engine, make_relay, database_se
     assert {end["failures"] > 0 for end in ends if end["loop"] == "poller-lease"} == {True}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_a_database_that_hangs_does_not_hold_up_the_stop(engine, make_relay, database_server, facts, caplog):
     """``stop()`` takes ``shutdown_timeout``, not ``database_timeout``."""
@@ -67,6 +68,7 @@ def test_a_database_that_hangs_does_not_hold_up_the_stop(engine, make_relay, dat
     assert "could not sign off from relay_instance in time" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_a_database_that_dies_between_publish_and_settle_leaves_one_entry(
     engine, make_relay, database_server, redis_client, facts, producer
@@ -96,6 +98,7 @@ def test_missing_tables_are_named_and_the_relay_comes_to_life_when_they_are_ther
     facts.wait_for(Settled)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_concurrent_recorders_of_new_channels_do_not_deadlock(engine, make_relay, redis_client, facts):
     """These are transactions of the application, which the relay cannot run again."""
@@ -128,6 +131,7 @@ def lose_the_connection(relay: Relay, at: str, times: int) -> None:
     database.run = fail_or_run
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize(("at", "then"), [("claim", "run_once"), ("settle", "run_once"), ("claim", "stand_by")])
@@ -147,6 +151,7 @@ def test_a_claim_that_an_outage_interrupts_does_not_wait_for_its_lease(
     assert len(entries_in_order(redis_client)) == 3
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 def test_events_that_break_the_connection_each_time_do_not_hold_up_the_others(producer, engine, make_relay):

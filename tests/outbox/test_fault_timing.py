@@ -19,6 +19,7 @@ from zzol_relay.core.telemetry import CircuitChanged, Claimed, Published, Record
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("moment", ["in a failed statement", "in a listener", "before an open savepoint"])
 def test_events_that_were_rolled_back_are_not_published(moment, engine, make_relay, redis_client):
     relay = make_relay(engine, worker=False)
@@ -43,6 +44,7 @@ def test_events_that_were_rolled_back_are_not_published(moment, engine, make_rel
     assert len(entries(redis_client)) == sum(statuses(engine).values()) == (moment != "in a listener")
 
 
+@pytest.mark.extended
 @pytest.mark.timed
 @ON_ONE_DATABASE
 def test_commit_wait_holds_if_the_reply_drips(engine, make_relay, redis_proxy, proxied_url, facts):
@@ -62,6 +64,7 @@ def test_commit_wait_holds_if_the_reply_drips(engine, make_relay, redis_proxy, p
     assert facts.of(Recorded)[0].waited < 2
 
 
+@pytest.mark.extended
 def test_a_commit_of_many_small_events_is_no_outage(engine, make_relay, facts):
     relay = make_relay(engine, worker=False, commit_wait=0.005)
     record(relay, engine, None, 2000)
@@ -69,6 +72,7 @@ def test_a_commit_of_many_small_events_is_no_outage(engine, make_relay, facts):
     assert not facts.of(CircuitChanged)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["silent", "read-only"])
 @ON_ONE_DATABASE
 def test_one_failure_ends_all_open_connections(fault, engine, make_relay, redis_client, redis_proxy, proxied_url):
@@ -84,6 +88,7 @@ def test_one_failure_ends_all_open_connections(fault, engine, make_relay, redis_
     assert {each.fileno() for each in sockets} == {-1}
 
 
+@pytest.mark.extended
 def test_unordered_events_beside_stranded_ones_do_not_stay_claimed(engine, make_relay, redis_client):
     relay = make_relay(engine, mode="polling", start=False, batch_rows=2, predecessor_wait=30)
     relay._process.deployment.learn()
@@ -94,6 +99,7 @@ def test_unordered_events_beside_stranded_ones_do_not_stay_claimed(engine, make_
     assert statuses(engine) == {"PENDING": 4}
 
 
+@pytest.mark.extended
 def test_both_batches_are_recovered_after_a_database_error(engine, make_relay, redis_client, facts):
     relay = make_relay(engine, mode="polling", start=False, batch_rows=2, claim_lease=SHORT)
     record(relay, engine, "A", 6)
@@ -113,6 +119,7 @@ def test_both_batches_are_recovered_after_a_database_error(engine, make_relay, r
     assert len(entries(redis_client)) == 6
 
 
+@pytest.mark.extended
 def test_a_successor_polls_only_after_it_has_freed_the_old_claims(engine, make_relay):
     """Until then it could only postpone the whole backlog."""
     polls = []
@@ -126,6 +133,7 @@ def test_a_successor_polls_only_after_it_has_freed_the_old_claims(engine, make_r
     assert polls == [False]
 
 
+@pytest.mark.extended
 def test_a_poller_that_stops_leaves_its_events_in_front(engine, make_relay):
     old = make_relay(engine, mode="polling", start=False, batch_rows=2)
     old._process.deployment.learn()
@@ -146,6 +154,7 @@ def test_the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction(engi
         frozen.invalidate()
 
 
+@pytest.mark.extended
 def test_a_poller_that_hangs_lets_another_one_poll(engine, relay_tables, make_relay):
     """The rest of its process still works, and could renew the lease for ever."""
     released = threading.Event()

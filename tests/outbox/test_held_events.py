@@ -57,6 +57,7 @@ def record_other(app, engine):
         return app.record(session, "other:A", "t")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["pause", "shard", "dead letter"])
 def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_relay, redis_client):
     if cause == "pause":
@@ -93,6 +94,7 @@ def test_held_events_cost_the_others_nothing(cause, engine, app, backlog, make_r
     assert column(engine, "SELECT MAX(retry_count) FROM zzol_outbox_event") == [0]
 
 
+@pytest.mark.extended
 def test_a_resumed_stream_takes_turns_with_the_others(engine, app, backlog, make_relay, make_worker):
     app.pauses.pause("stream", "room", reason="a migration", force=True)
     parking = make_relay(engine, [])
@@ -106,6 +108,7 @@ def test_a_resumed_stream_takes_turns_with_the_others(engine, app, backlog, make
     assert any(event.event_id in batch for batch in batches[:3])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("key", [KEY, f"{KEY}:shard"])
 def test_a_key_of_another_type_is_shown_everywhere(
@@ -136,6 +139,7 @@ def test_a_key_of_another_type_is_shown_everywhere(
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 2} and worker.health().ready)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_application_that_cannot_deliver_says_so_and_stays_in_service(engine, make_relay, redis_client):
     relay = make_relay(engine, name="shop")
@@ -146,6 +150,7 @@ def test_an_application_that_cannot_deliver_says_so_and_stays_in_service(engine,
     wait_until(lambda: any("shop cannot deliver" in each.problem for each in relay.diagnose()))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_poller_that_keeps_failing_is_not_ready_and_lets_another_one_poll(engine, app, make_relay, monkeypatch):
     failing = make_relay(engine, [], poller_lease=1.0)
@@ -165,6 +170,7 @@ def test_a_poller_that_keeps_failing_is_not_ready_and_lets_another_one_poll(engi
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_check_says_why_events_wait(engine, app, database_url, redis_server):
     record(app, engine)
@@ -175,6 +181,7 @@ def test_check_says_why_events_wait(engine, app, database_url, redis_server):
     assert ("a migration" in warnings, "No worker" in warnings) == (True, True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("hold", "expected"),
     [

@@ -35,6 +35,7 @@ def relay(one_connection, make_relay):
     return make_relay(one_connection, worker=False)
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize(
     ("kind", "method", "api"),
@@ -82,6 +83,7 @@ def test_it_passes_from_any_point_and_does_no_harm(relay, one_connection, engine
     assert values(redis_client)[-1] == 1000, "commits still publish"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [SoftTimeLimitExceeded, KeyboardInterrupt, ValueError])
 @pytest.mark.parametrize("moment", [Published, Recorded, "publish"])
 def test_after_the_commit_only_an_interruption_passes(relay, engine, monkeypatch, kind, moment):
@@ -123,6 +125,7 @@ def test_a_task_that_catches_it_cannot_commit_half_an_event(relay, engine, monke
     assert column(engine, "SELECT last_sequence FROM zzol_outbox_channel") == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("unread", ["DO 1", "INSERT INTO shop_order VALUES (7)", "INSERT INTO shop_order VALUES (1)"])
 @pytest.mark.parametrize("channels", [["room:A"], ["room:A", "room:B"], ["room", "room"]], ids=" ".join)
 def test_a_connection_that_is_one_reply_behind_records_nothing(relay, one_connection, redis_client, unread, channels):

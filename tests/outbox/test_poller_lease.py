@@ -52,6 +52,7 @@ def test_the_events_of_a_killed_poller_need_not_wait_for_their_claims(
     assert max(row.retry_count for row in outbox_rows(engine)) == 1
 
 
+@pytest.mark.extended
 def test_a_process_without_redis_lets_another_one_poll(producer, engine, make_relay, redis_proxy, proxied_url):
     cut_off = make_relay(engine, [], poller_lease=LONG, redis_url=proxied_url)
     cut_off.facts.wait_for(has_asked_for_the_lease)
@@ -64,6 +65,7 @@ def test_a_process_without_redis_lets_another_one_poll(producer, engine, make_re
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
 
 
+@pytest.mark.extended
 def test_taking_over_does_not_cost_an_event_its_last_attempt(producer, engine, database):
     """The old process may still be alive, and about to mark it as published."""
     old, new = b"o" * 16, b"n" * 16
@@ -80,6 +82,7 @@ def test_taking_over_does_not_cost_an_event_its_last_attempt(producer, engine, d
     assert {tuple(row) for row in rows} == {("room:A", "IN_PROGRESS", 9), ("room:B", "PENDING", 1)}
 
 
+@pytest.mark.extended
 def test_a_poller_that_loses_its_lease_claims_no_further_batch(producer, engine, make_relay, facts):
     def take_the_lease() -> None:
         taken = "holder = :other, lease_until = UTC_TIMESTAMP(6) + INTERVAL 1 HOUR"

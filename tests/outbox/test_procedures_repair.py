@@ -88,7 +88,7 @@ def test_a_restored_copy_writes_to_its_own_tables(engine, restore):
     assert check(staging.url).verdict == "ok"
 
 
-@pytest.mark.second_part
+@pytest.mark.extended
 def test_a_restored_copy_of_version_2_is_found_and_repaired(engine, restore, install_old, database_server):
     install_old(engine.url, ZZOL_SCHEMA=engine.url.database)
     staging = restore()
@@ -113,7 +113,7 @@ def test_a_restored_copy_of_version_2_is_found_and_repaired(engine, restore, ins
     assert check(engine.url).verdict == check(staging.url).verdict == "ok"
 
 
-@pytest.mark.second_part
+@pytest.mark.extended
 @pytest.mark.parametrize("install_old", [WITH_VERSION_2, WITH_VERSION_3], indirect=True)
 def test_an_old_version_works_until_its_owner_updates_it_and_callers_keep_their_grants(engine, install_old):
     owner = create_user(engine, "procedures")

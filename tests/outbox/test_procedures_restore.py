@@ -16,7 +16,7 @@ from tests.support.processes import ROOT
 from tests.support.waiting import wait_until
 from zzol_relay.embedded import DatabaseServer
 
-pytestmark = pytest.mark.second_part
+pytestmark = pytest.mark.extended
 
 PAGE = (ROOT / "docs" / "migrations.md").read_text(encoding="utf-8").partition("## Back up and restore")[2]
 DUMP_OPTIONS = re.findall(r"mysqldump (.*) game > game.sql", PAGE)[0].split()

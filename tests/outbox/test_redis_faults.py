@@ -100,6 +100,7 @@ def test_errors_that_concern_all_events_are_an_outage(
     check(engine, own_client, facts, committed)
 
 
+@pytest.mark.extended
 def test_a_restart_with_data_loses_and_repeats_nothing(engine, make_relay, facts):
     """However long the outage is."""
     with RedisServer(config={"appendonly": "yes", "appendfsync": "always"}) as server:
@@ -119,6 +120,7 @@ def test_a_restart_with_data_loses_and_repeats_nothing(engine, make_relay, facts
     assert facts.of(DataLossDetected) == []
 
 
+@pytest.mark.extended
 def test_a_restart_without_data_is_detected_and_later_events_stay_in_order(
     engine, make_relay, own_redis, facts, own_client
 ):
@@ -159,6 +161,7 @@ def test_events_of_a_broken_shard_wait_while_other_shards_go_on(engine, make_rel
     assert facts.of(CircuitChanged) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "fault",
     [
@@ -184,6 +187,7 @@ def test_a_network_fault_in_the_middle_of_a_batch(
     check(engine, redis_client, facts, committed)
 
 
+@pytest.mark.extended
 def test_stalls_of_two_seconds_lose_and_reorder_nothing(
     engine, make_relay, redis_proxy, proxied_url, redis_client, facts
 ):

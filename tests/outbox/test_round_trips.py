@@ -51,6 +51,7 @@ WAYS = {
 }
 
 
+@pytest.mark.extended
 @ON_MARIADB_11_TOO
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("way", WAYS)
@@ -77,6 +78,7 @@ def test_statements_of_a_transaction(relay, one_connection, engine, redis_client
     check_published(engine, redis_client, 2 * count)
 
 
+@pytest.mark.extended
 @ON_MARIADB_11_TOO
 def test_the_ids_of_one_insert_need_not_be_consecutive(relay, one_connection, engine, redis_client):
     with relay.begin(one_connection) as connection:
@@ -85,6 +87,7 @@ def test_the_ids_of_one_insert_need_not_be_consecutive(relay, one_connection, en
     check_published(engine, redis_client, 4)
 
 
+@pytest.mark.extended
 def test_a_limit_of_the_session_hides_no_row(relay, one_connection, engine, redis_client, facts):
     with relay.begin(one_connection) as connection:
         connection.exec_driver_sql("SET sql_select_limit = 2")
@@ -93,6 +96,7 @@ def test_a_limit_of_the_session_hides_no_row(relay, one_connection, engine, redi
     check_published(engine, redis_client, 5)
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("channel", ["room:{}", "room:" + "😀'" * 50 + "{}"], ids=["short", "long"])
 def test_no_statement_exceeds_twice_the_largest_payload(one_connection, engine, make_relay, redis_client, channel):
@@ -111,6 +115,7 @@ def test_no_statement_exceeds_twice_the_largest_payload(one_connection, engine, 
     check_published(engine, redis_client, 240)
 
 
+@pytest.mark.extended
 @ON_MARIADB_11_TOO
 def test_given_sequences_mix_with_others(relay, engine, redis_client):
     def events(*places):
@@ -135,6 +140,7 @@ def test_given_sequences_mix_with_others(relay, engine, redis_client):
     check_published(engine, redis_client, 11)
 
 
+@pytest.mark.extended
 def test_the_error_names_the_event_that_was_refused(relay, engine):
     with relay.begin(engine) as connection:
         first, _ = relay.record_all(connection, in_rooms("AB"))
@@ -149,6 +155,7 @@ def test_the_error_names_the_event_that_was_refused(relay, engine):
     assert column(engine, "SELECT last_sequence FROM zzol_outbox_channel") == [1]
 
 
+@pytest.mark.extended
 @ON_MARIADB_11_TOO
 def test_it_waits_only_for_its_own_channels_and_locks_them_in_order(relay, engine):
     with relay.begin(engine) as connection:
@@ -169,6 +176,7 @@ def test_it_waits_only_for_its_own_channels_and_locks_them_in_order(relay, engin
         assert column(engine, free) == ["room:D"]
 
 
+@pytest.mark.extended
 @ON_MARIADB_11_TOO
 def test_it_neither_begins_the_snapshot_nor_depends_on_it(relay, one_connection, engine):
     count_notes = text("SELECT COUNT(*) FROM note")
@@ -183,6 +191,7 @@ def test_it_neither_begins_the_snapshot_nor_depends_on_it(relay, one_connection,
         assert [each.sequence for each in relay.record_all(session, in_rooms("CD"))] == [2, 2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("by", ["this transaction", "another one"])
 def test_an_event_that_was_rolled_back_is_not_taken_for_a_later_one(relay, engine, redis_client, facts, by):
     same = uuid.uuid4()
@@ -201,6 +210,7 @@ def test_an_event_that_was_rolled_back_is_not_taken_for_a_later_one(relay, engin
     assert [len(fact.event_ids) for fact in facts.of(Recorded)] == [2]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_listener_may_record_the_first_events_right_before_the_commit(relay, engine, redis_client):
     with Session(engine) as session, session.begin():

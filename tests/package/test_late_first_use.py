@@ -29,6 +29,7 @@ def env(sqlite_url, tmp_path):
     return {"ZZOL_DATABASE_URL": sqlite_url, "ZZOL_REDIS_URL": f"unix://{tmp_path}/none"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("moment", ["after_begin", "before_commit", "after_commit", "after_transaction_end"])
 def test_in_a_listener_of_all_sessions(moment, run_child, sqlite_engine, env):
     script = """
@@ -48,6 +49,7 @@ def test_in_a_listener_of_all_sessions(moment, run_child, sqlite_engine, env):
     assert recorded == (["now", "last"] if moment == "before_commit" else [])
 
 
+@pytest.mark.extended
 def test_nothing_that_loads_later_listens_to_a_whole_class(run_child, sqlite_engine, env):
     script = """
     def listeners():
@@ -65,6 +67,7 @@ def test_nothing_that_loads_later_listens_to_a_whole_class(run_child, sqlite_eng
     assert run_child(START + script, **env).output() == ["[]"]
 
 
+@pytest.mark.extended
 def test_when_the_program_exits(run_child, sqlite_engine, env):
     """By then, some modules of the standard library refuse to be imported."""
     script = """
@@ -78,6 +81,7 @@ def test_when_the_program_exits(run_child, sqlite_engine, env):
     assert child.output() == ["1"], child.errors
 
 
+@pytest.mark.extended
 def test_in_a_listener_for_errors(sqlite_engine, make_relay):
     made = []
     event.listen(
@@ -88,6 +92,7 @@ def test_in_a_listener_for_errors(sqlite_engine, make_relay):
     assert made
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 def test_a_listener_that_records_first_and_rolls_back_publishes_nothing(engine, make_relay):

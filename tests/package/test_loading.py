@@ -20,6 +20,7 @@ with contextlib.suppress(SystemExit), contextlib.redirect_stdout(None):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("program", "unwanted"),
     [
@@ -34,6 +35,7 @@ def test_what_is_not_used_is_not_loaded(program, unwanted, run_child):
     assert run_child(script).output() == ["[]"]
 
 
+@pytest.mark.extended
 def test_a_relay_that_was_made_loads_nothing_more_while_it_works(run_child, sqlite_engine, cli_env):
     """An import would hold up a commit or the event loop. In a thread, it could leave a forked child a held lock."""
     script = """
@@ -123,6 +125,7 @@ def test_each_first_use_finds_the_names_and_their_types(run_child):
     run_child(FIRST_USES + script).output()
 
 
+@pytest.mark.extended
 def test_threads_that_load_the_hub_at_once_get_classes_with_their_old_names(run_child):
     script = """
     OLD_MEMBERS = [

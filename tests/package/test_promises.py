@@ -9,9 +9,8 @@ import re
 
 import pytest
 
-from tests.support.further_cases import FURTHER_CASES
 from tests.support.processes import ROOT
-from tests.support.selection import SECOND_PART_MARKERS, TESTS, file_is_in_second_part, is_further_case
+from tests.support.selection import EXTENDED_MARKERS, FILE_TIERS, TESTS
 
 PROMISES = {
     "An event is sent if, and only if": [
@@ -116,7 +115,7 @@ def parsed(file):
     return ast.parse((TESTS / f"{file}.py").read_text(encoding="utf-8"))
 
 
-def is_in_the_first_part(test):
+def is_in_the_core_tier(test):
     file, _, name = test.partition("::")
     module = parsed(file)
     functions = [node for node in module.body if getattr(node, "name", "") == f"test_{name}"]
@@ -124,8 +123,7 @@ def is_in_the_first_part(test):
     (function,) = functions
     of_the_file = [node for node in module.body if ast.unparse(node).startswith("pytestmark")]
     markers = re.findall(r"mark\.(\w+)", " ".join(map(ast.unparse, [*function.decorator_list, *of_the_file])))
-    is_listed = file_is_in_second_part(f"{file}.py") or is_further_case(f"{file}.py", function.name)
-    return not is_listed and set(markers).isdisjoint(SECOND_PART_MARKERS)
+    return set(markers).isdisjoint([*EXTENDED_MARKERS, *FILE_TIERS])
 
 
 @pytest.mark.parametrize(("page", "heading"), SECTIONS)
@@ -135,11 +133,4 @@ def test_each_statement_has_a_test_in_the_first_part(page, heading):
     # "freezes" must not stand for "freezes inside your transaction".
     keys = [max((key for key in tests if line.startswith(key)), key=len, default=line) for line in found]
     assert keys == list(tests)
-    assert [test for named in tests.values() for test in named if not is_in_the_first_part(test)] == []
-
-
-def test_the_list_of_further_cases_names_files_and_tests_that_exist():
-    """Otherwise a test would leave the first part when it gets a new name, and nobody would notice."""
-    assert [file for file in FURTHER_CASES if not (TESTS / f"{file}.py").exists()] == []
-    staying = [f"{file}::{name}" for file, names in FURTHER_CASES.items() for name in names]
-    assert [test for test in staying if not is_in_the_first_part(test)] == []
+    assert [test for named in tests.values() for test in named if not is_in_the_core_tier(test)] == []

@@ -49,7 +49,7 @@ OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir")
 OF_THE_BUILD = ("/WHEEL", "/RECORD", "/METADATA")
 """An editable install keeps the METADATA of the day when it was made."""
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
 
 def environment() -> dict[str, str]:

@@ -1,5 +1,7 @@
 """The library can be imported and used without the calls that only POSIX has, as on Windows."""
 
+import pytest
+
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 
 AS_ON_WINDOWS = """
@@ -32,6 +34,7 @@ AS_ON_WINDOWS = """
 """
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @ON_MYSQLDB_TOO
 def test_an_event_reaches_its_consumer(run_child, child_env, relay_tables):
@@ -54,6 +57,7 @@ def test_an_event_reaches_its_consumer(run_child, child_env, relay_tables):
     assert run_child(AS_ON_WINDOWS + script, **child_env).output() == ["created True"]
 
 
+@pytest.mark.extended
 def test_the_server_names_wsl(run_child):
     script = """
     from zzol_relay.cli import main

@@ -45,6 +45,7 @@ async def save(process, keys):
     await one.stop()
 
 
+@pytest.mark.extended
 async def test_an_event_that_makes_a_misfit_changes_nothing(process):
     await save(process, range(100))
     one = await process()
@@ -54,6 +55,7 @@ async def test_an_event_that_makes_a_misfit_changes_nothing(process):
     assert await process() == {str(key): Auction(30) for key in range(100)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("others", [0, 100])
 async def test_a_saved_misfit_is_set_aside_until_it_is_repaired(others, process, redis_client, monkeypatch):
     await save(process, ["vase", *range(others)])
@@ -71,6 +73,7 @@ async def test_a_saved_misfit_is_set_aside_until_it_is_repaired(others, process,
     assert len(one) == others + 2
 
 
+@pytest.mark.extended
 async def test_a_changed_type_is_refused_and_leaves_the_snapshot_alone(process, redis_client):
     await save(process, "AB")
     before = redis_client.hmget(SNAPSHOT, "snapshot", "state:A", "state:B")
@@ -79,6 +82,7 @@ async def test_a_changed_type_is_refused_and_leaves_the_snapshot_alone(process, 
     assert redis_client.hmget(SNAPSHOT, "snapshot", "state:A", "state:B") == before
 
 
+@pytest.mark.extended
 async def test_of_a_large_state_only_the_new_items_are_checked(process):
     made = []
 
@@ -104,12 +108,14 @@ async def test_of_a_large_state_only_the_new_items_are_checked(process):
     assert (await one.publish("auction:A", "bids", [2.5])).outcome is None
 
 
+@pytest.mark.extended
 async def test_a_timer_without_a_time_stops_no_other_channel(process):
     await save(process, "AB")
     one = await process(timers=lambda auction: [Timer(None, "ended")])
     assert (len(one), one.errors, one.available) == (2, 2, True)
 
 
+@pytest.mark.extended
 async def test_operators_see_misfits(process, redis_client):
     def finding():
         return next((each for each in one.relay.diagnose() if each.name == "projection:auctions"), None)
@@ -126,6 +132,7 @@ async def test_operators_see_misfits(process, redis_client):
     await until(lambda: finding().level == "critical")
 
 
+@pytest.mark.extended
 async def test_it_loads_and_saves_while_redis_is_full(process, redis_client, monkeypatch):
     await save(process, "A")
     last = redis_client.xadd(KEY, {"subject": "auction:B", "type": "bid", "data": "5"})

@@ -101,6 +101,7 @@ def saved(redis_client):
     return {name.removeprefix("state:"): "".join(json.loads(state)["types"]) for name, state in fields}
 
 
+@pytest.mark.extended
 async def test_only_changed_states_are_saved(process, monkeypatch, redis_client):
     monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
     one = await process()
@@ -113,6 +114,7 @@ async def test_only_changed_states_are_saved(process, monkeypatch, redis_client)
     await until(lambda: saved(redis_client) == {"quiet": "not written again", "owner": "ab"})
 
 
+@pytest.mark.extended
 async def test_a_process_that_takes_over_replaces_the_whole_snapshot(process, redis_client, monkeypatch):
     """The other process may have missed entries without knowing it yet."""
     monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 100.0)
@@ -129,6 +131,7 @@ async def test_a_process_that_takes_over_replaces_the_whole_snapshot(process, re
     assert saved(redis_client) == {"B": "ab", "C": "a"}
 
 
+@pytest.mark.extended
 async def test_a_snapshot_that_went_back_is_replaced_as_a_whole(process, monkeypatch, redis_client):
     monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
     one = await process()
@@ -142,6 +145,7 @@ async def test_a_snapshot_that_went_back_is_replaced_as_a_whole(process, monkeyp
     await until(lambda: saved(redis_client) == {"B": "b"})
 
 
+@pytest.mark.extended
 async def test_a_refused_snapshot_changes_nothing_and_is_made_up_for(process, own_redis, monkeypatch, facts):
     monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
     one = await process(own_redis.url)
@@ -156,6 +160,7 @@ async def test_a_refused_snapshot_changes_nothing_and_is_made_up_for(process, ow
         await until(lambda: saved(client) == {"A": "a", "B": "b"})
 
 
+@pytest.mark.extended
 async def test_a_snapshot_outlives_the_entries(process, redis_client, facts):
     one = await process()
     await one.publish("room:A", "a")
@@ -167,6 +172,7 @@ async def test_a_snapshot_outlives_the_entries(process, redis_client, facts):
         await process(state=int)
 
 
+@pytest.mark.extended
 async def test_entries_that_no_process_read_are_reported(process, redis_client, facts, monkeypatch):
     monkeypatch.setattr(shard, "_GAP_WAIT", 0.05)
     one = await process()
@@ -224,6 +230,7 @@ async def test_a_timer_fires_once_and_can_be_moved(process):
     assert {types(processes[-1], key) for key in keys} == {("set", "set", "ring")}
 
 
+@pytest.mark.extended
 async def test_a_distant_timer_has_no_task_until_it_is_due(process, monkeypatch):
     monkeypatch.setattr(timers, "_MAX_SLEEP", 20)
     one = await process()
@@ -233,6 +240,7 @@ async def test_a_distant_timer_has_no_task_until_it_is_due(process, monkeypatch)
     await until(lambda: "zzol-relay-timer" not in {task.get_name() for task in asyncio.all_tasks()})
 
 
+@pytest.mark.extended
 async def test_a_timer_that_came_too_early_comes_again(process, monkeypatch):
     now = timers.Clock.now
     monkeypatch.setattr(timers.Clock, "now", lambda clock: now(clock) + 5_000)
@@ -241,6 +249,7 @@ async def test_a_timer_that_came_too_early_comes_again(process, monkeypatch):
     await until(lambda: not one["A"].alarm)
 
 
+@pytest.mark.extended
 async def test_shards_are_held_where_they_are_used_and_always_somewhere(process, redis_proxy, proxied_url, monkeypatch):
     monkeypatch.setattr(shard, "_LEASE", 1.0)
     idle = await process(shards=2, in_use=lambda key: False)
@@ -255,6 +264,7 @@ async def test_shards_are_held_where_they_are_used_and_always_somewhere(process,
     await until(lambda: types(idle) == ("a", "set", "ring"))
 
 
+@pytest.mark.extended
 async def test_it_starts_without_redis(process, own_redis):
     own_redis.kill()
     one = await process(own_redis.url)
@@ -265,6 +275,7 @@ async def test_it_starts_without_redis(process, own_redis):
     assert (await one.publish("room:A", "b", timeout=15)).state == Log(("b",))
 
 
+@pytest.mark.extended
 async def test_mistakes_stop_nothing_else(process, facts):
     one = await process()
     assert (await one.publish("room:A", "set", "no number")).outcome is None
@@ -274,6 +285,7 @@ async def test_mistakes_stop_nothing_else(process, facts):
         await one.publish("room", "a")
 
 
+@pytest.mark.extended
 async def test_recent_changes_are_known_by_their_entry(process):
     one = await process()
     entries: list[Any] = []
@@ -286,6 +298,7 @@ async def test_recent_changes_are_known_by_their_entry(process):
         (await process()).change(entries[0])
 
 
+@pytest.mark.extended
 async def test_through_a_failover_of_sentinel(process, replicated):  # noqa: F811
     primary, _, sentinel = replicated
     url = f"sentinel://127.0.0.1:{sentinel.port}/main/0"
@@ -302,6 +315,7 @@ async def test_through_a_failover_of_sentinel(process, replicated):  # noqa: F81
     await until(lambda: types(one) == types(two) == ("set", "ring"), 30)
 
 
+@pytest.mark.extended
 async def test_in_a_cluster_that_moves_a_shard(process):
     with start_cluster(down_after_ms=120_000) as cluster:
         one = await process(cluster.url, shards=3)

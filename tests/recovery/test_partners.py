@@ -56,7 +56,7 @@ def west_servers(_relays):
 
 
 @pytest.mark.slow
-@pytest.mark.second_part
+@pytest.mark.extended
 async def test_a_hub_and_a_consumer_get_both_through_a_loss_and_a_failover(
     engine, west_servers, make_engine, make_relay, redis_client
 ):
@@ -114,6 +114,7 @@ async def test_a_hub_and_a_consumer_get_both_through_a_loss_and_a_failover(
         await are_handled([1, 2, 3, 4, 5], [1, 2, 3, -1, 4, 5])
 
 
+@pytest.mark.extended
 async def test_a_hub_refuses_only_the_durable_rooms_of_the_other_database(engine, west_engine, make_relay, caplog):
     streams = [Stream(name="room", durable=True)]
     east = make_relay(engine, streams, source="east")
@@ -137,6 +138,7 @@ async def test_a_hub_refuses_only_the_durable_rooms_of_the_other_database(engine
         assert "epoch" in await foreign.subscribe("B")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("source", "waits"), [("west", False), ("east", True)])
 def test_a_partner_behind_the_same_address_is_no_former_primary(engine, database, make_relay, source, waits):
     """Each reaches its own server at localhost, and the databases have the same name."""
@@ -151,6 +153,7 @@ def test_a_partner_behind_the_same_address_is_no_former_primary(engine, database
     assert (TimelineStore(database, Settings()).read().timeline.value is None) == waits
 
 
+@pytest.mark.extended
 def test_status_names_other_shards_and_a_consumer_in_both(engine, west_engine, make_relay, redis_server, redis_client):
     def start(on, source, news):
         relay = make_relay(on, [*WITH_GROUPS, Stream(name="news", shards=news)], source=source, start=False)
@@ -169,6 +172,7 @@ def test_status_names_other_shards_and_a_consumer_in_both(engine, west_engine, m
     assert (said.count("number of shards of"), said.count("runs here and in")) == (1, 1)
 
 
+@pytest.mark.extended
 def test_reshard_goes_on_if_the_other_database_only_reads(engine, west_engine, make_relay):
     make_relay(west_engine, source="west")
     east = make_relay(engine, [Stream(name="room")], source="east")
@@ -177,6 +181,7 @@ def test_reshard_goes_on_if_the_other_database_only_reads(engine, west_engine, m
     assert east.reshard("room", 2)
 
 
+@pytest.mark.extended
 def test_reshard_refuses_only_a_stream_that_the_other_database_uses(engine, west_engine, make_relay):
     west = make_relay(west_engine, source="west")
     record(west, west_engine, [Event("room:A", "moved", 1)])

@@ -200,6 +200,7 @@ def test_random_schedules_keep_every_promise(servers, seed):
     assert not outcome.findings, report(servers, seed, outcome)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("_database_kind", ["mysql", "maria11"], indirect=True)
 def test_the_other_servers_agree(database_url):
     with start_servers(database_url) as servers:
@@ -208,12 +209,14 @@ def test_the_other_servers_agree(database_url):
             assert not outcome.findings, f"seed {seed}: {outcome}"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", FOUND)
 def test_what_was_found(servers, name):
     outcome = play(servers, FOUND[name])
     assert not outcome.findings, f"{FOUND[name]}\n{outcome.state}"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["room:A", "room"])
 def test_a_restart_of_redis_sends_nothing_again_although_it_forgets_at_once(servers, channel):
     shortest = {"poller_delay": 0.1, "claim_lease": 0.1, "dedup_window": 0.21, "sequence_ttl": 0.21}
@@ -224,6 +227,7 @@ def test_a_restart_of_redis_sends_nothing_again_although_it_forgets_at_once(serv
     assert "1 trimmed" in outcome.state
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("retention", "age"), [(43_200, 0), (300, 0), (600, 610)], ids=["long", "short", "expiring"])
 def test_the_row_of_a_quiet_shard_is_not_written_in_each_round(servers, monkeypatch, retention, age):
     changes = []
@@ -244,6 +248,7 @@ def test_the_row_of_a_quiet_shard_is_not_written_in_each_round(servers, monkeypa
     assert sum(changes) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("checked_first", [False, True], ids=["trimmed, then checked", "checked, then trimmed"])
 def test_a_repair_does_not_send_an_event_that_has_just_been_trimmed(servers, checked_first):
     """Redis has forgotten the event, and its stream has consumers. So only ``kept_from`` shows that it is not lost."""
@@ -263,6 +268,7 @@ def test_a_repair_does_not_send_an_event_that_has_just_been_trimmed(servers, che
     assert [each.number for each in redis.ever].count(1) == 1
 
 
+@pytest.mark.extended
 def test_an_entry_that_is_deleted_by_hand_after_a_move_is_not_sent_again(servers):
     redis = servers.redises[1]
 
@@ -276,6 +282,7 @@ def test_an_entry_that_is_deleted_by_hand_after_a_move_is_not_sent_again(servers
     assert [each.number for each in redis.ever] == [0, 1]
 
 
+@pytest.mark.extended
 def test_a_lost_marking_repeats_an_event_without_a_key_if_no_worker_has_run_since(servers):
     checked = (Wait(2), Run("W", "poller-lease"), Run("W", "loss-check"))
     sent = (Record("A", "room"), Run("A", "send"), *checked, Backup(), Run("A", "mark"))
@@ -284,6 +291,7 @@ def test_a_lost_marking_repeats_an_event_without_a_key_if_no_worker_has_run_sinc
     assert Excuse.MARKING_LOST in {each.excuse for each in outcome.excused}
 
 
+@pytest.mark.extended
 def test_a_lost_marking_repeats_an_event_whose_sequence_an_earlier_failover_has_made_redis_forget(servers):
     before_it_is_noticed = (Record("W", "room:D"), Backup(), Run("W", "send"), Run("W", "mark"))
     late_poll = (Wait(700), Run("W", "poller-lease"), Run("W", "poller"))
@@ -293,6 +301,7 @@ def test_a_lost_marking_repeats_an_event_whose_sequence_an_earlier_failover_has_
     assert Excuse.MARKING_LOST in {each.excuse for each in outcome.excused}
 
 
+@pytest.mark.extended
 def test_a_second_failover_that_loses_a_repair_repeats_the_event_only_in_the_stream(servers):
     undone = (Record("W", "room:D"), Run("W", "send"), Failover())
     slips_in = (Record("W", "room:D"), Record("A", "room:D"), Run("A", "send"), Run("A", "mark"))
@@ -301,6 +310,7 @@ def test_a_second_failover_that_loses_a_repair_repeats_the_event_only_in_the_str
     assert Excuse.REPLACED_AGAIN in {each.excuse for each in outcome.excused}
 
 
+@pytest.mark.extended
 def test_an_event_that_was_lost_and_has_expired_comes_late_if_the_database_loses_its_marking(servers):
     unmarked = (Record("A", "room:D"), Run("A", "send"), Wait(700), RedisFault(0, "comes back as its copy"))
     passed = (Record("W", "room:D"), Backup(), Run("A", "mark"), Round(), Round())
@@ -309,6 +319,7 @@ def test_an_event_that_was_lost_and_has_expired_comes_late_if_the_database_loses
     assert Excuse.GIVEN_UP in {each.excuse for each in outcome.excused}
 
 
+@pytest.mark.extended
 def test_a_late_move_back_repeats_nothing(servers):
     sent = (Record("A", "room"), Run("A", "send"), Run("A", "mark"), Round())
     moved = (StopAll(), *STRAY_WORKER, Wait(700), Round())
@@ -316,6 +327,7 @@ def test_a_late_move_back_repeats_nothing(servers):
     assert (outcome.findings, outcome.excused) == ([], [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("readers", [False, True], ids=["no consumer", "consumer"])
 @pytest.mark.parametrize("oldest_entry", ["before the move", "after the move back"])
 def test_a_move_back_sends_the_events_whose_sequences_were_undone_and_trimmed(servers, oldest_entry, readers):
@@ -333,6 +345,7 @@ def test_a_move_back_sends_the_events_whose_sequences_were_undone_and_trimmed(se
     assert [each for each in outcome.excused if each.number > 2] == [], "no event after the failover needs an excuse"
 
 
+@pytest.mark.extended
 def test_a_stray_worker_does_not_win_in_an_outage_of_a_redis_with_a_new_address(servers, monkeypatch):
     redis = servers.redises[0]
     start = World._start
@@ -350,6 +363,7 @@ def test_a_stray_worker_does_not_win_in_an_outage_of_a_redis_with_a_new_address(
     assert servers.redises[1].ever == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("redis", "excuses"), [("is up", set()), ("goes down", {Excuse.UNKNOWN_SERVER})])
 def test_the_events_of_a_short_lived_primary_are_listed_if_redis_could_be_told_of_it(servers, redis, excuses):
     reach_it = (RedisFault(0, redis), Run("A", "pauses"), RedisFault(0, "is up"))
@@ -358,6 +372,7 @@ def test_the_events_of_a_short_lived_primary_are_listed_if_redis_could_be_told_o
     assert {each.excuse for each in outcome.excused} == excuses
 
 
+@pytest.mark.extended
 def test_a_stray_worker_does_not_win_when_the_real_one_restarts_in_an_outage_of_its_redis(servers):
     outage = (RedisFault(0, "goes down"), Record("W", "room:A"), *(Wait(8), Round()) * 6)
     restart = (Stop("W"), Run("X", "heartbeat"), Start("W", "worker"), RedisFault(0, "is up"))
@@ -366,6 +381,7 @@ def test_a_stray_worker_does_not_win_when_the_real_one_restarts_in_an_outage_of_
     assert servers.redises[1].ever == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("wish", "has_readers", "kind"),
     [("short retentions", True, "not consumed"), ("endless retentions", False, "another retention in Redis")],
@@ -383,6 +399,7 @@ def test_a_script_does_no_harm_and_would_be_noticed(servers, monkeypatch, wish, 
     assert kind in {each.kind for each in play(servers, schedule).findings}
 
 
+@pytest.mark.extended
 def test_a_fault_is_found_and_its_schedule_is_shrunk(servers, monkeypatch):
     settle = ClaimStore.settle
     monkeypatch.setattr(ClaimStore, "settle", lambda *args: settle(*args[:4]))

@@ -102,6 +102,7 @@ async def test_entries_and_states_move_up_and_down(make, engine, redis_client):
     assert redis_client.keys("*draft*") == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "step",
     [
@@ -121,6 +122,7 @@ async def test_the_next_call_finishes_after_a_kill(make, engine, redis_client, s
     await count_once(make(3), engine, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("step", [(ShardMover, "install", 2), (ReshardStore, "switch", 1)], ids=lambda step: step[1])
 async def test_states_and_groups_survive_a_loss_during_the_change(make, engine, redis_client, step):
     await count_once(make(4), engine, 1)
@@ -135,6 +137,7 @@ async def test_states_and_groups_survive_a_loss_during_the_change(make, engine, 
     assert (statuses(engine), relay.pauses.list()) == ({"PUBLISHED": 24}, [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("killed", [False, True])
 async def test_moved_events_are_repaired_after_a_later_loss(make, engine, redis_client, killed):
     await count_once(make(3), engine, 1)
@@ -169,6 +172,7 @@ def test_a_killed_change_can_be_cancelled_and_keeps_an_operators_pause(make, eng
         assert (layout(engine), [pause.reason for pause in relay.pauses.list()]) == ([shards], ["a migration"])
 
 
+@pytest.mark.extended
 def test_a_group_that_is_behind_holds_it_up_and_is_then_created_on_the_new_shards(make, engine, redis_client):
     relay = make()
     redis_client.xgroup_create(KEY, "php", "0", mkstream=True)
@@ -192,6 +196,7 @@ def test_a_group_that_is_behind_holds_it_up_and_is_then_created_on_the_new_shard
     assert relay.reshard("room", 2, timeout=0.01)
 
 
+@pytest.mark.extended
 def test_entries_of_other_programs_are_kept_whole(make, redis_server):
     relay, keys = make(2), stream_keys("zzol", "room", 2)
     with redis.Redis.from_url(redis_server.url) as client:
@@ -205,6 +210,7 @@ def test_entries_of_other_programs_are_kept_whole(make, redis_server):
     assert [int(fields[b"n"]) for _, fields in entries] == [0, 0, 1, 1, 2, 2, 9]
 
 
+@pytest.mark.extended
 def test_an_event_that_was_published_once_is_recognised_in_its_new_shard(make, redis_client):
     relay = make()
     events = [Event(f"room:{room}", "t", event_id=uuid.UUID(int=int(room) + 1)) for room in ROOMS]
@@ -216,6 +222,7 @@ def test_an_event_that_was_published_once_is_recognised_in_its_new_shard(make, r
     assert [len(entries) for entries in contents(redis_client, 4).values()] == [1] * len(ROOMS)
 
 
+@pytest.mark.extended
 def test_lost_events_are_repaired_first(make, engine, redis_client):
     relay = make()
     record(relay, engine, count=3)
@@ -231,6 +238,7 @@ def test_lost_events_are_repaired_first(make, engine, redis_client):
     assert len(contents(redis_client, 2)["room:A"]) == 3
 
 
+@pytest.mark.extended
 def test_a_redis_without_room_or_without_a_privilege_changes_nothing(make, engine, redis_client, redis_server):
     relay = make()
     for _ in range(10):
@@ -245,6 +253,7 @@ def test_a_redis_without_room_or_without_a_privilege_changes_nothing(make, engin
     assert redis_client.keys("*draft*") == []
 
 
+@pytest.mark.extended
 async def test_the_privileges_of_the_manual_are_enough(make, make_relay, engine, redis_client, redis_server):
     page = (ROOT / "docs" / "scaling.md").read_text(encoding="utf-8")
     rules = " ".join(re.findall(r"ACL SETUSER zzol_operator (.*?)```", PAGE + page, re.S))
@@ -286,6 +295,7 @@ def test_refusals_change_nothing(make, engine, database):
     assert (layout(engine), relay.pauses.list()) == ([1], [])
 
 
+@pytest.mark.extended
 def test_the_command_shows_its_progress_and_tells_the_procedures(make, engine, child_env):
     make()
     env = {f"ZZOL_{name}": value for name, value in child_env.items()}

@@ -114,6 +114,7 @@ async def test_nothing_is_lost_or_reordered(engine, make_relay, effects, facts, 
     assert (facts.of(DataLossDetected), facts.of(EntriesMissed)) == ([], [])
 
 
+@pytest.mark.extended
 async def test_a_dead_letter_is_replayed_to_the_new_shard_and_clients_of_ordinary_streams_are_told(
     engine, make_relay, record
 ):
@@ -135,6 +136,7 @@ async def test_a_dead_letter_is_replayed_to_the_new_shard_and_clients_of_ordinar
     assert len(set(column(engine, "SELECT stream_key FROM zzol_outbox_event"))) > 1
 
 
+@pytest.mark.extended
 async def test_it_waits_for_a_subscription_whose_loop_is_blocked(engine, make_relay, facts):
     # The command does not wait for a process that has missed two heartbeats.
     app, heard, said = make_relay(engine, [Stream(name="room")], start=False, heartbeat_interval=2.0), [], []
@@ -152,6 +154,7 @@ async def test_it_waits_for_a_subscription_whose_loop_is_blocked(engine, make_re
     assert (heard, facts.of(EntriesMissed)) == (ROOMS * 20, [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["emptied", "older copy"])
 async def test_a_loss_right_after_the_change(engine, make_relay, effects, own_redis, own_client, record, loss):
     app = make_relay(engine, [Stream(name="room", groups=True)], start=False, redis_url=own_redis.url)
@@ -190,6 +193,7 @@ async def test_a_loss_right_after_the_change(engine, make_relay, effects, own_re
     assert column(engine, "SELECT COUNT(*) FROM zzol_relay_shard WHERE lost_since IS NOT NULL") == [0]
 
 
+@pytest.mark.extended
 async def test_an_event_that_redis_lost_before_it_was_marked_comes_once(engine, make_relay, redis_client, record):
     stream, heard = Stream(name="room"), []
     reader, sender = make_relay(engine, [stream], start=False, worker=False), make_relay(engine, [stream], start=False)
@@ -214,6 +218,7 @@ async def test_an_event_that_redis_lost_before_it_was_marked_comes_once(engine, 
         assert (by_room(heard), dict(states)) == (expected, expected)
 
 
+@pytest.mark.extended
 async def test_events_behind_a_dead_letter_do_not_hold_up_the_change_after_a_loss(
     engine, make_relay, redis_client, record
 ):

@@ -48,6 +48,7 @@ def save_after_the_dedup_window(here):
     here.older.save()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("layouts", [(4, 2), (2, 3), (2, 4, 2)], ids=str)
 def test_a_copy_from_before_the_change_is_repaired_without_an_operator(deploy, layouts):  # noqa: F811
     first, *between, last = layouts
@@ -67,6 +68,7 @@ def test_a_copy_from_before_the_change_is_repaired_without_an_operator(deploy, l
     assert sequences(here, last) == {room: list(range(1, 6)) for room in ROOMS}
 
 
+@pytest.mark.extended
 def test_moved_entries_that_are_trimmed_before_the_next_check_do_not_come_again(deploy):  # noqa: F811
     """The new shard of a channel remembers nothing of it, so only the shard's history can tell trimming from a loss."""
     here = deploy(Stream(name="room", shards=2))
@@ -80,6 +82,7 @@ def test_moved_entries_that_are_trimmed_before_the_next_check_do_not_come_again(
     assert here.worker.republish.loss() is None
 
 
+@pytest.mark.extended
 def test_moved_entries_come_back_although_the_copy_has_the_newest_entry(deploy):  # noqa: F811
     here = deploy(Stream(name="room", shards=2))
     publish(here, 1)
@@ -94,6 +97,7 @@ def test_moved_entries_come_back_although_the_copy_has_the_newest_entry(deploy):
     assert sequences(here, 1) == before
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("old", "new"), [(1, 4), (4, 2)])
 def test_a_consumer_that_began_at_the_end_gets_no_earlier_events(deploy, effects, old, new):  # noqa: F811
     here = deploy(Stream(name="room", shards=old, groups=True))
@@ -120,6 +124,7 @@ def test_a_consumer_that_began_at_the_end_gets_no_earlier_events(deploy, effects
     assert effects.count() == len(ROOMS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("old", "new"), [(4, 2), (2, 4)])
 async def test_a_projection_that_starts_on_a_copy_from_before_has_each_event_once(deploy, old, new, monkeypatch):  # noqa: F811
     # As after thousands of events, the snapshot knows most of them only by a range of entry ids.

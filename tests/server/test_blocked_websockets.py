@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.embedded import free_port
 
-pytestmark = ON_ONE_DATABASE
+pytestmark = [pytest.mark.browsers, ON_ONE_DATABASE]
 
 CONFIG = """
 http_transports = true

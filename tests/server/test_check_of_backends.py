@@ -61,6 +61,7 @@ def webhook(url):
     return f'{ROOM}[webhooks.shop]\nstream = "room"\nurl = "{url}?key=hunter2"\n'
 
 
+@pytest.mark.extended
 def test_a_sick_server_behind_the_address_is_named(check):
     turns = itertools.cycle([500, 200])
     with closing(Backend(lambda events: next(turns)).start()) as backend:
@@ -69,6 +70,7 @@ def test_a_sick_server_behind_the_address_is_named(check):
     assert (code, verdict, "accepts 2 of 4" in text) == (0, "warn", True)
 
 
+@pytest.mark.extended
 def test_servers_that_are_down_fail(check):
     down = f"http://app:hunter2@{NOBODY}/"
     code, lines = check(f'token_jwks_url = "{down}"{webhook(down)}[backend]\nconnect = "{down}"\nrpc = "{down}"')
@@ -77,6 +79,7 @@ def test_servers_that_are_down_fail(check):
     assert code == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("status", "verdict", "said"),
     [(204, "ok", "sends room"), (401, "fail", "secret"), (308, "fail", "redirect"), (500, "fail", "HTTP 500"),
@@ -101,6 +104,7 @@ def test_the_backend_gets_no_call_and_no_secret(check, site, status, verdict):
     assert [headers.get("X-Zzol-Secret") for headers in site.seen] == [None]
 
 
+@pytest.mark.extended
 def test_keys_are_counted_and_an_unchecked_audience_is_named(check, site):
     code, lines = check(f'token_jwks_url = "{site.url}/200"{ROOM}')
     assert (code, lines["JWKS"][0], "1 usable key" in lines["JWKS"][1]) == (0, "ok", True)

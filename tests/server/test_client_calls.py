@@ -80,6 +80,7 @@ def test_subscribe_look_and_unsubscribe(server, api):
         assert push(ann, "unsubscribe")["unsubscribe"]["code"] == 2000
 
 
+@pytest.mark.extended
 def test_whitelist_and_refresh(server, api):
     with server.client(token("eve")) as old, server.client(token("eve")) as new:
         keep = new.ask("refresh", token=token("eve"))["refresh"]["client"]
@@ -92,6 +93,7 @@ def test_whitelist_and_refresh(server, api):
             new.publication()
 
 
+@pytest.mark.extended
 def test_a_session_narrows_a_call_down(server, api):
     with server.client(token("sam"), "room:s") as sam:
         who = {"user": "sam", "session": "of another connection"}
@@ -109,6 +111,7 @@ def test_a_session_narrows_a_call_down(server, api):
             sam.publication()
 
 
+@pytest.mark.extended
 def test_null_is_a_field_that_was_left_out(server):
     def post(method, **body):
         reply = server.post(method, body).json()
@@ -132,6 +135,7 @@ def test_null_is_a_field_that_was_left_out(server):
         assert "subscribe" in other.ask("subscribe", channel="room:null")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("parallel", [False, True])
 def test_batch(server, api, parallel):
     channel = f"room:batch-{parallel}"
@@ -147,6 +151,7 @@ def test_batch(server, api, parallel):
     assert replies[3]["info"]["nodes"]
 
 
+@pytest.mark.extended
 def test_a_batch_is_bounded(server):
     assert server.post("batch", {"commands": [{"info": {}}] * 5}).status_code == 413
     for _ in range(3):
@@ -155,6 +160,7 @@ def test_a_batch_is_bounded(server):
     assert [each.get("error", {}).get("code") for each in replies["replies"]] == [None, None, 106, 106]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("call", "code", "text"),
     [
@@ -178,6 +184,7 @@ def test_the_library_shows_the_explanation(api, call, code, text):
     assert re.search(text, raised.value.message)
 
 
+@pytest.mark.extended
 def test_older_ways_to_pass_the_key(server):
     def status(query="", **headers):
         return requests.post(f"{server.url}/api/info{query}", headers=headers, timeout=30).status_code
@@ -186,12 +193,14 @@ def test_older_ways_to_pass_the_key(server):
     assert [status(Authorization=f"Bearer {API_KEY}"), status("?api_key=x"), status()] == [401] * 3
 
 
+@pytest.mark.extended
 def test_a_user_may_be_a_number(server):
     assert server.post("block_user", {"user": 4711}).json() == {"result": {}}
     with pytest.raises(ConnectionClosed, match=r"3503.*blocked"), server.client(token("4711")):
         pass
 
 
+@pytest.mark.extended
 def test_a_kick_follows_its_event_and_holds_through_a_restart(serve, engine):
     server = serve(CONFIG)
     with server.client(token("eve"), "room:A") as eve, cent.Client(f"{server.url}/api", API_KEY, timeout=30) as api:

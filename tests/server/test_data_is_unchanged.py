@@ -165,6 +165,7 @@ def shown(page):
     return html.unescape(re.search(r'<pre class="payload"[^>]*>(.*?)</pre>', page.text, re.DOTALL)[1])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_a_backend_may_send_huge_numbers_and_deep_data(serve, engine, make_relay):
     server = serve(CONFIG)
@@ -182,6 +183,7 @@ async def test_a_backend_may_send_huge_numbers_and_deep_data(serve, engine, make
     assert [event.data for event in consumed[:3]] == [math.inf, [-math.inf], 10**309 - 1]
 
 
+@pytest.mark.extended
 async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine, make_relay):
     server = serve(CONFIG)
     visitor = Visitor(server.port, "/dashboard")

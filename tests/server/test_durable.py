@@ -52,6 +52,7 @@ async def join(server, position):
     return peer, (await peer.subscribe_patiently()).get("recovered", False)
 
 
+@pytest.mark.extended
 def test_history_pages_through_the_outbox(serve, server_env, engine, redis_client, tmp_path):
     server = serve(CONFIG)
     assert column(engine, "SELECT keep_ms FROM zzol_relay_stream") == [7 * 24 * 3600 * 1000]
@@ -83,6 +84,7 @@ def test_history_pages_through_the_outbox(serve, server_env, engine, redis_clien
     assert server.post("history", behind_a_gap).json()["error"]["code"] == 112
 
 
+@pytest.mark.extended
 async def test_clients_that_join_while_events_are_recorded_have_each_once(serve, engine):
     server = serve(CONFIG)
     done = threading.Event()
@@ -113,6 +115,7 @@ async def test_clients_that_join_while_events_are_recorded_have_each_once(serve,
         await peer.cut()
 
 
+@pytest.mark.extended
 async def test_after_a_restore_clients_load_their_state_again_and_go_on(serve, engine, redis_client):
     server = serve(CONFIG)
     online, _ = await join(server, load(engine)[1])

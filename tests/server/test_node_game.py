@@ -17,6 +17,8 @@ from tests.support.processes import ROOT
 from tests.support.server import Server, line_with, program
 from zzol_relay.embedded import free_port
 
+pytestmark = pytest.mark.integration
+
 GAME = ROOT / "docs/examples/any-language/game"
 CDN = re.compile("^https:")
 PATIENCE = 60_000

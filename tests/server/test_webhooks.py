@@ -47,6 +47,7 @@ def test_the_backend_hears_everything(serve, engine, tmp_path):
     assert (tap["data"], leave["data"], leave["causation_id"]) == ({"tap": 1}, join["data"], join["id"])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_key_that_is_used_again_after_the_window_reaches_clients_but_not_the_backend(serve, tmp_path):
     (tmp_path / "secret").write_text(SECRET)
@@ -68,6 +69,7 @@ def test_a_key_that_is_used_again_after_the_window_reaches_clients_but_not_the_b
     assert [event["data"] for event in backend.accepted if event["type"] == "message"] == ["first", "last"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "message"),
     [

@@ -43,6 +43,7 @@ def learn(url: str) -> OutboxPublisher:
     return publisher
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clock", ["ahead", "behind"])
 @pytest.mark.parametrize("with_epoch", [True, False], ids=["epoch", "no epoch"])
 async def test_a_redis_restored_from_an_older_copy_repeats_and_hides_nothing(
@@ -71,6 +72,7 @@ async def test_a_redis_restored_from_an_older_copy_repeats_and_hides_nothing(
     assert loss.stream_key == KEY
 
 
+@pytest.mark.extended
 async def test_an_older_copy_from_before_the_start_delivers_nothing_old(older, subscription, heard, facts, client):
     """The reader has seen none of its entries. It recognises the shard by its birth."""
     add(client, 1, id="1000-0")
@@ -92,6 +94,7 @@ async def test_an_older_copy_from_before_the_start_delivers_nothing_old(older, s
         assert await heard.wait(3) == [3, 4, 5]
 
 
+@pytest.mark.extended
 async def test_a_cause_that_only_a_later_release_knows(older, client, subscription, heard, facts):
     publisher = await asyncio.to_thread(learn, older.server.url)
     async with subscription(older.server.url):
@@ -171,6 +174,7 @@ def replicated() -> Iterator[tuple[RedisServer, RedisServer, SentinelServer]]:
             yield primary, replica, sentinel
 
 
+@pytest.mark.extended
 async def test_sentinel_leads_to_the_new_primary(replicated, publisher, subscription, heard):
     primary, replica, sentinel = replicated
     with (
@@ -209,6 +213,7 @@ async def test_sentinel_leads_to_the_new_primary(replicated, publisher, subscrip
         await sender.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way", ["publish", "publish_sync", "commit"])
 async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_writes(
     way, monkeypatch, sqlite_engine, make_relay, heard
@@ -254,6 +259,7 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
                 await until(lambda: heard.numbers.count(4) == 10)
 
 
+@pytest.mark.extended
 async def test_a_former_primary_is_left(redis_client, monkeypatch, subscription, heard, facts):
     """It still answers, but gets no new entries."""
     monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 0.1)
@@ -267,6 +273,7 @@ async def test_a_former_primary_is_left(redis_client, monkeypatch, subscription,
         assert await heard.wait(2) == [1, 2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(5))
 async def test_cut_stalled_and_restarted_at_random(seed, own_redis, subscription, heard, facts):
     """Every entry comes once and in order."""
@@ -297,6 +304,7 @@ async def test_cut_stalled_and_restarted_at_random(seed, own_redis, subscription
             assert not facts.of(EntriesMissed)
 
 
+@pytest.mark.extended
 async def test_missed_entries_are_counted(
     redis_proxy, proxied_url, redis_client, monkeypatch, subscription, heard, facts
 ):
@@ -322,6 +330,7 @@ async def test_missed_entries_are_counted(
         assert (state.lag_entries, state.lag_ms) == (0, 0)
 
 
+@pytest.mark.extended
 async def test_a_reader_without_answers_counts_as_deaf(own_redis, subscription, facts):
     """It does not matter whether it is connected."""
     reading = subscription(own_redis.url, subscription_timeout=SHORT)

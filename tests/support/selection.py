@@ -1,10 +1,11 @@
-"""A pytest plugin: the two parts of the suite, the markers that are set for you, and the order of the files.
+"""A pytest plugin: the tiers of the suite, the markers that are set for you, and the order of the files.
 
-``--part 1`` is ``make test``. It needs MariaDB, Redis and the extra ``test``. ``--part 2`` is all the rest:
-what needs more than that, and the further cases of each feature, which ``further_cases.py`` lists.
+A test's markers decide its tier. A test without one is in ``core``, which ``make test`` runs.
 """
 
+import functools
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -13,46 +14,20 @@ from typing import Any
 import pytest
 
 from tests.support.databases import FILES_ON_MARIADB_11
-from tests.support.further_cases import FURTHER_CASES
-from tests.support.scheduling import FewerForHeavyFiles
 
 TESTS = Path(__file__).resolve().parents[1]
 
-SECOND_PART = (
-    # Load tests, benchmarks and the chaos run.
-    "loadtest/",
-    # Earlier releases.
-    "compat/",
-    "upgrades/",
-    # The manual, the alerts and the wheel.
-    "alerts/",
-    "docs/",
-    "django/test_guide.py",
-    "package/test_wheel.py",
-    # Browsers, proxies and other languages.
-    "consumers/test_webhook_backends.py",
-    "dashboard/test_browser.py",
-    "dashboard/test_browser_incident.py",
-    "hub/http/test_client_libraries.py",
-    "hub/http/test_cookies_in_browser.py",
-    "hub/http/test_event_source_in_browser.py",
-    "hub/http/test_manual_in_browser.py",
-    "hub/sdk/",
-    "server/test_blocked_websockets.py",
-    "server/test_examples.py",
-    "server/test_node_game.py",
-    "server/test_restarts.py",
-    # Other people's process managers.
-    "app/test_gevent.py",
-    "django/test_servers.py",
-    # The example game.
-    "game_server/",
-)
-"""Beginnings of paths. The first part does not import these files, so it need not install what they import."""
-FIRST_PART = ("game_server/test_demo.py", "upgrades/test_surface.py")
-"""Exceptions from ``SECOND_PART``."""
-SECOND_PART_MARKERS = ("variant", "timed", "second_part")
-"""A test with one of these belongs to the second part, whatever its file."""
+FILE_TIERS = {
+    "browsers": "browsers and the official client libraries",
+    "docs": "the manual's examples, and the alerts with their runbooks",
+    "integration": "the example game, the wheel, process managers and other languages",
+    "load": "load tests, benchmarks and the chaos run",
+    "upgrades": "this version beside earlier releases",
+}
+"""Markers for the ``pytestmark`` of a file. Other tiers do not import it, so they need not install what it imports."""
+EXTENDED_MARKERS = ("extended", "timed", "variant")
+"""In any other file, a test with one of these is in the tier ``extended``."""
+TIERS = ("core", "extended", *FILE_TIERS)
 
 SLOW = (
     "alerts/", "dashboard/test_browser", "docs/test_chat", "docs/test_load_balancers", "game_server/e2e/",
@@ -69,18 +44,26 @@ _MARKERS = (
     "variant: repeats a test on another database server, driver or Redis",
     "third_server: runs on MariaDB 11.8 too",
     "timed: its subject is time, so a machine that stands still for seconds makes it fail",
-    "second_part: needs an earlier release or something that the first part does not install, or is a further case",
+    "extended: costs too much time for make test, or needs something that it does not install",
+    *(f"{name}: the tier of a whole file, for {what}" for name, what in FILE_TIERS.items()),
 )
-_chooses_processes = pytest.StashKey[bool]()
+_FILE_TIER = re.compile(rf"^pytestmark = \[?\s*pytest\.mark\.({'|'.join(FILE_TIERS)})\b", re.MULTILINE)
 
 
 def first_few(values: Sequence[Any], count: int) -> list[Any]:
-    """Parameters, such as seeds, of which the first part runs the first ``count`` and the second part the others."""
-    return [*values[:count], *(pytest.param(value, marks=pytest.mark.second_part) for value in values[count:])]
+    """Parameters, such as seeds. The first ``count`` are in the tier ``core``, and the others in ``extended``."""
+    return [*values[:count], *(pytest.param(value, marks=pytest.mark.extended) for value in values[count:])]
+
+
+@functools.cache
+def file_tier(path: Path) -> str | None:
+    """The tier with which the file's ``pytestmark`` begins, if any. It does not import the file."""
+    found = _FILE_TIER.search(path.read_text(encoding="utf-8"))
+    return found[1] if found else None
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", type=int, choices=(1, 2), help="run only this part of the suite; 1 is make test")
+    parser.addoption("--tier", action="append", choices=TIERS, help="run only this tier; you can repeat it")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -90,18 +73,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """``-n auto``. Most tests wait for half of their time. One in a file of ``SECOND_PART`` runs many programs."""
-    config.stash[_chooses_processes] = True
-    return _cores() + 1 if config.getoption("part") is None else 2 * _cores()
+    """``-n auto``. Most tests wait for half of their time, but those of ``FILE_TIERS`` run many programs."""
+    return 2 * _cores() if _tiers(config).isdisjoint(FILE_TIERS) else _cores() + 1
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> FewerForHeavyFiles | None:
-    """With ``-n auto``, the second part has fewer processes when it comes to the files of ``SECOND_PART``."""
-    is_second_part_by_files = config.getoption("part") == 2 and config.getoption("dist") == "loadfile"
-    if not is_second_part_by_files or _chooses_processes not in config.stash:
-        return None
-    return FewerForHeavyFiles(config, log, lambda file: _is_heavy(config.rootpath / file), limit=_cores() + 1)
+def _tiers(config: pytest.Config) -> set[str]:
+    return set(config.getoption("tier") or TIERS)
 
 
 def _cores() -> int:
@@ -111,14 +88,13 @@ def _cores() -> int:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.getoption("part") != 1:
+    if not config.getoption("tier"):
         return None
-    name = _name(collection_path)
-    if collection_path.is_dir():
-        name += "/"
-    leads_to_first_part = any(path.startswith(name) for path in FIRST_PART)
+    wanted = {tier if tier in FILE_TIERS else None for tier in _tiers(config)}
+    files = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
+    is_wanted = any(file_tier(file) in wanted for file in files if file.match("test_*.py"))
     # None leaves the decision to pytest.
-    return True if file_is_in_second_part(name) and not leads_to_first_part else None
+    return None if is_wanted else True
 
 
 # A wrapper, so that the markers are there before ``-m`` selects, and the order is set after pytest has set its own.
@@ -132,42 +108,21 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("slow")
             if item.get_closest_marker("timeout") is None:
                 item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT))
-    part = config.getoption("part")
-    if part is not None:
-        config.hook.pytest_deselected(items=[item for item in items if _part_of(item) != part])
-        items[:] = [item for item in items if _part_of(item) == part]
+    tiers = _tiers(config)
+    is_selected = {item: _tier_of(item) in tiers for item in items}
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected[item]])
+    items[:] = [item for item in items if is_selected[item]]
     yield
     if hasattr(config, "workerinput"):
         _spread(items)
-        if part == 2:
-            items.sort(key=lambda item: _is_heavy(item.path))
 
 
-def file_is_in_second_part(name: str) -> bool:
-    """``name`` is a path below ``tests``."""
-    has_only_further_cases = FURTHER_CASES.get(name.removesuffix(".py")) == ()
-    return _needs_more(name) or has_only_further_cases
-
-
-def is_further_case(name: str, function: str) -> bool:
-    """Whether ``FURTHER_CASES`` leaves this test function of the file ``name`` to the second part."""
-    staying = FURTHER_CASES.get(name.removesuffix(".py"))
-    return staying is not None and function.removeprefix("test_") not in staying
-
-
-def _is_heavy(path: Path) -> bool:
-    return _needs_more(_name(path))
-
-
-def _needs_more(name: str) -> bool:
-    return name.startswith(SECOND_PART) and name not in FIRST_PART
-
-
-def _part_of(item: pytest.Item) -> int:
-    is_marked = any(item.get_closest_marker(marker) for marker in SECOND_PART_MARKERS)
-    name = _name(item.path)
-    function = item.name.partition("[")[0]
-    return 2 if is_marked or file_is_in_second_part(name) or is_further_case(name, function) else 1
+def _tier_of(item: pytest.Item) -> str:
+    markers = {marker.name for marker in item.iter_markers()}
+    of_file = file_tier(item.path)
+    if misplaced := markers.intersection(FILE_TIERS) - {of_file}:
+        raise pytest.UsageError(f"{item.nodeid}: put the marker {misplaced.pop()} first in the file's pytestmark")
+    return of_file or ("core" if markers.isdisjoint(EXTENDED_MARKERS) else "extended")
 
 
 def _parameters(item: pytest.Item) -> dict[str, object]:

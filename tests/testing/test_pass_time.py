@@ -43,6 +43,7 @@ def renewing(relay, seconds):
     return handled
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("started", [False, True], ids=["not started", "started"])
 def test_two_calls_of_20_fire_a_timer_of_30_once_although_it_renews_itself(relay, schedule, started):
     handled = renewing(relay, 30 * 60)
@@ -65,6 +66,7 @@ async def test_timers_fire_in_the_order_of_their_times_up_to_the_last_moment(rel
     assert handled == ["tick", "tick", "between", "tick"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("started", [False, True], ids=["not started", "started"])
 def test_time_stands_still_while_a_handler_works(relay, schedule, started):
     """The timers are shorter than their handlers take."""
@@ -86,6 +88,7 @@ def test_time_stands_still_while_a_handler_works(relay, schedule, started):
     assert handled == ["begin", "tick", "tick", "tick", "end", "tick"]
 
 
+@pytest.mark.extended
 async def test_a_timer_that_renews_itself_without_a_delay_ends_in_the_timeout(relay, schedule):
     renewing(relay, 0)
     schedule(100, "tick")
@@ -93,12 +96,14 @@ async def test_a_timer_that_renews_itself_without_a_delay_ends_in_the_timeout(re
         await pass_time(relay, 100, timeout=0.5)
 
 
+@pytest.mark.extended
 async def test_timers_fire_by_themselves_again_afterwards(relay, schedule):
     await pass_time(relay, 1, timeout=PATIENT)
     schedule(0.001, "later")
     await until(lambda: relay.run_once())
 
 
+@pytest.mark.extended
 async def test_a_timer_that_a_handler_cancels_does_not_fire(relay, schedule):
     schedule(100, "answered")
     timeout = schedule(200, "expired")
@@ -107,6 +112,7 @@ async def test_a_timer_that_a_handler_cancels_does_not_fire(relay, schedule):
     assert [entry.type for entry in stream_entries(relay, "room")] == ["answered"]
 
 
+@pytest.mark.extended
 async def test_it_needs_no_consumer(relay, schedule):
     schedule(100, "first")
     schedule(100, "second")
@@ -121,6 +127,7 @@ async def test_a_handler_that_fails_fails_the_test(relay, schedule):
         await pass_time(relay, 100, timeout=PATIENT)
 
 
+@pytest.mark.extended
 async def test_a_locked_channel_is_named_as_the_cause(relay, engine, schedule, monkeypatch):
     monkeypatch.setattr("zzol_relay.testing.timers.run_relay_once", lambda relay, timeout: None)
     schedule(100, "tick")
@@ -130,12 +137,14 @@ async def test_a_locked_channel_is_named_as_the_cause(relay, engine, schedule, m
             await pass_time(relay, 100, timeout=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seconds", [-1, float("nan"), float("inf")])
 async def test_time_passes_only_forwards(relay, seconds):
     with pytest.raises(ValueError, match="0 or more"):
         await pass_time(relay, seconds)
 
 
+@pytest.mark.extended
 async def test_a_stopped_relay_says_how_tests_start_it_only_once(relay):
     renewing(relay, 1)
     async with relay:

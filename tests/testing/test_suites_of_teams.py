@@ -10,7 +10,7 @@ import pytest
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.second_part, pytest.mark.timeout(300), ON_ONE_DATABASE]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(300), ON_ONE_DATABASE]
 
 CONFTEST = """
 import os

@@ -236,6 +236,7 @@ class Sent:
     warnings: list
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_ordinary", [True, False])
 def test_what_is_declared_is_what_is_sent(plain, sqlite_engine, caplog, is_ordinary):
     generated = {
@@ -278,6 +279,7 @@ def test_what_is_declared_is_what_is_sent(plain, sqlite_engine, caplog, is_ordin
     assert bool(changed) != is_ordinary
 
 
+@pytest.mark.extended
 def test_a_required_excluded_field_is_never_sent():
     for seed in range(MODELS):
         generated = Generated(random.Random(seed), is_ordinary=True, requires_hidden=True)

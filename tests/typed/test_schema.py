@@ -115,7 +115,7 @@ def test_a_relay_without_declarations_is_an_error(schema_of):
 
 
 @pytest.mark.slow
-@pytest.mark.second_part
+@pytest.mark.extended
 def test_typescript_gets_the_types_of_the_wire(schema_of, tmp_path):
     (tmp_path / "schema.json").write_text(json.dumps(schema_of("relay").json))
     (tmp_path / "page.ts").write_text(PAGE)

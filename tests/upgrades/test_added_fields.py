@@ -9,6 +9,8 @@ from zzol_relay.base.database.failures.error_groups import ErrorGroup
 from zzol_relay.operations.event_history import EventHistory
 from zzol_relay.operations.sql.statistics import Backlog
 
+pytestmark = pytest.mark.upgrades
+
 
 @pytest.mark.parametrize(
     ("value", "old_length"),

@@ -8,6 +8,8 @@ from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.app.entrance import process_of
 
+pytestmark = pytest.mark.upgrades
+
 EARLIER = """
     import json, sys
     sys.path.insert(0, sys.argv.pop())

@@ -37,7 +37,7 @@ from zzol_relay.compat.channels import channel_of
 from zzol_relay.compat.conversion import redis_link, shards, tables
 from zzol_relay.embedded import RedisServer
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(120)]
 
 PEER = Path(__file__).with_name("early_peer.py")
 NAMES = {"table_prefix": "shop_", "key_prefix": "shop"}

@@ -12,6 +12,8 @@ from zzol_relay import Event, Stream
 from zzol_relay.embedded import free_port
 from zzol_relay.hub import ClientInfo
 
+pytestmark = pytest.mark.upgrades
+
 SERVER = """
     import asyncio, json, sys
     sys.path.insert(0, sys.argv.pop())

@@ -13,6 +13,8 @@ from zzol_relay import InvalidEventError, Settings, Stream, migrate, stream_keys
 from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.compat.conversion import left_behind, redis_link
 
+pytestmark = pytest.mark.upgrades
+
 FIRST, SECOND = "zzol:{shop:0}", "zzol:{shop:1}"
 
 

@@ -17,7 +17,7 @@ from zzol_relay.base import telemetry
 from zzol_relay.base.early.lazy_adapters import OldMember, load
 from zzol_relay.base.early.old_settings import OLD_SETTINGS
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
+pytestmark = [pytest.mark.upgrades, pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")]
 
 DICTIONARY = (ROOT / "zzol_relay" / "compat" / "README.md").read_text(encoding="utf-8")
 UPGRADING = (ROOT / "docs" / "upgrading-early.md").read_text(encoding="utf-8")

@@ -14,6 +14,8 @@ from tests.upgrades.test_orders import GIVING_ORDERS
 from zzol_relay import Stream
 from zzol_relay.embedded.process import free_port
 
+pytestmark = pytest.mark.upgrades
+
 
 @pytest.mark.timeout(300)
 async def test_9e4b595_sees_and_kicks_a_client_without_a_websocket(

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.releases import COMMITS, ROOT
 
+pytestmark = pytest.mark.upgrades
+
 PINNED = Path(__file__).with_name("migrations.sha256")
 """In the format of ``sha256sum``. Add a line for each new migration, and never change one."""
 

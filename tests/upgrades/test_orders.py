@@ -13,6 +13,8 @@ from tests.support.web import answers
 from zzol_relay import Stream
 from zzol_relay.embedded.process import free_port
 
+pytestmark = pytest.mark.upgrades
+
 SERVER = """
     import asyncio, sys
     sys.path.insert(0, sys.argv.pop())

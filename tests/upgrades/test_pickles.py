@@ -8,6 +8,8 @@ from tests.support.processes import ROOT
 from tests.support.releases import check_out
 from zzol_relay import Entry, Event, InboundEvent, RejectedError, Settings
 
+pytestmark = pytest.mark.upgrades
+
 RELEASE = "662eb40"
 THINGS = """
     import dataclasses, importlib, pickle, sys, uuid

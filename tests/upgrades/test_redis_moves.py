@@ -9,7 +9,7 @@ from tests.support.releases import check_out
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 
-pytestmark = [ON_ONE_DATABASE, pytest.mark.timeout(240), pytest.mark.usefixtures("relay_tables")]
+pytestmark = [pytest.mark.upgrades, ON_ONE_DATABASE, pytest.mark.timeout(240), pytest.mark.usefixtures("relay_tables")]
 
 WORKER = """
 import os, sys

@@ -20,7 +20,7 @@ STREAMS = [Stream(name="order", groups=True), Stream(name="mail"), Stream(name="
 OLDEST = "05d6208"
 """The upgrade from this release runs all the SQL that the others run, so it is the one that MySQL repeats."""
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module", params=COMMITS)

@@ -96,6 +96,7 @@ def opener(url: URL, *, autocommit: bool = False) -> Callable[[], Any]:
     )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("takes", ["nothing", "the record"])
 def test_the_engines_creator_also_opens_the_relays_connections(takes, engine, make_relay, redis_client, make_engine):
@@ -119,6 +120,7 @@ def test_the_engines_creator_also_opens_the_relays_connections(takes, engine, ma
     assert entries(redis_client)[0].subject == f"room:{AWKWARD}"
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_engines_without_a_url_are_told_apart_by_their_creators(engine, make_relay, make_engine):
     """They may lead to different servers, and so to different transactions."""
@@ -163,6 +165,7 @@ class Rotating:
         change_user(self._admin, self.url, f"IDENTIFIED BY '{self.password}'")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_listeners_of_the_engine_provide_the_current_password(engine, make_relay, redis_client, make_engine):
     rotating = Rotating(engine)
@@ -178,6 +181,7 @@ def test_listeners_of_the_engine_provide_the_current_password(engine, make_relay
     assert len(entries(redis_client)) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 async def test_an_asyncio_engine_lends_its_arguments_and_listeners(driver, engine, make_relay, redis_client):
@@ -203,6 +207,7 @@ async def test_an_asyncio_engine_lends_its_arguments_and_listeners(driver, engin
     assert values(redis_client) == [0, 1]
 
 
+@pytest.mark.extended
 def test_an_asyncio_engine_with_an_async_creator_is_refused_at_once():
     async def connect() -> Any:
         raise AssertionError("not to be called")
@@ -239,6 +244,7 @@ def trusting(ca: Path, url: URL, driver: str) -> Any:
     return make(url.set(drivername=f"mysql+{driver}"), connect_args={"ssl": ssl.create_default_context(cafile=ca)})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["pymysql", "pymysql, by URL", "aiomysql", "asyncmy"])
 def test_the_relay_uses_tls_like_the_engine(driver, tls_admin, tls_url, authority, make_relay, redis_client):
     relay = make_relay(trusting(authority.ca, tls_url, driver), start=False, mode="polling")
@@ -247,6 +253,7 @@ def test_the_relay_uses_tls_like_the_engine(driver, tls_admin, tls_url, authorit
     assert len(entries(redis_client)) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["pymysql", "aiomysql", "asyncmy"])
 def test_a_foreign_certificate_is_not_accepted(driver, tls_url, tmp_path, make_relay):
     relay = make_relay(trusting(Authority(tmp_path, "another").ca, tls_url, driver), start=False)
@@ -255,6 +262,7 @@ def test_a_foreign_certificate_is_not_accepted(driver, tls_url, tmp_path, make_r
     assert str(tls_url.password) not in str(caught.value)
 
 
+@pytest.mark.extended
 def test_tls_connections_survive_a_fork(tls_url, authority, redis_server, run_child):
     """The child closes copies of the parent's sockets without TLS's good-bye, which would end the parent's session."""
     child = run_child(

@@ -28,6 +28,7 @@ def test_other_drivers_are_refused_at_once(dialect, driver):
         Relay(f"{dialect}+{driver}://app:secret@127.0.0.1/game", ROOM)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_nothing_is_recorded_over_another_driver(engine, make_relay):
     """The relay has an engine of its own. That of the session works as PyMySQL does."""
@@ -37,6 +38,7 @@ def test_nothing_is_recorded_over_another_driver(engine, make_relay):
         relay.record(session, EVENT)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 async def test_an_asyncio_engine_in_autocommit_is_refused(driver, database_url, make_relay):
@@ -49,6 +51,7 @@ async def test_an_asyncio_engine_in_autocommit_is_refused(driver, database_url, 
     await engine.dispose()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 def test_consumers_run_with_the_url_of_an_asyncio_driver(driver, engine, redis_client, start_consumer, effects):
     """A URL gives a consumer a synchronous engine: that of an asyncio driver ended in MissingGreenlet."""
@@ -57,6 +60,7 @@ def test_consumers_run_with_the_url_of_an_asyncio_driver(driver, engine, redis_c
     wait_until(lambda: effects.all() == [("A", 1)] and group_is_done(redis_client))
 
 
+@pytest.mark.extended
 async def test_the_relay_never_touches_how_the_applications_asyncio_engine_connects(database_url):
     """The first view of a dashboard made a pool while requests opened connections; one of them got a dict instead."""
     engine = create_async_engine(database_url.replace("pymysql", "aiomysql"), poolclass=NullPool)

@@ -71,6 +71,7 @@ def acl(user: str) -> list[str]:
     return str(rules).split()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("role", NEEDS)
 def test_the_page_lists_the_privileges_that_check_tests(role):
     granted = {}
@@ -275,6 +276,7 @@ async def test_an_application(make_user, engine, producer, make_relay, redis_cli
     user.check()
 
 
+@pytest.mark.extended
 @SERVERS
 def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     events = record(producer, engine, count=4, correlation_id="c")
@@ -326,6 +328,7 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
     user.check("INSERT relay_shard ")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("role", NEEDS)
 def test_check_and_status(role, make_user):
     user = make_user(role)
@@ -334,6 +337,7 @@ def test_check_and_status(role, make_user):
     assert run_cli("status", **env).code == 0
 
 
+@pytest.mark.extended
 def test_migrations(engine):
     url = create_user(engine, "migrate")
     address = url.render_as_string(hide_password=False)

@@ -48,6 +48,7 @@ def definitions(engine: Engine, names: list[str]) -> list[str]:
     return ["\n".join(sorted(line.rstrip(",") for line in each.splitlines())) for each in found]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("prefix", PREFIXES)
 def test_migrations_equal_the_tables_on_sqlite(prefix, sqlite_url):
     migrate.upgrade(sqlite_url, settings(table_prefix=prefix))
@@ -70,6 +71,7 @@ def test_migrations_equal_the_tables_on_a_server(engine):
         assert definitions(engine, names) == migrated
 
 
+@pytest.mark.extended
 def test_tables_may_be_in_another_schema(engine, make_relay, redis_client):
     """Its name needs quotes, and those of the relay's sessions differ from those of the application's."""
     other = f"Odd-{engine.url.database}"
@@ -103,15 +105,18 @@ def migrate_twice_at_once(url: str) -> None:
     assert sorted(answer.out for answer in answers) == [f"applied {', '.join(REVISIONS)}\n", "nothing to do\n"]
 
 
+@pytest.mark.extended
 def test_several_processes_may_migrate_at_once(database_url, engine):
     migrate_twice_at_once(database_url)
     assert differences(engine, "zzol_") == []
 
 
+@pytest.mark.extended
 def test_several_processes_may_migrate_sqlite_at_once(sqlite_url):
     migrate_twice_at_once(sqlite_url)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("made", range(1, 5))
 def test_an_interrupted_migration_can_run_again(made, engine):
     """MySQL commits each statement on its own, so some of the tables may exist already."""
@@ -124,6 +129,7 @@ def test_an_interrupted_migration_can_run_again(made, engine):
     assert differences(engine, "zzol_") == []
 
 
+@pytest.mark.extended
 def test_the_schema_of_a_newer_release_needs_no_migration(sqlite_url):
     ours = settings()
     assert migrate.current_revision(sqlite_url, ours) is None

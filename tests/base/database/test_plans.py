@@ -130,6 +130,7 @@ def long_transaction(engine: Engine, *, writes: bool) -> Iterator[None]:
         yield
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("way", "writes"),
     [(("PUBLISHED",), True), (("IN_PROGRESS", "PUBLISHED"), False)],
@@ -147,6 +148,7 @@ def test_an_empty_poll_stays_cheap_during_a_long_transaction(way, writes, engine
         assert pages_read(engine, worker.recover) < 2_000
 
 
+@pytest.mark.extended
 def test_cleanup_stays_cheap_during_a_long_transaction(engine, database, digits):
     delete = partial(next, CleanupStore(database, Settings()).sweep_outbox(lambda stream, shards: []))
     execute(engine, FILL, status="PUBLISHED", due=-3 * 86400, rows=20_000)
@@ -158,6 +160,7 @@ def test_cleanup_stays_cheap_during_a_long_transaction(engine, database, digits)
         assert pages_read(engine, delete) < 2 * first
 
 
+@pytest.mark.extended
 def test_the_next_full_search_finds_rows_of_slow_transactions(engine, producer, worker):
     poll = worker._process.outbox.poller.run_once
     assert poll() == 0
@@ -169,6 +172,7 @@ def test_the_next_full_search_finds_rows_of_slow_transactions(engine, producer, 
     assert poll() == 1
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_while_events_flow_a_claim_locks_without_looking_first(engine, producer, worker):
     statements = []
@@ -188,6 +192,7 @@ def test_while_events_flow_a_claim_locks_without_looking_first(engine, producer,
     assert not begins_with_a_lock()
 
 
+@pytest.mark.extended
 def test_an_open_claim_does_not_block_new_events(engine, producer, worker):
     """At REPEATABLE READ, gap locks would block them."""
     record(producer, engine)
@@ -217,6 +222,7 @@ def check(tools: Any, limits: dict[str, tuple[int, Callable[[], object]]]) -> No
     assert {name: (rows, limit) for name, (rows, limit) in found.items() if rows > limit} == {}
 
 
+@pytest.mark.extended
 def test_pages_of_the_dashboard(tools, monkeypatch):
     letters, consumers, overview = tools.dead_letters, tools.consumer_dead_letters, tools.overview
     letter = letters.list(limit=1)[0]
@@ -247,6 +253,7 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
     check(tools, {"history": (4200, lambda: tools.events.history(letter.event_id, seconds=0.0))})
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_pages_lead_to_the_end_of_the_list(tools):
     """Each dead letter is on one page, and a filter that matches nothing ends, too."""
@@ -264,6 +271,7 @@ def test_pages_lead_to_the_end_of_the_list(tools):
         assert store.count(DeadLetterFilter(error="REFUSED"), scan_limit=total).exact
 
 
+@pytest.mark.extended
 def test_lists_of_the_command_line(tools, engine):
     # Settled rows stand before the dead letters, as they do after a replay.
     execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DONE' ORDER BY id LIMIT 8000")

@@ -60,6 +60,7 @@ def new_user(server, password, more=""):
     return f"mysql+pymysql://{name}:{password}@127.0.0.1:{server.port}/"
 
 
+@pytest.mark.extended
 def test_each_spelling_of_tls_encrypts(tls_server, authority, driver):
     ca = authority.ca
     for query in (
@@ -74,6 +75,7 @@ def test_each_spelling_of_tls_encrypts(tls_server, authority, driver):
         assert not encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
 
 
+@pytest.mark.extended
 def test_a_certificate_of_another_authority_is_refused(tls_server, driver, tmp_path):
     ca = Authority(tmp_path, "another").ca
     for query in ("sslaccept=strict", "tls=true", f"ssl_ca={ca}", f"ssl-mode=REQUIRED&ssl-ca={ca}"):
@@ -81,6 +83,7 @@ def test_a_certificate_of_another_authority_is_refused(tls_server, driver, tmp_p
             encrypted(url_of(tls_server, query, f"mysql+{driver}"))
 
 
+@pytest.mark.extended
 def test_the_name_in_the_certificate_is_checked(tls_server, authority):
     url = url_of(tls_server, f"ssl_ca={authority.ca}").replace("127.0.0.1", "localhost")
     for more in ("", "&ssl_mode=VERIFY_IDENTITY", "&ssl_verify_identity=true"):
@@ -90,6 +93,7 @@ def test_the_name_in_the_certificate_is_checked(tls_server, authority):
         assert encrypted(url + more)
 
 
+@pytest.mark.extended
 def test_a_client_certificate(tls_server, authority, driver):
     mine = authority.issue("of-url")
     url = new_user(tls_server, "secret", "REQUIRE X509").replace("pymysql", driver) + f"?ssl-ca={authority.ca}"
@@ -104,12 +108,14 @@ def test_required_tls_never_falls_back(plain_server, driver):
     assert not encrypted(url_of(plain_server, "ssl-mode=PREFERRED", f"mysql+{driver}"))
 
 
+@pytest.mark.extended
 def test_turning_a_check_off_does_not_require_tls(plain_server, tls_server, driver):
     for query in ("ssl_verify_cert=false", "ssl_verify_identity=false", "ssl_check_hostname=false"):
         assert not encrypted(url_of(plain_server, query, f"mysql+{driver}")), query
         assert encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("_database_kind", ["mysql"], indirect=True)
 def test_the_certificate_that_mysql_makes_itself(database_server, driver, authority):
     scheme, own = f"mysql+{driver}", database_server.directory / "data" / "ca.pem"
@@ -120,6 +126,7 @@ def test_the_certificate_that_mysql_makes_itself(database_server, driver, author
             encrypted(url_of(database_server, query, scheme))
 
 
+@pytest.mark.extended
 def test_consumers_of_a_relay_with_a_url_have_tls(tls_server, make_relay):
     url = url_of(tls_server, "ssl-mode=REQUIRED", "mysql2")
     assert run_cli("migrate", ZZOL_DATABASE_URL=url).code == 0
@@ -135,6 +142,7 @@ def test_consumers_of_a_relay_with_a_url_have_tls(tls_server, make_relay):
         assert ciphers.get(timeout=60)
 
 
+@pytest.mark.extended
 async def test_the_engines_of_the_manual(tls_server, authority, driver):
     url = url_of(tls_server, scheme=f"mysql+{driver}")
     if driver in ("pymysql", "mysqldb"):
@@ -145,6 +153,7 @@ async def test_the_engines_of_the_manual(tls_server, authority, driver):
     assert encrypted(engine)
 
 
+@pytest.mark.extended
 def test_engines_that_pymysql_would_misread(tls_server, authority):
     assert encrypted(create_async_engine(url_of(tls_server, scheme="mysql+asyncmy"), connect_args={"ssl": True}))
     assert encrypted(create_async_engine(url_of(tls_server, "ssl=true", "mysql+asyncmy")))
@@ -157,6 +166,7 @@ def test_passwords_as_they_are(tls_server, password):
     assert encrypted(new_user(tls_server, password) + "?ssl=true")
 
 
+@pytest.mark.extended
 def test_the_command_line_takes_the_url_of_another_tool_and_says_what_it_ignores(tls_server, caplog):
     url = url_of(tls_server, "connection_limit=5&encoding=utf8mb4&connect_timeout=10s&parseTime=true", "mysql2")
     assert not encrypted(f"{url}&ssl=0")
@@ -165,6 +175,7 @@ def test_the_command_line_takes_the_url_of_another_tool_and_says_what_it_ignores
     assert "CREATE TABLE" in migration_sql(url)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("scheme", ["mariadb", "mariadb+pymysql", "mariadb+asyncmy"])
 def test_the_scheme_mariadb_works_with_both_servers(database_url, scheme):
     url = f"{scheme}://{database_url.partition('://')[2]}"
@@ -172,6 +183,7 @@ def test_the_scheme_mariadb_works_with_both_servers(database_url, scheme):
     assert run_cli("migrate", "--check", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=f"redis://{NOBODY}").code == 0
 
 
+@pytest.mark.extended
 def test_handlers_keep_their_variants_for_mariadb(database_url, relay_tables, make_relay):
     url = f"mariadb://{database_url.partition('://')[2]}"
     relay = make_relay(url, [Stream(name="room", groups=True)], start=False)
@@ -186,6 +198,7 @@ def test_handlers_keep_their_variants_for_mariadb(database_url, relay_tables, ma
         assert found.get(timeout=60) is True
 
 
+@pytest.mark.extended
 def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):
     """PyMySQL takes "false" for true, and JDBC counts milliseconds."""
     database = Database("mysql+pymysql://127.0.0.1/d?autocommit=false&connectTimeout=5000&useUnicode=no", Settings())
@@ -193,6 +206,7 @@ def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):
     assert caplog.text.count("has no effect") == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("url", "said"),
     [

@@ -49,6 +49,7 @@ async def test_new_data_is_marked_and_data_without_a_mark_is_read(engine, make_r
             assert total["A"] == 7
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", ["entry", "shard"])
 async def test_live_readers_stop_and_go_on_when_it_is_gone(what, engine, make_relay, redis_client, caplog):
     got = []
@@ -91,6 +92,7 @@ async def test_live_readers_stop_and_go_on_when_it_is_gone(what, engine, make_re
         await peer.cut()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", ["entry", "stray entry", "shard"])
 def test_a_consumer_acknowledges_nothing_and_makes_way(what, engine, make_relay, redis_client):
     effects, stream = consumers.Effects(engine), consumers.KEY
@@ -137,6 +139,7 @@ def test_a_worker_keeps_the_events_of_that_shard(known_before, engine, make_rela
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 2}, 20)
 
 
+@pytest.mark.extended
 async def test_a_snapshot_is_neither_read_nor_replaced(engine, make_relay, redis_client):
     later = {"format": "2", "snapshot": "no JSON", "state:A": "5"}
     redis_client.hset(SNAPSHOT, mapping=later)
@@ -147,6 +150,7 @@ async def test_a_snapshot_is_neither_read_nor_replaced(engine, make_relay, redis
     assert redis_client.hgetall(SNAPSHOT) == later
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", ["entry", "shard", "snapshot"])
 def test_check_names_it_and_reshard_refuses(what, engine, make_relay, redis_client, cli_env):
     def line():

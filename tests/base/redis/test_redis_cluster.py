@@ -94,6 +94,7 @@ class Heard(dict[str, list[int]]):
         await until(lambda: sum(map(len, self.values())) == count, 20)
 
 
+@pytest.mark.extended
 def test_the_dashboard_sees_every_node(sqlite_engine, make_relay, cluster, prefix, options):
     relay = make_relay(sqlite_engine, [STREAM], start=False, **options)
     for number, room in enumerate(ROOMS):
@@ -106,6 +107,7 @@ def test_the_dashboard_sees_every_node(sqlite_engine, make_relay, cluster, prefi
     assert (state.policy, sum(stream.length or 0 for stream in state.streams)) == ("noeviction", len(ROOMS))
 
 
+@pytest.mark.extended
 async def test_direct_events_of_all_nodes_reach_a_subscription(sqlite_engine, make_relay, cluster, prefix, options):
     """Each event comes once, and in order for each room."""
     relay = make_relay(sqlite_engine, [STREAM], start=False, **options)
@@ -123,6 +125,7 @@ async def test_direct_events_of_all_nodes_reach_a_subscription(sqlite_engine, ma
     assert heard == {room: [0, 1, 2, 3] for room in ROOMS} == found(cluster, prefix)
 
 
+@pytest.mark.extended
 async def test_the_direct_circuit_is_open_until_every_node_is_back(sqlite_engine, make_relay, cluster, prefix, options):
     """Each shard has its own circuit breaker."""
     relay = make_relay(sqlite_engine, [STREAM], start=False, **options)
@@ -154,6 +157,7 @@ async def test_the_direct_circuit_is_open_until_every_node_is_back(sqlite_engine
             replicas_needed(node, 0)
 
 
+@pytest.mark.extended
 async def test_history_is_read_from_all_nodes(sqlite_engine, make_relay, cluster, options):
     relay = make_relay(sqlite_engine, [STREAM], start=False, **options)
     keys = stream_keys(relay.settings.key_prefix, STREAM.name, SHARDS)
@@ -191,6 +195,7 @@ async def test_moving_slots_lose_repeat_and_reorder_nothing(engine, cluster, pre
     assert {room: numbers[:4] for room, numbers in found(cluster, prefix).items()} == expected
 
 
+@pytest.mark.extended
 async def test_connections_to_a_node_that_has_no_slots_any_more_are_closed(cluster, options):
     guards = Guards(patient_settings(**options), lambda event: None)
     event_id = str(uuid.uuid4())
@@ -266,6 +271,7 @@ def count_up(servers: Servers, key: str) -> int | None:
     return None
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.timeout(180)
 async def test_the_first_node_is_cut_off_and_the_others_fail_over(engine, prefix, make_shop, effects):
@@ -324,12 +330,14 @@ async def test_the_first_node_is_cut_off_and_the_others_fail_over(engine, prefix
     assert heard == {room: [0, 9, 1, 9] for room in ROOMS} == {room: effects.of(room) for room in ROOMS}
 
 
+@pytest.mark.extended
 def test_a_first_node_that_has_left_the_cluster_is_passed_over(cluster, prefix):
     alone = RedisServer(config={"cluster-enabled": "yes", "cluster-port": str(free_port())})
     with alone, contextlib.closing(Servers(cluster_url(alone, *cluster.nodes), timeout=10)) as servers:
         assert count_up(servers, f"{prefix}:count") == 1
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_check_reports_the_worst_node(database_url, cluster, options):
     settings = patient_settings(database_url=database_url, **options)

@@ -53,6 +53,7 @@ def watched(authority):
             yield port, sentinel_port, sentinel.port
 
 
+@pytest.mark.extended
 def test_sentinel_with_tls_and_passwords(watched, authority, sqlite_engine, make_relay):
     port, tls_port, plain_port = watched
     rest = f"://:{quote(PASSWORD)}@127.0.0.1:{{}}/safe/2?ssl_ca_certs={authority.ca}&"
@@ -65,6 +66,7 @@ def test_sentinel_with_tls_and_passwords(watched, authority, sqlite_engine, make
     assert make_relay(sqlite_engine, redis_url=url, start=False).publish_sync("room:a", "tap", 1)
 
 
+@pytest.mark.extended
 def test_a_sentinel_that_refuses_says_what_to_add(watched, sqlite_engine, make_relay):
     for url, said in (
         (f"sentinel://127.0.0.1:{watched[2]}/safe", "add .sentinel_password="),
@@ -74,6 +76,7 @@ def test_a_sentinel_that_refuses_says_what_to_add(watched, sqlite_engine, make_r
             make_relay(sqlite_engine, redis_url=url, start=False).ping_redis()
 
 
+@pytest.mark.extended
 def test_a_sentinel_with_the_password_of_the_primary():
     with RedisServer(config={"requirepass": "shared"}) as primary:
         with SentinelServer(primary, down_after_ms=60_000, more=("sentinel auth-pass main shared",)) as sentinel:
@@ -96,6 +99,7 @@ def test_spellings_of_one_server(url, watched, authority):
     assert [each["db"] for each in who(url)] == ["3", "3"]
 
 
+@pytest.mark.extended
 def test_an_option_counts_for_every_connection_or_is_reported(redis_server, caplog):
     found = who(f"{redis_server.url}?client_name=game&family=0&socketTimeout=5000&health_check_interval=7")
     assert [each["name"] for each in found] == ["game", "game"]
@@ -104,6 +108,7 @@ def test_an_option_counts_for_every_connection_or_is_reported(redis_server, capl
     assert "health_check_interval has no effect on the connections for asyncio" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("end", "db", "said"),
     [
@@ -124,6 +129,7 @@ def test_an_odd_database_is_the_one_that_redis_py_chooses(redis_server, caplog, 
     assert said in caplog.text
 
 
+@pytest.mark.extended
 def test_a_unix_socket(tmp_path_factory):
     path = tmp_path_factory.mktemp("r") / "s"
     with RedisServer(config={"unixsocket": str(path)}):

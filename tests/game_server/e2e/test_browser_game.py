@@ -16,7 +16,7 @@ from playwright.async_api import Browser, Page
 
 from game_server.rules.settings import Rules
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.browsers, pytest.mark.asyncio(loop_scope="module")]
 
 RULES = Rules(
     away=120_000,

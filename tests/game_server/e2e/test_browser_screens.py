@@ -21,7 +21,7 @@ from tests.game_server.e2e.test_browser_game import SIZES
 from tests.support.rooms import Play, lobby, started
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.browsers, pytest.mark.asyncio(loop_scope="module")]
 
 ORIGIN = "http://game.test"
 NAMES = ("Ann", "최고의 커피콩", "Bób & Co.", "WWWWWWWWWW", "יעל", "Zoë", "지우", "Max", "Iñaki")

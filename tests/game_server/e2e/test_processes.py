@@ -21,6 +21,8 @@ from tests.support.processes import Child
 from tests.support.waiting import until, wait_until
 from zzol_relay.embedded import RedisServer, free_port
 
+pytestmark = pytest.mark.integration
+
 KEY = "0123456789abcdef0123456789abcdef"
 
 

@@ -17,6 +17,8 @@ from game_server.rules.state import Status
 from game_server.rules.view import live_view, public_view
 from tests.support.rooms import SECRET, created, started
 
+pytestmark = pytest.mark.integration
+
 PLAYERS = ("a", "b")
 
 

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from game_server.rules.join_codes import ALPHABET, is_code, parse_code, random_code
 from game_server.rules.names import clean_name, name_key
 
+pytestmark = pytest.mark.integration
+
 
 def test_join_codes_have_four_different_characters_of_the_alphabet():
     codes = {random_code(b"seed", attempt) for attempt in range(200)}

@@ -2,7 +2,11 @@
 
 import shutil
 
+import pytest
+
 from tests.support.processes import ROOT
+
+pytestmark = pytest.mark.integration
 
 GUESSING = '''
 """Like the card game, with another name for its move."""

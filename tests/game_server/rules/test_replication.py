@@ -8,6 +8,7 @@ import uuid
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -18,6 +19,8 @@ from game_server.rules.reducer import EVENT_TYPES, apply_entry
 from game_server.rules.state import TRANSITIONS, Status
 from game_server.rules.view import public_view
 from tests.support.rooms import ROOM_ID, Entry, Play, created, from_snapshot, started
+
+pytestmark = pytest.mark.integration
 
 FAST: dict[str, Any] = {"games": {"cards": {"round": 2_000}, "racing": {"limit": 5_000}}}
 

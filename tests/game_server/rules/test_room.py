@@ -14,6 +14,8 @@ from game_server.rules.refusals import Refusal
 from game_server.rules.state import Status
 from tests.support.rooms import ROOM_ID, START, Play, created, from_snapshot, lobby, started
 
+pytestmark = pytest.mark.integration
+
 
 def player_ids(play):
     return [player.id for player in play.state.players]

@@ -10,6 +10,8 @@ from hypothesis import strategies as st
 from game_server.rules import roulette
 from game_server.rules.randomness import Randomness
 
+pytestmark = pytest.mark.integration
+
 
 def test_equal_scores_share_a_place_and_the_next_places_stay_empty():
     scores = {"a": 9, "b": 5, "c": 5, "d": 1}

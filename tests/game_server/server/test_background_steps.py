@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 
+import pytest
+
 from game_server import presence
 from game_server import server as server_module
 from game_server.messages import VERSION
@@ -10,6 +12,8 @@ from game_server.rules.settings import Rules
 from game_server.upgrade.rooms import OldRooms
 from tests.support.game import playing, serving
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
 
 
 async def test_hosts_who_never_subscribe_are_found(sqlite_engine, redis_server, monkeypatch):

@@ -7,6 +7,8 @@ from websockets.asyncio.server import Server, serve
 
 from game_server.demo.bot_socket import BotSocket
 
+pytestmark = pytest.mark.integration
+
 
 def url(server: Server) -> str:
     return f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}"

@@ -19,6 +19,8 @@ from tests.support.streams import outbox_rows
 from tests.support.waiting import until
 from zzol_relay.hub import Tokens
 
+pytestmark = pytest.mark.integration
+
 
 async def refused(action: Any) -> str:
     with pytest.raises(RefusedError) as error:

@@ -13,6 +13,8 @@ from game_server.demo.bots import Bot, RefusedError
 from tests.support.game import SHORT, all_recorded, evening, playing, serving, settled, verdict_of
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.integration
+
 ROOMS = 40
 AT_ONCE = 20
 SEED = 20260

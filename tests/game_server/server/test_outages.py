@@ -30,6 +30,8 @@ from tests.support.waiting import until
 from zzol_relay.base.redis.keys import stream_key
 from zzol_relay.embedded import RedisServer
 
+pytestmark = pytest.mark.integration
+
 SLOW = Rules(
     grace=60,
     away=15_000,

@@ -62,6 +62,7 @@ async def test_a_session_is_a_secret_and_ends_with_its_connection(serve_http, ht
     assert stream.connected["session"] not in f"{to_redis} {presence} {caplog.text} {here.relay.facts.of(object)}"
 
 
+@pytest.mark.extended
 async def test_a_flood_and_strangers_take_no_room_from_others(inbox_and_sender, redis_client):
     inbox, sender = inbox_and_sender
     large = b"x" * 100_000
@@ -83,6 +84,7 @@ async def test_a_flood_and_strangers_take_no_room_from_others(inbox_and_sender, 
     assert await reading == [("ann", b"1")]
 
 
+@pytest.mark.extended
 async def test_a_redis_that_has_gone_back_repeats_no_command_and_learns_the_sessions(inbox_and_sender, redis_client):
     inbox, sender = inbox_and_sender
     await sender.send("hub", "ann", b"1")
@@ -109,6 +111,7 @@ async def test_commands_wait_while_an_emptied_redis_learns_the_sessions(serve_ht
         assert await peer.ask("rpc", data=number) == {"data": number}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["refuses", "hangs"])
 async def test_clients_stay_while_redis_is_down(serve_http, http, redis_proxy, proxied_url, redis_client, fault):
     settings = {"redis_url": proxied_url, "redis_timeout": SHORT}
@@ -137,6 +140,7 @@ async def test_clients_stay_while_redis_is_down(serve_http, http, redis_proxy, p
     assert await far.closed() == CloseCode.NO_PONG
 
 
+@pytest.mark.extended
 async def test_clients_stay_while_redis_is_slower_than_a_pong_may_be(serve_http, http, redis_proxy, proxied_url):
     settings = {"redis_url": proxied_url, "redis_timeout": 5 * SHORT}
     here = await serve_http(settings=settings, rpc=echo, ping_interval=0.5, ping_timeout=SHORT)
@@ -151,6 +155,7 @@ async def test_clients_stay_while_redis_is_slower_than_a_pong_may_be(serve_http,
     assert await far.closed() == CloseCode.NO_PONG
 
 
+@pytest.mark.extended
 async def test_a_pong_has_its_whole_time_again_after_redis_was_slow(serve_http, http, redis_proxy, proxied_url):
     settings = {"redis_url": proxied_url, "redis_timeout": 5 * SHORT}
     here = await serve_http(settings=settings, ping_interval=0.5, ping_timeout=SHORT)
@@ -165,6 +170,7 @@ async def test_a_pong_has_its_whole_time_again_after_redis_was_slow(serve_http, 
     assert time.monotonic() - healed_at >= SHORT
 
 
+@pytest.mark.extended
 async def test_a_server_that_drains_still_passes_commands_on(serve_http, http):
     here = await serve_http(rpc=echo)
     there = await serve_http()
@@ -177,6 +183,7 @@ async def test_a_server_that_drains_still_passes_commands_on(serve_http, http):
     assert await peer.ask("rpc", data=2) == {"data": 2}
 
 
+@pytest.mark.extended
 async def test_a_flood_through_another_server_closes_only_its_client(serve_http, http):
     here = await serve_http(rpc=echo)
     there = await serve_http()
@@ -187,6 +194,7 @@ async def test_a_flood_through_another_server_closes_only_its_client(serve_http,
     assert await quiet.ask("rpc", data="x" * 5000) == {"data": "x" * 5000}
 
 
+@pytest.mark.extended
 async def test_the_least_rights_of_an_application_are_enough(serve_http, http, redis_server, redis_client):
     rules = acl("app")
     redis_client.execute_command("ACL", "SETUSER", "fallback", *rules[: rules.index("+xreadgroup")])
@@ -197,6 +205,7 @@ async def test_the_least_rights_of_an_application_are_enough(serve_http, http, r
         assert await peer.ask("rpc", data=number) == {"data": number}
 
 
+@pytest.mark.extended
 async def test_a_cluster(serve_http, http):
     with start_cluster(down_after_ms=120_000) as cluster:
         servers = [await serve_http(settings={"redis_url": cluster.url}, rpc=echo) for _ in range(3)]

@@ -12,7 +12,7 @@ from tests.support.server import program
 from tests.support.waiting import until
 from zzol_relay.hub.http import event_format
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.browsers, pytest.mark.slow]
 
 START = """
 // The timer with which eventsource comes back does not keep Node alive.

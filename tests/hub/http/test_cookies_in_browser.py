@@ -12,7 +12,7 @@ from tests.support.site import Site
 from tests.support.waiting import until
 from zzol_relay.hub import Backend
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.browsers, pytest.mark.slow]
 
 WORKERS = {
     "none": None,

@@ -55,6 +55,7 @@ async def test_a_page_goes_on_at_another_server_from_any_of_its_events(serve_htt
     await until(lambda: len(second.hub) == 0)
 
 
+@pytest.mark.extended
 @ON_BOTH
 async def test_the_long_ids_of_many_channels_do_not_make_a_page_too_slow(serve_http, listen, redis_client, adapter):
     served = await serve_http(adapter)
@@ -83,6 +84,7 @@ async def test_the_long_ids_of_many_channels_do_not_make_a_page_too_slow(serve_h
         assert of_channel == [f'"{key} %{number}"' for number in range(150)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("adapter", "size"), [("listener", 100_000), ("asgi", 10_000)])
 @pytest.mark.parametrize("growing", ["markup", "lines", "breaks"])
 async def test_data_that_grows_when_it_is_escaped_does_not_make_a_page_too_slow(
@@ -118,6 +120,7 @@ async def test_data_that_grows_when_it_is_escaped_does_not_make_a_page_too_slow(
     assert event.id != start.id
 
 
+@pytest.mark.extended
 async def test_the_id_may_be_in_the_address(serve_http, listen, redis_client):
     served = await serve_http()
     page = await listen(served)
@@ -129,6 +132,7 @@ async def test_the_id_may_be_in_the_address(serve_http, listen, redis_client):
     assert (await listen(served, lastEventId=first.id + "!")).status == 204
 
 
+@pytest.mark.extended
 async def test_only_the_script_gets_pings_as_events(serve_http, listen, redis_client):
     served = await serve_http(ping_interval=0.1, ping_timeout=60)
     plain = await listen(served)
@@ -145,6 +149,7 @@ async def test_only_the_script_gets_pings_as_events(serve_http, listen, redis_cl
     await plain.gets(SUBSCRIBED, 1)
 
 
+@pytest.mark.extended
 async def test_the_full_format_has_channel_and_type(serve_http, listen, redis_client):
     served = await serve_http(default_stream="room")
     page = await listen(served, "A", format="full")
@@ -156,6 +161,7 @@ async def test_the_full_format_has_channel_and_type(serve_http, listen, redis_cl
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("position", [{"id": "5:old"}, {"id": "nonsense"}, {"since": "5:old"}])
 async def test_a_page_that_cannot_recover_is_told_and_gets_the_snapshot(serve_http, listen, redis_client, position):
     served = await serve_http(snapshot=lambda member: Snapshot({"players": 2}))
@@ -180,6 +186,7 @@ async def test_a_loss_in_redis_ends_the_response_and_the_page_is_told_when_it_is
     await (await listen(served, id=page.parser.last_event_id)).gets(RELOAD, SUBSCRIBED)
 
 
+@pytest.mark.extended
 async def test_a_page_starts_from_the_position_of_an_ordinary_stream(serve_http, listen, redis_client):
     served = await serve_http()
     add(redis_client, "A", 1)
@@ -189,6 +196,7 @@ async def test_a_page_starts_from_the_position_of_an_ordinary_stream(serve_http,
     await (await listen(served, since="0")).gets(SUBSCRIBED, 1, 2)
 
 
+@pytest.mark.extended
 async def test_a_durable_stream_needs_no_redis_to_go_on(sqlite_engine, make_relay, serve, listen, redis_client):
     streams = [Stream(name="room", durable=True)]
     relay = make_relay(sqlite_engine, streams, start=False, mode="polling", redis_timeout=10, http_transports=True)
@@ -217,6 +225,7 @@ async def test_a_durable_stream_needs_no_redis_to_go_on(sqlite_engine, make_rela
         await served.hub.stop()
 
 
+@pytest.mark.extended
 @ON_BOTH
 @pytest.mark.parametrize(
     ("channel", "token", "name", "code"),
@@ -236,6 +245,7 @@ async def test_a_refused_page_is_told_why_and_then_stays_away(serve_http, listen
     assert "internal" not in served.refused()
 
 
+@pytest.mark.extended
 async def test_a_page_goes_on_with_a_new_token(serve_http, listen, redis_client):
     served = await serve_http(ping_interval=0.2, refresh_grace=0.01)
     page = await listen(served)
@@ -249,6 +259,7 @@ async def test_a_page_goes_on_with_a_new_token(serve_http, listen, redis_client)
     await (await listen(served, since=expired.id)).gets(SUBSCRIBED, 1)
 
 
+@pytest.mark.extended
 @ON_BOTH
 async def test_a_full_or_stopping_server_and_a_temporary_error_let_the_page_come_back(serve_http, listen, adapter):
     def subscribe(member):
@@ -271,6 +282,7 @@ async def test_a_full_or_stopping_server_and_a_temporary_error_let_the_page_come
         assert (each.parser.last_event_id, b"retry: " in each.text) == (id_, True)
 
 
+@pytest.mark.extended
 async def test_a_kick_comes_after_the_last_events_and_is_for_good(serve_http, listen, redis_client):
     served = await serve_http()
     page = await listen(served)
@@ -292,6 +304,7 @@ async def test_a_kick_comes_after_the_last_events_and_is_for_good(serve_http, li
     await (await listen(served, since=page.parser.last_event_id)).gets(SUBSCRIBED)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("code", "events"), [(4000, []), (4500, [("zzol:refused", {"code": 4500, "reason": "a\nb"})])])
 async def test_the_code_of_a_disconnect_says_whether_it_comes_back(serve_http, listen, code, events):
     served = await serve_http()
@@ -314,6 +327,7 @@ async def test_it_is_only_in_the_channels_of_its_address(serve_http, listen, red
     await (await listen(served, "room:D", token=token)).gets("zzol:refused")
 
 
+@pytest.mark.extended
 async def test_a_quiet_page_gets_comments_and_stays(serve_http, listen):
     served = await serve_http(ping_interval=0.05, ping_timeout=SHORT)
     page = await listen(served)
@@ -322,6 +336,7 @@ async def test_a_quiet_page_gets_comments_and_stays(serve_http, listen):
     assert [each.name for each in page.events] == [SUBSCRIBED]
 
 
+@pytest.mark.extended
 @ON_BOTH
 async def test_a_page_that_does_not_read_is_closed(serve_http, redis_client, adapter):
     served = await serve_http(adapter, tokens=None, max_buffered=100_000)
@@ -339,6 +354,7 @@ async def test_a_page_that_does_not_read_is_closed(serve_http, redis_client, ada
     assert served.closed() == ["slow"]
 
 
+@pytest.mark.extended
 async def test_a_wrong_address_is_explained(serve_http, listen):
     page = await listen(await serve_http(), format="xml")
     await page.ended()

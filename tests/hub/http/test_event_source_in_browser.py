@@ -16,7 +16,7 @@ from tests.support.node import installed
 from tests.support.waiting import until
 from zzol_relay.hub.http import event_format
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.browsers, pytest.mark.slow]
 
 PLAIN = """
 function listen(token, since = "") {

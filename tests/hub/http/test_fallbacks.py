@@ -52,6 +52,7 @@ async def test_line_ends_in_a_clients_json_cannot_split_an_event(serve_http, htt
     listener.close()
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_the_code_of_a_close_comes_as_a_push(serve_http, http, adapter):
     server = await serve_http(adapter, handshake_timeout=SHORT)
@@ -68,6 +69,7 @@ async def test_the_code_of_a_close_comes_as_a_push(serve_http, http, adapter):
     assert (late.response.status, late.response.headers["Retry-After"]) == (503, "1")
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_the_client_has_time_to_read_its_close_code_and_end_the_response(serve_http, http, monkeypatch, adapter):
     server = await serve_http(adapter)
@@ -87,6 +89,7 @@ async def test_the_client_has_time_to_read_its_close_code_and_end_the_response(s
     await until(lambda: not server.hub.clients)
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_nothing_follows_the_close_code(serve_http, http, adapter):
     server = await serve_http(adapter)
@@ -98,6 +101,7 @@ async def test_nothing_follows_the_close_code(serve_http, http, adapter):
     assert ([message async for message in stream], stream.close_code) == ([], 3503)
 
 
+@pytest.mark.extended
 async def test_a_client_without_pongs_is_closed(serve_http, http):
     server = await serve_http(ping_interval=0.1, ping_timeout=SHORT)
     good = await http_peer(http, server)
@@ -108,6 +112,7 @@ async def test_a_client_without_pongs_is_closed(serve_http, http):
     assert [client.id for client in server.hub.clients if not client.closed] == [good.id]
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_a_client_that_does_not_read_is_closed_with_bounded_memory(serve_http, http, adapter):
     server = await serve_http(adapter, max_buffered=200_000)
@@ -127,6 +132,7 @@ async def test_a_client_that_does_not_read_is_closed_with_bounded_memory(serve_h
         assert 150_000 < most_unsent < 250_000
 
 
+@pytest.mark.extended
 async def test_all_transports_share_the_limit_of_connections(serve_http, http):
     server = await serve_http(connections=5)
     await server.peer()
@@ -136,6 +142,7 @@ async def test_all_transports_share_the_limit_of_connections(serve_http, http):
         stream.response.close()
 
 
+@pytest.mark.extended
 async def test_serve_refuses_a_crowd_for_which_it_has_no_turn(serve_http, http, monkeypatch):
     server = await serve_http(origins=["https://game.example"])
     monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 0)
@@ -145,6 +152,7 @@ async def test_serve_refuses_a_crowd_for_which_it_has_no_turn(serve_http, http, 
     assert stream.response.headers["Access-Control-Allow-Origin"] == "https://game.example"
 
 
+@pytest.mark.extended
 async def test_http_1_0_gets_no_chunks(serve_http):
     """nginx speaks it to the server unless it is told otherwise."""
     server = await serve_http()
@@ -156,6 +164,7 @@ async def test_http_1_0_gets_no_chunks(serve_http):
     writer.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("behind", [b"GET /live HTTP/1.1\r\nHost: x\r\n\r\n", b"GET /li", b"not HTTP\r\n\r\n"])
 async def test_a_request_behind_an_endless_one_does_not_hide_that_the_client_has_gone(serve_http, behind):
     server = await serve_http()
@@ -166,6 +175,7 @@ async def test_a_request_behind_an_endless_one_does_not_hide_that_the_client_has
     await until(lambda: server.closed() == ["left"])
 
 
+@pytest.mark.extended
 async def test_the_timeouts_of_a_request_do_not_end_its_response(serve_http, monkeypatch):
     monkeypatch.setattr("zzol_relay.server.listener._KEEP_ALIVE", 0.2)
     monkeypatch.setattr("tests.support.hub.HTTP_TIMEOUT", 0.5)
@@ -176,6 +186,7 @@ async def test_the_timeouts_of_a_request_do_not_end_its_response(serve_http, mon
     writer.close()
 
 
+@pytest.mark.extended
 async def test_a_client_that_goes_on_sending_is_dropped(serve_http):
     server = await serve_http()
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -186,6 +197,7 @@ async def test_a_client_that_goes_on_sending_is_dropped(serve_http):
     writer.transport.abort()
 
 
+@pytest.mark.extended
 async def test_serve_leaves_no_garbage(serve_http, http, request):
     server = await serve_http()
     request.addfinalizer(lambda: (gc.set_debug(0), gc.garbage.clear(), gc.enable()))
@@ -211,6 +223,7 @@ async def test_the_access_log_has_no_token(serve_http, http, caplog):
     assert "/orders?page=2 " in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", ["/a/connection/sse", "/connection/http_stream"])
 async def test_middleware_neither_compresses_nor_hides_a_disconnect(serve_http, path):
     server = await serve_http("asgi")
@@ -227,6 +240,7 @@ async def test_middleware_neither_compresses_nor_hides_a_disconnect(serve_http, 
     assert server.closed() == ["left"]
 
 
+@pytest.mark.extended
 async def test_a_close_does_not_wait_long_for_a_client_that_does_not_read(monkeypatch):
     monkeypatch.setattr("zzol_relay.hub.http.response.CLOSE_TIMEOUT", 0.01)
     never = asyncio.Event()

@@ -17,7 +17,7 @@ from tests.support.web import answers
 from zzol_relay import Stream
 from zzol_relay.embedded import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.browsers, pytest.mark.slow, pytest.mark.timeout(300)]
 
 GUNICORN = "from gunicorn.app.wsgiapp import run; run()"
 PROXY = {

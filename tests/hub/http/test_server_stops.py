@@ -151,7 +151,7 @@ async def test_a_uvicorn_that_we_do_not_understand_is_reported_once(serve_http, 
     assert caplog.text.count("--timeout-graceful-shutdown") == 1
 
 
-@pytest.mark.second_part
+@pytest.mark.extended
 @pytest.mark.parametrize("worker", ["uvicorn.workers.UvicornWorker", "asgi"])
 async def test_gunicorn_replaces_a_worker_that_has_a_page(run_child, sqlite_url, redis_server, http, worker):
     port = free_port()

@@ -1,6 +1,10 @@
 """The official clients on a durable stream."""
 
+import pytest
+
 from tests.support.outbox import column, execute
+
+pytestmark = pytest.mark.browsers
 
 
 def test_cuts_an_emptied_redis_and_direct_events_do_not_disturb_the_position(

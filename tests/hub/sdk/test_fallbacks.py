@@ -10,6 +10,8 @@ from tests.hub.sdk.server import SECRET
 from tests.hub.sdk.test_features import AWKWARD, LIKE_CENTRIFUGO, centrifugo_token
 from tests.support.server import API_KEY, Server
 
+pytestmark = pytest.mark.browsers
+
 
 def transport_of(client):
     """Node has no ``EventSource``, and that has no Protobuf."""

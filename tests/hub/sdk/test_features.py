@@ -13,6 +13,8 @@ from tests.hub.sdk.server import SECRET, TOKENS
 from tests.support.server import API_KEY, Server
 from zzol_relay.embedded import free_port
 
+pytestmark = pytest.mark.browsers
+
 ON_BOTH_ADAPTERS = pytest.mark.parametrize("asgi", [False, True], ids=["websockets", "asgi"])
 AWKWARD = {"text": 'two\nlines, "커피" ☕ \u2028', "nothing": None, "list": [0, False, 1.5, {}]}
 

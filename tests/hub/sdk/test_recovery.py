@@ -10,6 +10,8 @@ import pytest
 
 from tests.hub.sdk.clients import PATIENCE, Clients
 
+pytestmark = pytest.mark.browsers
+
 CHANNELS = ("room:A", "room:B", "chat:A")
 CHAT = "zzol:{chat:0}"
 

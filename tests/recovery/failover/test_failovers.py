@@ -93,6 +93,7 @@ def test_a_switchover_a_failover_and_a_failover_to_another_address(servers, make
     assert [data for _, _, data in undone(engine)][8:] == [-3] * 4
 
 
+@pytest.mark.extended
 def test_only_the_binary_log_shows_a_former_primary(servers):
     def ids(server):
         engine = create_engine(servers.url_of(server))

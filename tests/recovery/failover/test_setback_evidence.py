@@ -43,6 +43,7 @@ def data_of_undone(engine):
     return [data for _, _, data in undone(engine)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["room", "room:A"])
 def test_rows_that_an_operator_has_deleted_are_not_undone(channel, engine, worker, send_without_worker, redis_client):
     send_without_worker(channel, 10)
@@ -66,6 +67,7 @@ def test_rows_that_a_restore_has_lost_are_undone(channel, engine, worker, make_r
     assert data_of_undone(engine) == list(range(10))
 
 
+@pytest.mark.extended
 def test_a_restart_and_a_restore_while_no_worker_runs(
     engine, worker, make_relay, send_without_worker, database_server, redis_client
 ):
@@ -80,6 +82,7 @@ def test_a_restart_and_a_restore_while_no_worker_runs(
     assert data_of_undone(engine) == list(range(10))
 
 
+@pytest.mark.extended
 def test_an_event_that_was_sent_and_never_marked_is_no_setback(engine, worker, redis_client):
     """Its sender has died, and Redis has forgotten its id. Later events have kept the channel's last sequence alive."""
     send(worker, engine, "a", "b")
@@ -91,6 +94,7 @@ def test_an_event_that_was_sent_and_never_marked_is_no_setback(engine, worker, r
     assert (stream(redis_client), shard_epoch(redis_client)) == ([(1, "a"), (2, "b")], before)
 
 
+@pytest.mark.extended
 def test_redis_is_not_told_to_remember_an_entry_that_it_has_just_lost(engine, worker, redis_client, monkeypatch):
     """The worker reads the entry of a row that is not marked. Then Redis is emptied."""
     send(worker, engine, "a", "b")
@@ -114,6 +118,7 @@ def test_redis_is_not_told_to_remember_an_entry_that_it_has_just_lost(engine, wo
     assert stream(redis_client) == [(1, "a"), (2, "b")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stream_retention", [0, 1, 86400])
 @pytest.mark.parametrize(("sequence_ttl", "retention"), [(60, 60), (86400, 60), (60, 86400)])
 def test_no_combination_of_retentions_looks_like_a_fault(
@@ -143,6 +148,7 @@ def test_no_combination_of_retentions_looks_like_a_fault(
     assert (undone(engine), shard_epoch(redis_client), worker.facts.of(DataLossDetected)) == ([], before, [])
 
 
+@pytest.mark.extended
 def test_undone_events_are_listed_in_the_order_of_time(engine, make_relay):
     relay = make_relay(engine, [Stream(name="room", shards=4), Stream(name="news")], **BY_HAND)
     settle(relay, engine)
@@ -182,6 +188,7 @@ class TestACopyWithItsOwnPrefix:
         yield relay
         relay.stop()
 
+    @pytest.mark.extended
     @pytest.mark.parametrize("production_is_known", [True, False])
     def test_a_waiting_row_leaves_production_alone(self, production_is_known, other, staging, redis_client):
         if not production_is_known:
@@ -192,12 +199,14 @@ class TestACopyWithItsOwnPrefix:
         (dead,) = staging.dead_letters.list(DeadLetterFilter())
         assert "key_prefix" in dead.last_error
 
+    @pytest.mark.extended
     def test_it_repairs_nothing_for_production(self, other, staging, redis_client):
         redis_client.delete(KEY, f"{KEY}:last:room:A")
         settle(staging, other)
         assert not redis_client.exists(KEY)
         assert column(other, "SELECT status FROM zzol_outbox_event ORDER BY id") == ["PUBLISHED", "DEAD_LETTER"]
 
+    @pytest.mark.extended
     def test_republish_leaves_production_alone(self, staging, redis_client):
         redis_client.xtrim(KEY, maxlen=1, approximate=False)
         before = shard_epoch(redis_client), stream(redis_client)
@@ -205,6 +214,7 @@ class TestACopyWithItsOwnPrefix:
         assert (shard_epoch(redis_client), stream(redis_client)) == before
         assert (done.examined, done.unknown) == (1, 1)
 
+    @pytest.mark.extended
     def test_status_does_not_advise_to_destroy_the_groups_of_production(self, other, staging, redis_client):
         """The dump knows the consumer, and the copy does not run it. In production, it is down."""
         staging.run_once()
@@ -214,6 +224,7 @@ class TestACopyWithItsOwnPrefix:
         redis_client.xgroup_create(KEY, "billing", "0")
         assert [each for each in staging.diagnose() if each.name.endswith(":billing")] == []
 
+    @pytest.mark.extended
     def test_a_database_that_catches_up_stops_waiting(self, engine, worker, other, make_relay):
         """As the new primary of a replication group does, which takes writes before it has applied all commits."""
         copy(engine, other)
@@ -232,6 +243,7 @@ def copy(source, target):
     dumps.restore(target.url.render_as_string(False), dumps.dump(source.url.render_as_string(False)))
 
 
+@pytest.mark.extended
 def test_a_row_from_before_a_change_of_the_prefix_goes_to_its_old_key(engine, worker, make_relay, redis_client):
     send(worker, engine, "a")
     make_due(engine)
@@ -239,6 +251,7 @@ def test_a_row_from_before_a_change_of_the_prefix_goes_to_its_old_key(engine, wo
     assert stream(redis_client) == [(1, "a")]
 
 
+@pytest.mark.extended
 def test_republish_sends_a_row_from_before_a_change_of_the_prefix(engine, worker, make_relay, redis_client):
     send(worker, engine, "a")
     settle(worker, engine)

@@ -99,6 +99,7 @@ def test_reused_sequences_arrive_and_the_undone_events_are_listed(engine, relay,
     assert not relay.facts.of(DataLossDetected), "Redis has lost nothing"
 
 
+@pytest.mark.extended
 def test_two_workers_that_list_at_the_same_moment_list_each_event_once(engine, make_relay, relay, gone_back):
     others = [make_relay(engine, STREAMS, **BY_HAND)]
 
@@ -113,6 +114,7 @@ def test_two_workers_that_list_at_the_same_moment_list_each_event_once(engine, m
     assert undone(engine) == [("room:A", 2, "b"), ("room:A", 3, "c")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_each_restore_of_the_same_backup_ends_the_durable_epoch_once(engine, relay, epoch):
     record(relay, engine, count=2)
@@ -132,6 +134,7 @@ def test_each_restore_of_the_same_backup_ends_the_durable_epoch_once(engine, rel
     ]  # fmt: skip
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_no_event_passes_those_that_redis_has_refused(engine, make_relay, relay, gone_back, redis_client):
     application = make_relay(engine, STREAMS, worker=False)
@@ -142,6 +145,7 @@ def test_no_event_passes_those_that_redis_has_refused(engine, make_relay, relay,
     assert stream(redis_client)[3:] == [(2, "x"), (3, "y"), (4, "z")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_that_has_slipped_in_is_sent_again_in_its_place(engine, make_relay, relay, gone_back, redis_client):
     send(relay, engine, "x", "y")
@@ -152,6 +156,7 @@ def test_an_event_that_has_slipped_in_is_sent_again_in_its_place(engine, make_re
     assert (len(undone(engine)), undone(engine, "REPLACED")) == (2, [("room:A", 4, "z")])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_second_setback_that_loses_the_list_repeats_no_event(engine, relay, gone_back, redis_client):
     """x, y and z stand behind undone entries, but in their places."""
@@ -166,6 +171,7 @@ def test_a_second_setback_that_loses_the_list_repeats_no_event(engine, relay, go
     assert ([data for _, _, data in undone(engine)], undone(engine, "REPLACED")) == (["b", "c", "lost"], [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_second_setback_that_loses_a_replacement_keeps_the_order(engine, make_relay, relay, gone_back, redis_client):
     """The database forgets that z is to be sent again, and so lets "later" follow y."""
@@ -187,6 +193,7 @@ def test_a_second_setback_that_loses_a_replacement_keeps_the_order(engine, make_
     assert stream(redis_client)[7:] == [(4, "z"), (5, "later")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_with_a_reused_sequence_can_slip_in_too(engine, make_relay, relay, gone_back, redis_client):
     wait_until(lambda: relay.run_once() == 0 and len(undone(engine)) == 2)
@@ -200,6 +207,7 @@ def test_an_event_with_a_reused_sequence_can_slip_in_too(engine, make_relay, rel
     assert stream(redis_client)[3:] == [(2, "lost"), (3, "y"), (2, "x"), (3, "y")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_that_is_recorded_again_with_its_id_is_no_duplicate(engine, relay, redis_client):
     settle(relay, engine)
@@ -216,6 +224,7 @@ def test_an_event_that_is_recorded_again_with_its_id_is_no_duplicate(engine, rel
     assert {data for _, _, data in undone(engine)} == {"lost", "timer", "unordered"}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_readers_are_told_if_an_event_is_recorded_again_just_as_it_was(engine, relay, redis_client):
     """A client that has loaded its state in between lacks the timer, and its position is behind the only entry."""
@@ -236,6 +245,7 @@ def test_readers_are_told_if_an_event_is_recorded_again_just_as_it_was(engine, r
     assert shard_epoch(redis_client, "news") == before[1]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_row_that_seems_younger_than_its_entry_is_no_setback(engine, relay, redis_client):
     """The database's clock is ahead."""
@@ -250,6 +260,7 @@ def test_a_row_that_seems_younger_than_its_entry_is_no_setback(engine, relay, re
     assert shard_epoch(redis_client) == before
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_copy_of_redis_does_not_take_an_event_for_its_undone_namesake(engine, make_relay, own_redis, own_client):
     relay = make_relay(engine, STREAMS, redis_url=own_redis.url, **BY_HAND)
@@ -269,6 +280,7 @@ def test_a_copy_of_redis_does_not_take_an_event_for_its_undone_namesake(engine, 
     assert stream(own_client)[2:] == [(1, "timer")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_row_that_was_sent_after_the_backup_is_not_sent_twice(engine, relay, redis_client):
     settle(relay, engine)
@@ -282,6 +294,7 @@ def test_a_row_that_was_sent_after_the_backup_is_not_sent_twice(engine, relay, r
     assert (stream(redis_client), undone(engine)) == ([(1, "a"), (2, "b"), (3, "c")], [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_restore_whose_entries_were_trimmed(engine, relay, gone_back, redis_client):
     before = shard_epoch(redis_client)
@@ -293,6 +306,7 @@ def test_a_restore_whose_entries_were_trimmed(engine, relay, gone_back, redis_cl
     assert statuses(engine) == {"PUBLISHED": 5}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_with_block_no_event_dies_or_passes(engine, make_relay, redis_client):
     relay = make_relay(engine, STREAMS, on_dead_letter="block", **BY_HAND)
@@ -308,6 +322,7 @@ def test_with_block_no_event_dies_or_passes(engine, make_relay, redis_client):
     assert undone(engine) == [("room:A", 2, "lost")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("step", ["close", "undo", "open"])
 def test_another_worker_finishes_what_one_has_begun(step, engine, make_relay, relay, gone_back, redis_client):
@@ -327,6 +342,7 @@ def test_another_worker_finishes_what_one_has_begun(step, engine, make_relay, re
     assert undone(engine) == [("room:A", 2, "b"), ("room:A", 3, "c")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("first", ["watch", "loss check"])
 def test_redis_returns_with_a_copy_from_before_the_setback(first, engine, make_relay, own_redis, own_client):
@@ -353,6 +369,7 @@ def test_redis_returns_with_a_copy_from_before_the_setback(first, engine, make_r
     assert column(engine, "SELECT lost_since FROM zzol_relay_shard WHERE lost_since IS NOT NULL") == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("application_is", ["running", "new", "cut off while it tells the shard"])
 def test_no_event_slips_in_behind_an_undone_one_that_a_copy_of_redis_brings_back(
@@ -386,6 +403,7 @@ def test_no_event_slips_in_behind_an_undone_one_that_a_copy_of_redis_brings_back
     assert stream(own_client) == [(1, "a"), (2, "b"), (2, "x"), (3, "y")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_sender_tells_no_shard_of_another_prefix_of_its_setback(engine, relay, gone_back, redis_client):
     settle(relay, engine)
@@ -396,6 +414,7 @@ def test_a_sender_tells_no_shard_of_another_prefix_of_its_setback(engine, relay,
     assert not redis_client.hexists(f"{foreign}:shard", "setback")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_backup_from_before_a_change_of_shards(engine, relay, redis_client):
     send(relay, engine, "a")
@@ -413,6 +432,7 @@ def test_a_backup_from_before_a_change_of_shards(engine, relay, redis_client):
     assert stream(redis_client)[-1] == (2, "x")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_backup_that_names_entries_from_before_a_change_of_shards(engine, make_relay, redis_client):
     relay = make_relay(engine, [Stream(name="room", shards=4)], **BY_HAND)
@@ -441,6 +461,7 @@ def test_a_backup_that_names_entries_from_before_a_change_of_shards(engine, make
         assert [fields["data"] for _, fields in found if fields["subject"] == channel] == ['"a"', '"b"']
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_deleted_counter_concerns_only_its_stream(engine, relay, epoch, redis_client):
     send(relay, engine, "a", "b", channel="news:A")
@@ -455,6 +476,7 @@ def test_a_deleted_counter_concerns_only_its_stream(engine, relay, epoch, redis_
     assert shard_epoch(redis_client, "news") != before
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_other_trouble_is_no_setback(engine, relay, epoch, redis_client):
     record(relay, engine, count=3)
@@ -477,6 +499,7 @@ def test_a_restart_that_loses_nothing_resets_nobody(engine, relay, epoch, redis_
     assert len({fields["zzolorigin"] for _, fields in redis_client.xrange(KEY)}) == 2
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_command_for_a_redis_that_has_lost_the_evidence(engine, relay, epoch, redis_client, database_url):
     record(relay, engine, count=2)
@@ -497,6 +520,7 @@ def test_the_command_for_a_redis_that_has_lost_the_evidence(engine, relay, epoch
     assert column(engine, "SELECT durable_epoch FROM zzol_relay_stream WHERE name = 'news'") == [None]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_tables_that_are_made_anew_under_a_running_relay(engine, make_relay, redis_client):
     relay = make_relay(engine, [Stream(name="room", shards=2)])
@@ -518,6 +542,7 @@ async def test_tables_that_are_made_anew_under_a_running_relay(engine, make_rela
     assert ("DEAD_LETTER" in statuses(engine), undone(engine)) == (False, [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_subscriptions_are_told_and_get_the_new_events_as_news(engine, make_relay, heard):
     relay = make_relay(engine, [Stream(name="room")])
@@ -535,6 +560,7 @@ async def test_subscriptions_are_told_and_get_the_new_events_as_news(engine, mak
     assert not any(entry.replayed for entry in heard.entries)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_a_subscription_gets_an_event_that_is_recorded_again_with_its_id(engine, make_relay, heard):
     relay = make_relay(engine, [Stream(name="room")])
@@ -553,6 +579,7 @@ async def test_a_subscription_gets_an_event_that_is_recorded_again_with_its_id(e
     assert heard.numbers == [1, 7, 2, 3, 7, 9]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_run_once_does_not_read_its_own_entries_again(engine, relay):
     settle(relay, engine)
@@ -584,6 +611,7 @@ class TestTwoDeployments:
         yield copy
         copy.stop()
 
+    @pytest.mark.extended
     def test_a_copy_takes_nothing_from_a_production_that_is_down(self, engine, relay, epoch, other, copy, redis_client):
         before = epoch(), shard_epoch(redis_client)
         send(copy, other, "of the copy")
@@ -615,6 +643,7 @@ class TestTwoDeployments:
         yield copy
         copy.stop()
 
+    @pytest.mark.extended
     def test_a_copy_from_before_a_restart_of_production(self, other, older_copy, redis_client):
         send(older_copy, other, "x")
         for _ in range(3):
@@ -626,6 +655,7 @@ class TestTwoDeployments:
         settle(older_copy, other)
         assert (stream(redis_client)[-1], undone(other)) == ((2, "x"), [("room:A", 2, "b")])
 
+    @pytest.mark.extended
     def test_an_operator_says_that_the_copy_replaces_it(self, other, copy, redis_client):
         send(copy, other, "x")
         copy.run_once()
@@ -633,6 +663,7 @@ class TestTwoDeployments:
         settle(copy, other)
         assert (stream(redis_client)[-1], undone(other)) == ((2, "x"), [("room:A", 2, "b")])
 
+    @pytest.mark.extended
     def test_a_service_that_shares_the_stream_is_left_alone(self, engine, relay, other, make_relay, redis_client):
         TABLES.metadata.create_all(other)
         billing = make_relay(other, STREAMS, source="billing", **BY_HAND)

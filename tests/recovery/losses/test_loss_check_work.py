@@ -53,6 +53,7 @@ def let_all_markings_commit(monkeypatch):
     monkeypatch.setattr(loss_check, "SLOWEST_MARKING", timedelta(0))
 
 
+@pytest.mark.extended
 def test_a_backlog_takes_one_lookup_for_each_call_of_the_script(here, engine, looked_up, monkeypatch):
     send_unchecked(here, "A", 600)
     here.worker.run_once()
@@ -65,6 +66,7 @@ def test_a_backlog_takes_one_lookup_for_each_call_of_the_script(here, engine, lo
     assert len(looked_up) == 6
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_rows_of_another_process_are_looked_up_once_each(here, looked_up, monkeypatch):
     send_unchecked(here, "A", 1100)
@@ -76,6 +78,7 @@ def test_rows_of_another_process_are_looked_up_once_each(here, looked_up, monkey
     assert len(looked_up) == 1101, "it had not seen the first row"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("channel", "ABC")
 def test_the_loss_of_one_call_of_a_batch_is_repaired(here, channel):
@@ -91,6 +94,7 @@ def test_the_loss_of_one_call_of_a_batch_is_repaired(here, channel):
     ]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_later_entry_does_not_stand_for_one_that_an_earlier_attempt_has_added(here):
     send_unchecked(here, "A", 1)
@@ -103,6 +107,7 @@ def test_a_later_entry_does_not_stand_for_one_that_an_earlier_attempt_has_added(
     assert here.sequences("A") == [1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("commits", ["before the first pass", "before the second"])
 def test_a_lost_row_with_the_time_of_a_known_marking_is_repaired(here, commits, monkeypatch):
     (late,) = here.record("B")
@@ -121,6 +126,7 @@ def test_a_lost_row_with_the_time_of_a_known_marking_is_repaired(here, commits, 
     assert [each.event_id for each in entries(here.redis) if each.subject == "room:B"] == [str(late.event_id)]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_round_that_could_not_save_leaves_its_rows_to_the_second_pass(here, looked_up, monkeypatch):
     """Its witnesses are not saved either, and the check that has overtaken it may not have seen these rows."""
@@ -136,6 +142,7 @@ def test_a_round_that_could_not_save_leaves_its_rows_to_the_second_pass(here, lo
     assert len(looked_up) == 5
 
 
+@pytest.mark.extended
 def test_a_row_that_has_got_another_entry_is_not_sent_again(here):
     here.publish("A", 2)
     database = here.worker._process.database
@@ -148,6 +155,7 @@ def test_a_row_that_has_got_another_entry_is_not_sent_again(here):
     assert column(here.engine, "SELECT id FROM zzol_outbox_event WHERE status = 'PENDING'") == [one.id]
 
 
+@pytest.mark.extended
 def test_known_markings_are_bounded(monkeypatch):
     monkeypatch.setattr(known_markings, "_ROOM", 4)
     known, markings = known_markings.KnownMarkings(), [Marking.of(second, [second]) for second in range(3)]

@@ -79,6 +79,7 @@ def test_a_loss_is_reported_until_it_is_republished(lossy, deploy, database_url,
     wait_until(lambda: "Redis lost events" not in visitor.get("/").text)
 
 
+@pytest.mark.extended
 def test_a_loss_can_be_dismissed(lossy, engine, own_redis, database_url, visit):
     seen = loss_of(lossy)
     admin = visit(lossy)
@@ -109,6 +110,7 @@ def test_a_loss_can_be_dismissed(lossy, engine, own_redis, database_url, visit):
     assert "dismissed, of " in run_cli("dismiss-loss", "--yes", **env).out
 
 
+@pytest.mark.extended
 def test_only_a_republish_of_the_whole_time_ends_a_loss(lossy, engine):
     execute(engine, "UPDATE zzol_relay_shard SET lost_since = lost_since - INTERVAL 1 HOUR")
     now = datetime.now(UTC)
@@ -122,6 +124,7 @@ def test_only_a_republish_of_the_whole_time_ends_a_loss(lossy, engine):
     assert lossy.republish.loss() is None
 
 
+@pytest.mark.extended
 def test_a_loss_does_not_end_while_redis_refuses_one_of_its_events(lossy, own_client):
     refused = lossy.events.of_channel("room:A")[0]
     own_client.lpush(f"{refused.stream_key}:seen:{refused.event_id}", "of the wrong type")
@@ -130,6 +133,7 @@ def test_a_loss_does_not_end_while_redis_refuses_one_of_its_events(lossy, own_cl
     assert lossy.republish.loss() is not None
 
 
+@pytest.mark.extended
 def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(deploy, engine, own_redis):
     """Redis already has a new epoch, so other processes see no change. The database still has the old one."""
     relay = deploy()
@@ -146,6 +150,7 @@ def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(deploy, eng
     assert relay.republish(loss_of(relay).since.replace(tzinfo=UTC)).restored == 5
 
 
+@pytest.mark.extended
 def test_a_loss_starts_at_the_first_missing_entry(engine, make_relay):
     """After a failover to a replica that was a second behind, only the time around that second is searched."""
     with older_redis() as older:

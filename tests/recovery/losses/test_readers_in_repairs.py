@@ -74,6 +74,7 @@ def numbers(last):
     return list(range(1, last + 1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("losses", "memory"), [("empty", 2048), ("older older", 2), ("empty older", 2), ("older empty", 2048)]
 )
@@ -99,6 +100,7 @@ async def test_a_repair_repeats_nothing_and_brings_what_was_missed(losses, memor
     await until(lambda: saved(here.redis) == numbers(last))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["empty", "older"])
 async def test_a_loss_that_is_repaired_logs_no_error(loss, deploy, start, caplog):  # noqa: F811
     here = deploy()
@@ -113,6 +115,7 @@ async def test_a_loss_that_is_repaired_logs_no_error(loss, deploy, start, caplog
     assert [each.getMessage() for each in caplog.records if each.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.extended
 async def test_an_event_that_was_sent_and_lost_but_never_marked_comes_once(deploy, start):  # noqa: F811
     """Its row does not know its first entry. A process that has it only from a snapshot recognises it too."""
     here = deploy()
@@ -129,6 +132,7 @@ async def test_an_event_that_was_sent_and_lost_but_never_marked_comes_once(deplo
     assert one.heard == two.states == {"A": [1, 2, 3]}
 
 
+@pytest.mark.extended
 async def test_a_process_that_starts_before_the_repair_takes_the_states_of_a_survivor(deploy, start):  # noqa: F811
     here = deploy()
     one = await start(process(here))
@@ -145,6 +149,7 @@ async def test_a_process_that_starts_before_the_repair_takes_the_states_of_a_sur
     assert two.heard == {"A": [3]}, "the others are older than the subscription"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["empty", "older"])
 async def test_without_a_survivor_the_repair_rebuilds_the_states(loss, deploy, start):  # noqa: F811
     here = deploy()
@@ -162,6 +167,7 @@ async def test_without_a_survivor_the_repair_rebuilds_the_states(loss, deploy, s
     assert two.states == {"A": numbers(5)}
 
 
+@pytest.mark.extended
 async def test_a_newcomer_between_two_losses_does_not_win(deploy, start, redis_proxy):  # noqa: F811
     """It has read further than the survivor, but it has never had the survivor's states."""
     here = deploy()
@@ -206,6 +212,7 @@ def overtake(here, send):
     return sent
 
 
+@pytest.mark.extended
 async def test_a_blocked_projection_takes_trimmed_events_from_the_outbox(deploy, start):  # noqa: F811
     here = deploy(Stream(name="room", retention=1))
     one = await start(process(here))
@@ -225,6 +232,7 @@ async def test_a_blocked_projection_takes_trimmed_events_from_the_outbox(deploy,
     assert all(told for first, told in order if first > missed[0]), "the subscription is told before it goes on"
 
 
+@pytest.mark.extended
 async def test_a_projection_that_was_down_takes_trimmed_events_from_the_outbox(deploy, start):  # noqa: F811
     here = deploy()
     one = await start(process(here))
@@ -236,6 +244,7 @@ async def test_a_projection_that_was_down_takes_trimmed_events_from_the_outbox(d
     assert (await start(process(here))).states == {"A": numbers(151)}
 
 
+@pytest.mark.extended
 async def test_states_that_lack_direct_events_say_so_to_every_process(deploy, start, caplog):  # noqa: F811
     here = deploy()
     one = await start(process(here))
@@ -254,6 +263,7 @@ async def test_states_that_lack_direct_events_say_so_to_every_process(deploy, st
     assert "the saved states lack entries" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("before", "after"), [(1, 4), (4, 2)])
 async def test_running_readers_follow_a_change_of_shards(before, after, engine, make_relay, start):
     def make(**more):
@@ -283,6 +293,7 @@ async def test_running_readers_follow_a_change_of_shards(before, after, engine, 
     assert not one.relay.facts.of(EntriesMissed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["empty", "older"])
 async def test_states_outlive_a_loss_right_at_the_change_of_shards(loss, deploy, start):  # noqa: F811
     """The older copy is from before the change."""
@@ -308,6 +319,7 @@ async def test_states_outlive_a_loss_right_at_the_change_of_shards(loss, deploy,
     await until(lambda: two.states == one.heard)
 
 
+@pytest.mark.extended
 async def test_a_process_sorts_its_own_states_if_the_moved_ones_are_lost(deploy, start):  # noqa: F811
     """The command was killed after the switch, and then Redis was emptied."""
     here = deploy()
@@ -325,6 +337,7 @@ async def test_a_process_sorts_its_own_states_if_the_moved_ones_are_lost(deploy,
     assert one.states == {key: ["first"] for key in keys}
 
 
+@pytest.mark.extended
 async def test_a_process_that_does_not_learn_of_new_shards_keeps_its_states(deploy, start, monkeypatch):  # noqa: F811
     """As if it were cut off from the database. The moved snapshots have channels that it would look for elsewhere."""
     monkeypatch.setattr("zzol_relay.projections.shard._PATIENCE", 0.0)
@@ -344,6 +357,7 @@ async def test_a_process_that_does_not_learn_of_new_shards_keeps_its_states(depl
     assert dict(one.states) == {key: ["first"] for key in keys} | {"A": ["first", "second"]}
 
 
+@pytest.mark.extended
 async def test_a_request_waits_through_a_change_of_shards_and_is_sent_once(engine, make_relay):
     relay = make_relay(engine, start=False, heartbeat_interval=0.5)
     asked = []

@@ -83,6 +83,7 @@ def without_info():
         yield
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_of_a_process_that_has_ended_comes_back_ahead_of_later_ones(engine, make_relay):
     with older_redis() as older, older.client() as client:
@@ -153,6 +154,7 @@ def test_the_same_copy_twice_gives_three_epochs_and_every_event_once(deploy):
     assert here.redis.xrange(KEY)[1][1]["formerids"].split() == had
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_loss_behind_the_witness_is_found_although_new_entries_hide_it(deploy):
     with without_info():
@@ -170,6 +172,7 @@ def test_a_loss_behind_the_witness_is_found_although_new_entries_hide_it(deploy)
         assert here.redis.hget(f"{KEY}:shard", "epoch") != epoch
 
 
+@pytest.mark.extended
 def test_a_marking_that_commits_behind_the_cursor_is_looked_up_later(deploy):
     here = deploy()
     here.publish("A")
@@ -187,6 +190,7 @@ def test_a_marking_that_commits_behind_the_cursor_is_looked_up_later(deploy):
     assert here.sequences("B") == [1]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_cursor_goes_back_with_the_clock_of_the_database(deploy):
     here = deploy()
@@ -202,6 +206,7 @@ def test_the_cursor_goes_back_with_the_clock_of_the_database(deploy):
     assert here.sequences("B") == [1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("between", ["DEAD_LETTER", "DISCARDED"])
 def test_a_commit_does_not_overtake_lost_events_behind_a_dead_one(deploy, between):
     here = deploy()
@@ -217,6 +222,7 @@ def test_a_commit_does_not_overtake_lost_events_behind_a_dead_one(deploy, betwee
     assert here.sequences() == [1, 302]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_channel_whose_last_sequence_has_expired_goes_on_right_after_the_commit(deploy):
     here = deploy()
@@ -246,6 +252,7 @@ def test_an_event_that_was_sent_and_never_marked_keeps_its_place(deploy):
     assert statuses(here.engine) == {"PUBLISHED": 3}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_replays_come_back_too_and_behind_the_events_before_them(deploy):
     here = deploy()
@@ -261,6 +268,7 @@ def test_replays_come_back_too_and_behind_the_events_before_them(deploy):
     assert (found[0], sorted(found[1:])) == ((1, None), [(2, "1"), (3, None)])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_only_what_a_group_still_needs_outlives_the_retention(deploy):
     here = deploy(Stream(name="room", retention=0.001, groups=True))
@@ -275,6 +283,7 @@ def test_only_what_a_group_still_needs_outlives_the_retention(deploy):
     assert [int(fields["sequence"]) for _, fields in read] == [3, 4, 5, 6]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_group_that_an_operator_has_destroyed_does_not_come_back(deploy):
     here = deploy(Stream(name="room", groups=True))
@@ -288,6 +297,7 @@ def test_a_group_that_an_operator_has_destroyed_does_not_come_back(deploy):
     assert [group["name"] for group in here.redis.xinfo_groups(KEY)] == ["kept"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_trimmed_entries_are_no_loss_even_after_a_restart(deploy):
     here = deploy(Stream(name="room", retention=0))
@@ -301,6 +311,7 @@ def test_trimmed_entries_are_no_loss_even_after_a_restart(deploy):
     assert here.findings().keys().isdisjoint({"repaired", "data-loss"})
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_second_loss_during_the_search_is_repaired_too(deploy):
     here = deploy()
@@ -319,6 +330,7 @@ def test_a_second_loss_during_the_search_is_repaired_too(deploy):
     assert here.sequences() == list(range(1, 1202))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_broken_shard_keeps_no_other_from_being_repaired(deploy):
     here = deploy(Stream(name="room", shards=2))
@@ -334,6 +346,7 @@ def test_a_broken_shard_keeps_no_other_from_being_repaired(deploy):
     assert len(entries_in_order(here.redis, shards=2)) == 6
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_paused_stream_is_repaired_when_it_is_resumed(deploy):
     here = deploy()
@@ -347,6 +360,7 @@ def test_a_paused_stream_is_repaired_when_it_is_resumed(deploy):
     assert here.sequences() == [1, 2, 3]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_check_that_was_overtaken_saves_nothing(deploy):
     here = deploy()
@@ -362,6 +376,7 @@ def start_an_earlier_release(here):
     InstanceStore(here.worker._process.database).beat(uuid.uuid4().bytes, "web-7", "0.2.0.dev0", "app", "closed", {})
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     ("settings", "before", "lose", "why"),
@@ -388,6 +403,7 @@ def test_what_cannot_be_repaired_alerts_the_operator_once_and_holds_nothing_up(d
     assert (here.sequences(), here.worker.republish.loss()) == ([4, 5], None)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(("groups", "back"), [(False, [1, 2]), (True, [])])
 def test_a_loss_before_any_worker_has_run(engine, make_relay, redis_client, groups, back):
@@ -401,6 +417,7 @@ def test_a_loss_before_any_worker_has_run(engine, make_relay, redis_client, grou
     assert (worker.republish.loss() is None) == bool(back), "nobody knows what the groups had acknowledged"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     ("read", "deleted", "alerts"), [(0, True, True), (0, False, False), (1, True, False)], ids=["gone", "kept", "read"]
@@ -430,6 +447,7 @@ def test_a_loss_that_reaches_back_further_than_the_outbox_is_not_silent(deploy, 
     assert (here.sequences("A"), here.worker.republish.loss()) == ([1, 2, 3, 4], None)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(("retention", "losses"), [("10m", 2), ("7d", 1)], ids=["empty-at-a-loss", "long-retention"])
 def test_a_stream_that_never_had_old_events_causes_no_alert_for_them(deploy, retention, losses):
@@ -445,6 +463,7 @@ def test_a_stream_that_never_had_old_events_causes_no_alert_for_them(deploy, ret
     assert (here.sequences("A"), here.worker.republish.loss()) == ([1, 2, 3], None)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_old_events_that_are_being_repaired_do_not_count_as_late(deploy):
     here = deploy()
@@ -458,6 +477,7 @@ def test_old_events_that_are_being_repaired_do_not_count_as_late(deploy):
     assert 1200 <= here.worker.status().backlog.oldest_unpublished_age < 1800
 
 
+@pytest.mark.extended
 def test_sqlite_repairs_too(sqlite_engine, redis_server, redis_client):
     relay = Relay(sqlite_engine, [ROOM], redis_url=redis_server.url, mode="polling")
     record(relay, sqlite_engine, "A", 2)

@@ -20,6 +20,7 @@ SIZE = 255
 """About what one event of these tests takes of ``restore_bytes``."""
 
 
+@pytest.mark.extended
 def test_the_repair_of_a_quiet_stream_does_not_read_the_rows_of_others(deploy):  # noqa: F811
     here = deploy(Stream(name="room", retention="24h"), database_pool=1)
     here.publish("A")
@@ -35,6 +36,7 @@ def test_the_repair_of_a_quiet_stream_does_not_read_the_rows_of_others(deploy): 
     assert read[1] <= read[0] + 10 < 700
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("grows", ["other streams", "its own past"])
 def test_the_rows_of_a_stream_are_found_by_the_shorter_way(engine, make_relay, monkeypatch, grows):
     monkeypatch.setattr(stream_rows, "_COUNTS", (10, 40, 160, 640, 2560))
@@ -59,6 +61,7 @@ def test_the_rows_of_a_stream_are_found_by_the_shorter_way(engine, make_relay, m
     assert read[0] == read[1] < 200
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_restore_bytes_goes_to_the_newest_events(deploy):  # noqa: F811
     here = deploy(restore_bytes=3 * SIZE)
@@ -72,6 +75,7 @@ def test_restore_bytes_goes_to_the_newest_events(deploy):  # noqa: F811
     assert here.worker.republish.loss() is None
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("handled", [110, 1100])
 def test_restore_bytes_goes_to_what_consumers_need_before_newer_events(deploy, handled):  # noqa: F811
@@ -111,6 +115,7 @@ def search_in_small_pages(here, monkeypatch):
     return back
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("room_for", "is_sent_early"), [(1000, True), (29, False)])
 def test_a_long_search_holds_events_back_only_if_they_may_not_fit(deploy, monkeypatch, room_for, is_sent_early):  # noqa: F811
     here = deploy(restore_bytes=room_for * SIZE)
@@ -119,6 +124,7 @@ def test_a_long_search_holds_events_back_only_if_they_may_not_fit(deploy, monkey
     assert here.sequences() == list(range(1 if is_sent_early else 2, 31))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("late", [1, 8])
 def test_no_event_overtakes_one_that_the_search_finds_later(deploy, monkeypatch, late):  # noqa: F811
@@ -132,6 +138,7 @@ def test_no_event_overtakes_one_that_the_search_finds_later(deploy, monkeypatch,
     assert here.worker.republish.loss() is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("others", [0, 700], ids=["by time", "by id"])
 def test_the_sizes_of_a_stream_leave_out_no_row(engine, make_relay, monkeypatch, others):
     monkeypatch.setattr(repair, "_SIZES_BY_TIME", 8)

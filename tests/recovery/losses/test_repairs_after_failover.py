@@ -53,6 +53,7 @@ def on_a_cluster():
         yield cluster.url, [lambda node=node: empty(node) for node in cluster.nodes]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("servers", [behind_sentinel, on_a_cluster])
 async def test_every_reader_gets_each_event_once_and_in_order(engine, make_relay, effects, servers):
     def record(number):

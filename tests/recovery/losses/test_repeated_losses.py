@@ -34,6 +34,7 @@ def add_old_entry(here):
     here.redis.xadd(KEY, fields, id=f"{(here.redis.time()[0] - 2 * 86400) * 1000}-0")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restore", ["auto", "manual"])
 def test_a_loss_that_was_left_to_the_operator_does_not_hide_a_larger_one(behind, restore):
     here = behind(**{"restore": restore} if restore == "manual" else {})
@@ -52,6 +53,7 @@ def test_a_loss_that_was_left_to_the_operator_does_not_hide_a_larger_one(behind,
     assert (here.sequences("A"), here.sequences("B")) == ([] if restore == "manual" else [1, 2, 3], [])
 
 
+@pytest.mark.extended
 def test_a_copy_from_before_a_repair_has_the_events_under_their_former_ids(behind):
     here = behind()
     here.publish("A", 3)
@@ -68,6 +70,7 @@ def test_a_copy_from_before_a_repair_has_the_events_under_their_former_ids(behin
     assert (here.sequences(), here.worker.republish.loss()) == ([1, 2, 3, 4, 5, 6, 7], None)
 
 
+@pytest.mark.extended
 def test_a_quiet_shard_does_not_make_the_repair_read_the_whole_outbox(behind, monkeypatch):
     here = behind()
     other = here.make([Stream(name="busy")], worker=False, mode="polling", start=False)
@@ -91,6 +94,7 @@ def test_a_quiet_shard_does_not_make_the_repair_read_the_whole_outbox(behind, mo
     assert len(read) == 0
 
 
+@pytest.mark.extended
 def test_no_alert_for_old_entries_that_have_survived(deploy):  # noqa: F811
     """The outbox has no row from before the loss, because the stream has only had direct events."""
     here = deploy(Stream(name="room", retention=0))
@@ -103,6 +107,7 @@ def test_no_alert_for_old_entries_that_have_survived(deploy):  # noqa: F811
     assert (here.sequences(), here.worker.republish.loss()) == ([None, 1], None)
 
 
+@pytest.mark.extended
 def test_old_entries_that_are_lost_while_their_server_is_away_are_reported(behind):
     """As on a cluster, where the check goes on with the other shards."""
     here = behind()

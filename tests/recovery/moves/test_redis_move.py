@@ -61,6 +61,7 @@ def test_the_new_redis_takes_over_when_the_old_one_has_no_process(
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 10})
 
 
+@pytest.mark.extended
 def test_what_the_new_redis_has_trimmed_says_nothing_about_the_old_one(
     engine, make_relay, effects, start_consumer, own_redis, own_client
 ):
@@ -86,6 +87,7 @@ def test_what_the_new_redis_has_trimmed_says_nothing_about_the_old_one(
     assert effects.of("A") == [1, 2]
 
 
+@pytest.mark.extended
 def test_a_redis_that_was_left_comes_back_when_all_processes_use_it(
     engine, make_relay, redis_client, own_redis, own_client
 ):
@@ -105,6 +107,7 @@ def test_a_redis_that_was_left_comes_back_when_all_processes_use_it(
     wait_until(lambda: sent(redis_client) == [1, 2])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("remembers_ids", [True, False])
 def test_a_deploy_with_a_wrong_url_is_rolled_back(
     remembers_ids, engine, make_relay, effects, start_consumer, redis_client, own_redis, own_client
@@ -135,6 +138,7 @@ def test_a_deploy_with_a_wrong_url_is_rolled_back(
     wait_until(lambda: is_well(right.diagnose()))
 
 
+@pytest.mark.extended
 def test_a_script_has_run_against_another_redis(engine, make_relay, redis_client, own_redis, own_client):
     application = make_relay(engine, [ORDERS])
     wait_until_seen(engine, "orders")
@@ -166,6 +170,7 @@ def long_uptime(monkeypatch):
     monkeypatch.setattr(TimelineStore, "activity", lambda store: real(store)._replace(uptime=86400.0))
 
 
+@pytest.mark.extended
 def test_a_stray_process_has_met_a_restart(engine, make_relay, redis_client, own_redis, long_uptime):
     only = make_relay(engine, [ORDERS])
     wait_until_seen(engine, "orders")
@@ -183,6 +188,7 @@ def test_a_stray_process_has_met_a_restart(engine, make_relay, redis_client, own
     assert (decide(stray), decide(only)) == ("retired", "current")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("job", ["loss-check", "overdue-cleanup"])
 def test_a_worker_that_has_not_read_its_standing_yet_judges_nothing_by_another_redis(
     job, engine, make_relay, database, own_redis
@@ -209,6 +215,7 @@ def test_a_worker_that_has_not_read_its_standing_yet_judges_nothing_by_another_r
     assert store.read().timeline.value.checked_to == checked_to
 
 
+@pytest.mark.extended
 def test_a_stray_worker_wins_only_when_ours_stays_away(engine, make_relay, own_redis, long_uptime):
     application = make_relay(engine, [ORDERS], worker=False)
     worker = make_relay(engine, [ORDERS])
@@ -223,6 +230,7 @@ def test_a_stray_worker_wins_only_when_ours_stays_away(engine, make_relay, own_r
     wait_until(lambda: (standing(stray), standing(application)) == ("current", "retired"))
 
 
+@pytest.mark.extended
 def test_a_process_has_a_heartbeat_when_it_takes_over(engine, make_relay, database, own_redis):
     make_relay(engine, [ORDERS]).stop()
     by_hand = make_relay(engine, [ORDERS], redis_url=own_redis.url, start=False)
@@ -240,6 +248,7 @@ def test_a_process_has_a_heartbeat_when_it_takes_over(engine, make_relay, databa
     assert (seen, InstanceStore(database).all()) == ([True], [])
 
 
+@pytest.mark.extended
 def test_a_relay_that_only_calls_run_once_outlasts_a_killed_stray(engine, make_relay, own_redis, long_uptime):
     make_relay(engine, [ORDERS]).stop()
     by_hand = make_relay(engine, [ORDERS], redis_url=own_redis.url, start=False)
@@ -259,6 +268,7 @@ def test_a_relay_that_only_calls_run_once_outlasts_a_killed_stray(engine, make_r
     assert standing(by_hand) == "current"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sign", ["failed heartbeat", "young server", None])
 def test_nobody_is_silent_while_the_database_is_away(sign, engine, make_relay, own_redis, monkeypatch):
     production = make_relay(engine, [ORDERS], start=False)
@@ -276,6 +286,7 @@ def test_nobody_is_silent_while_the_database_is_away(sign, engine, make_relay, o
     assert standing(stray) == ("next" if sign else "current")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("same_address", [False, True])
 def test_status_says_that_it_looks_at_another_redis(same_address, engine, make_relay, own_redis, monkeypatch):
     if same_address:
@@ -288,6 +299,7 @@ def test_status_says_that_it_looks_at_another_redis(same_address, engine, make_r
     assert production.settings.redis_url in laptop.diagnose()[0].problem
 
 
+@pytest.mark.extended
 def test_tools_refuse_a_redis_that_is_not_the_current_one(engine, make_relay, redis_client, own_redis):
     def assert_refused(url, reason):
         tool = make_relay(engine, [ORDERS], redis_url=url, start=False)
@@ -307,6 +319,7 @@ def test_tools_refuse_a_redis_that_is_not_the_current_one(engine, make_relay, re
     assert_refused(old.settings.redis_url, "moved away")
 
 
+@pytest.mark.extended
 def test_two_addresses_of_one_redis_are_no_move(engine, make_relay, redis_client, proxied_url):
     make_relay(engine, [ORDERS], worker=False)
     proxied = make_relay(engine, [ORDERS], redis_url=proxied_url, worker=False)
