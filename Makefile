@@ -87,7 +87,7 @@ quick: lint ## Lint, and run the tests that matter most, in about a minute; PYTE
 test: $(PY) ## Run the main tests of each feature on MariaDB and Redis, and play the game; DISTURB=seed imitates a bad machine
 	@$(MAKE) --no-print-directory --jobs 2 $(TEST_READY) basic-servers
 	@loadtest/harness/prepare.sh basic
-	$(PY) $(PYTEST) --tier core $(PYTEST_OPTIONS)
+	$(PY) $(PYTEST) --tier=core $(PYTEST_OPTIONS)
 
 .PHONY: test-all
 test-all: test ## Run make test, and then make test-rest
@@ -100,15 +100,15 @@ test-rest: $(PY) ## Run make check, and all tests that make test leaves out; PYT
 	@loadtest/harness/prepare.sh
 	@mkdir -p build
 	@$(CHECK_WHEN_IDLE) >build/check.log 2>&1 & checks=$$!; failed=0; \
-		$(PY) $(PYTEST) --tier extended $(PYTEST_OPTIONS) || failed=$$?; \
-		$(PY) $(PYTEST) $(FILE_TIERS:%=--tier %) $(PYTEST_OPTIONS) || failed=$$?; \
+		$(PY) $(PYTEST) --tier=extended $(PYTEST_OPTIONS) || failed=$$?; \
+		$(PY) $(PYTEST) $(FILE_TIERS:%=--tier=%) $(PYTEST_OPTIONS) || failed=$$?; \
 		wait $$checks || { cat build/check.log; failed=1; }; \
 		exit $$failed
 
 .PHONY: test-tier
 test-tier: $(DEV_READY) ## Run one tier of make test-rest: TIER=extended, browsers, docs, integration, load or upgrades
 	@loadtest/harness/prepare.sh
-	$(PY) $(PYTEST) --tier '$(TIER)' $(PYTEST_OPTIONS)
+	$(PY) $(PYTEST) --tier='$(TIER)' $(PYTEST_OPTIONS)
 
 .PHONY: basic-servers servers
 basic-servers servers:
