@@ -7,7 +7,7 @@ from datetime import datetime
 import pytest
 from sqlalchemy import update
 
-from tests.operations.test_diagnosis import findings, instance, overview
+from tests.operations.test_diagnosis import findings, instance, lag, overview
 from tests.support.cli import run_cli
 from tests.support.consumers import KEY, ORDERS, add_numbers, order, record, wait_until_reading, write
 from tests.support.databases import ON_ONE_DATABASE, TABLES
@@ -160,3 +160,12 @@ def test_a_running_consumer_has_a_minute_for_its_replays(age, names):
     waiting = overview(backlog={"consumer_replays": {"billing": 3}}, replay_ages={"billing": age})
     running = instance(declared={"consumers": {"billing": {}}})
     assert [each.name for each in findings(overview=waiting, instances=(running,))] == names
+
+
+@pytest.mark.parametrize("slow", ["billing", "mail"])
+def test_a_slow_handler_comes_before_the_lag_that_it_causes(slow):
+    process = instance(slow={slow: {"count": 4, "seconds": 120.0}}, declared={"consumers": {"billing": "skip"}})
+    cause, behind = findings(instances=[process], redis=lag(120))
+    assert (cause.name, behind.name, behind.level) == (f"slow-handler:{slow}", "lag:billing", "warning")
+    assert ("slow handler" in behind.advice) == (slow == "billing")
+    assert ("more processes" in behind.advice) == (slow == "mail")

@@ -96,6 +96,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_asked_waits(sample),
         *_interruptions(sample),
         *_stopped_consumers(sample),
+        *_slow_handlers(sample, settings),
         *_consumers(sample, settings),
         *_replays(sample, settings),
         *_held_by_replays(sample),
@@ -756,6 +757,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             )  # fmt: skip
     yield from _held_channels(sample, settings)
     yield from _full_consumers(sample, settings)
+    slow = {name for each in sample.instances if not is_silent(each, settings) for name in each.heartbeat.slow}
     interrupted = _interrupted_again(sample)
     shards = sample.redis.streams if sample.redis is not None else ()
     groups = [group for shard in shards for group in shard.groups]
@@ -771,6 +773,8 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 advice = "Wait for its replay first: it holds up the live events of some channels."
             if name in interrupted or name in _waiting(sample, Wait.ASKED):
                 advice = "Look at its retries first: some of them hold up their channels."
+            if name in slow:
+                advice = "Look at its slow handler first: a call has not returned, and later events wait for it."
             yield Finding(
                 f"lag:{name}", "warning",
                 f"The consumer {name} is {format_duration(behind)} behind. Waiting entries: {format_count(waiting)}.",
@@ -916,6 +920,10 @@ def _suspicions(sample: Sample, settings: Settings) -> Iterator[Finding]:
     by_name = {suspicion.name: suspicion for each in running for suspicion in each.heartbeat.suspicions}
     for name, suspicion in sorted(by_name.items()):
         yield Finding(name, "warning", suspicion.problem, suspicion.advice)
+
+
+def _slow_handlers(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    running = [each for each in sample.instances if not is_silent(each, settings)]
     for slow in slow_handlers(running):
         yield Finding(slow.name, "warning", slow.problem, slow.advice, link="#consumers")
 
