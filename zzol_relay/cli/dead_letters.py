@@ -169,7 +169,7 @@ def show(
         print_pairs([(name, _text(value)) for name, value in fields.items()])
 
 
-@app.command("replay", help="Try dead letters again, with all their attempts.")
+@app.command("replay", help="Try dead letters again. Those of the outbox get all their attempts, a consumer's get one.")
 @app.command("discard", help="Give up dead letters for good. Asks for confirmation.")
 def move(
     context: typer.Context,

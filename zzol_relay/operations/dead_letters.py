@@ -113,7 +113,9 @@ class DeadLetters(FailedEvents[Letter, Id]):
         progress: Progress | None = None,
         tag: str | None = None,
     ) -> int:
-        """Try dead letters again, with all their attempts. Returns how many were replayed.
+        """Try dead letters again. Returns how many were replayed.
+
+        A dead letter of the outbox gets all its attempts again. A consumer's gets one attempt.
 
         ``which`` is a list of ids, or a filter that selects up to ``limit`` dead letters. They move in batches of 500,
         each a transaction with its entry in ``relay_audit``. The entry names the ``actor`` (by default the user of this
