@@ -70,3 +70,15 @@ def test_a_group_names_its_consumers_and_their_code(producer, engine):
         (group,) = letters.groups()
         assert group.consumers == ("mail", "billing")
         assert group.locations == ("mail.py:7 in handle", "billing.py:7 in handle")
+
+
+@pytest.mark.usefixtures("relay_tables")
+@pytest.mark.parametrize(("error", "shown"), [("room {} is over", "room # is over"), ("room:{} is over", "# is over")])
+def test_a_masked_key_is_ignored_too(producer, engine, error, shown):
+    masked = error.format("<data>")
+    add_errors(engine, [("xy", error.format("xy")), ("data", masked), ("ABCD", masked)])
+    letters = producer.consumer_dead_letters
+    (group,) = letters.groups()
+    assert (group.error, group.count, group.id >= 2**32) == (shown, 3, True)
+    assert letters.count(DeadLetterFilter(group=group.id)) == 3
+    assert letters.count(DeadLetterFilter(group=zlib.crc32(masked.encode()))) == 2

@@ -23,7 +23,7 @@ _SHORTEST_VALUE = 3
 """Shorter values stay in a message. They would also match its own words and numbers."""
 _START = 16
 """A message may quote only the start of a long value. So many characters are enough to recognise it."""
-_HIDDEN = "<data>"
+HIDDEN = "<data>"
 _QUOTED_BY_DATABASE = re.compile(
     r"(Duplicate entry |[Ii]ncorrect \w+ value: |syntax to use near )\\?'(?:.*'(?= for key | for column | at line )|.*)"
 )
@@ -62,7 +62,7 @@ def report_error(error: BaseException, data: object = None, package: str = "") -
 
 def message_of(error: BaseException, *data: object) -> str:
     """The first line of the error's message, without the ``data`` of these events and what the database quotes."""
-    message = _QUOTED_BY_DATABASE.sub(rf"\1'{_HIDDEN}'", _first_line(error))
+    message = _QUOTED_BY_DATABASE.sub(rf"\1'{HIDDEN}'", _first_line(error))
     for of_one_event in data:
         message = without_data(of_one_event, message)
     return message
@@ -88,16 +88,16 @@ def without_data(data: object, message: str) -> str:
     """Replace the strings and numbers of an event's ``data`` in a message by ``<data>``."""
     if data and isinstance(data, dict | list):
         with suppress(RecursionError):
-            message = message.replace(repr(data), _HIDDEN).replace(json.dumps(data), _HIDDEN)
+            message = message.replace(repr(data), HIDDEN).replace(json.dumps(data), HIDDEN)
     quoted = {value for value in _values(data) if len(value) >= _SHORTEST_VALUE and value[:_START] in message}
     for value in sorted(quoted, key=len, reverse=True):
         if len(value) < _START:
-            message = re.sub(rf"(?<![a-zA-Z0-9]){re.escape(value)}(?![a-zA-Z0-9])", _HIDDEN, message)
+            message = re.sub(rf"(?<![a-zA-Z0-9]){re.escape(value)}(?![a-zA-Z0-9])", HIDDEN, message)
         else:
-            message = message.replace(value, _HIDDEN)
+            message = message.replace(value, HIDDEN)
     for value in quoted:
         if len(value) >= _START and value[:_START] in message:
-            message = message.partition(value[:_START])[0] + _HIDDEN
+            message = message.partition(value[:_START])[0] + HIDDEN
     return message
 
 

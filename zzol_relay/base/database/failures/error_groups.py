@@ -1,8 +1,9 @@
 """Groups failed events by their error.
 
 Each row has two fingerprints. ``error_group`` ignores numbers and UUIDs. ``keyless_error_group`` also ignores the
-event's channel and key. They have separate ranges of ids, so an id always selects by the same rule. The line of code is
-not part of either: it moves with each deployment, and the cleanup may delete it before the dead letter.
+event's channel and key, and masked values, because a key that is also in the payload is masked. They have separate
+ranges of ids, so an id always selects by the same rule. The line of code is not part of either: it moves with each
+deployment, and the cleanup may delete it before the dead letter.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from sqlalchemy import ColumnElement, Connection, Row, Select, Table, case, func
 
 from zzol_relay.base.database.dialect import VARYING, error_group
 from zzol_relay.base.pickling import unpickle_with_defaults
+from zzol_relay.base.reporting.error_report import HIDDEN
 
 FIRST_KEYLESS_ID = 2**32
 _MARKER = "\x1f"
@@ -72,14 +74,22 @@ def _mentions_key(table: Table) -> ColumnElement[bool]:
     return func.instr(table.c.last_error, _key(table)) > 0
 
 
+def _masked_channel(table: Table) -> Any:
+    """The channel with a masked key, as in ``room:<data>``, if the error has it. Otherwise only the mask."""
+    masked = func.substr(table.c.channel, 1, func.instr(table.c.channel, ":")).concat(HIDDEN)
+    return case((func.instr(table.c.last_error, masked) > 0, masked), else_=HIDDEN)
+
+
 def _replace_key(table: Table, replacement: str) -> Any:
-    """The error with the channel and the key replaced where they are whole words: "ann" stays in "cannot"."""
+    """Replace masked values, and the channel and the key where they are whole words: "ann" stays in "cannot"."""
+    error = func.replace(table.c.last_error, _masked_channel(table), replacement)
+    error = func.replace(error, HIDDEN, replacement)
     # With a marker, the pattern is constant. The server compiles it once, and no key needs escaping.
-    marked = func.replace(table.c.last_error, table.c.channel, _MARKER)
+    marked = func.replace(error, table.c.channel, _MARKER)
     marked = func.replace(marked, _key(table), _MARKER)
     replaced = func.regexp_replace(marked, _MARKER_AS_WORD, replacement)
     restored = func.replace(replaced, _MARKER, _key(table))
-    return case((_mentions_key(table), restored), else_=table.c.last_error)
+    return case((_mentions_key(table), restored), else_=error)
 
 
 def read_groups(
@@ -105,6 +115,7 @@ def _select_buckets(table: Table, rows: Select[Any], first_at: Any, last_at: Any
     )
     checksum = func.crc32(func.coalesce(c.last_error, ""))
     texts = texts.group_by(checksum, case((_mentions_key(table), func.crc32(c.channel)), else_=0))
+    texts = texts.group_by(func.crc32(_masked_channel(table)))
     if "consumer" in c:
         texts = texts.group_by(func.crc32(c.consumer), func.crc32(c.event_type))
     same = texts.subquery()
