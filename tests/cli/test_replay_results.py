@@ -51,6 +51,7 @@ def test_the_wait_for_a_stopped_consumer_ends(run, sqlite_engine):
     answer = run("dead-letters replay 1 --wait 0.1")
     assert (answer.code, answer.out) == (1, "replayed 1\nsucceeded 0\nfailed again 0\nstill waiting 1\n")
     assert "stopped waiting" in answer.err
+    assert answer.err.count("no process runs the consumer billing") == 1
 
 
 def test_find_knows_the_entry_id_of_a_dead_letter(run, sqlite_engine):

@@ -13,6 +13,7 @@ from tests.support.databases import TABLES
 from tests.support.outbox import add_consumer_dead_letter, execute, make_dead, record
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RetryLater
+from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.operations.job_results import JobTracker
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -137,3 +138,18 @@ def test_a_history_says_if_it_has_not_searched_enough_of_the_audit(producer, eng
     with engine.begin() as connection:
         connection.execute(update(TABLES.audit).values(at=history.record.created_at - timedelta(hours=1)))
     assert producer.events.history(event.event_id, audited=2).audit_complete
+
+
+def test_a_queued_replay_names_its_stopped_consumers(engine, database, admin):
+    for number, consumer in enumerate(("billing", "mail", "ranking"), 1):
+        add_consumer_dead_letter(engine, number, consumer=consumer, channel="room:ABCD")
+    heartbeat = {"interval": 600, "declared": {"consumers": {"mail": "skip"}}}
+    InstanceStore(database).beat(bytes(16), "box", "1", "worker", "closed", heartbeat)
+    place = admin.post("/consumer-dead-letters/act", {"do": "replay-matching", "expected": "3"}).place
+    wait_until(lambda: 'data-state="done"' in admin.get(place).text)
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DONE' WHERE consumer = 'ranking'")
+    page = admin.get(place).text
+    assert "of 3 queued" in page
+    assert re.findall(r"No process runs the consumer (\w+)", page) == ["billing"]
+    assert ">mail</td>" in page
+    assert page.count(">room:ABCD</td>") == 3

@@ -39,6 +39,8 @@ class ReplayWaiter:
         self.tag = new_tag(above)
         self._tracker = JobTracker(database, self.tag, above=above)
         self._timeout = timeout
+        self._heartbeat_interval = relay.settings.heartbeat_interval
+        self._reported_consumers: set[str] = set()
 
     def report(self, moved: int) -> None:
         """Wait, and print the totals. Exits with 1 if events have failed again or still wait."""
@@ -56,6 +58,7 @@ class ReplayWaiter:
                 f" The dashboard lists them at /jobs/{self.tag}?only=failed"
             )
         if waiting:
+            self._report_stopped_consumers()
             print_note(
                 f"stopped waiting after {self._timeout:g} s. The remaining events stay queued."
                 " Run 'zzol-relay status' to see whether their consumer or worker is running."
@@ -65,6 +68,12 @@ class ReplayWaiter:
         if failed or waiting or missing:
             raise typer.Exit(Exit.FAILED)
 
+    def _report_stopped_consumers(self) -> None:
+        for name in self._tracker.stopped_consumers(self._heartbeat_interval):
+            if name not in self._reported_consumers:
+                self._reported_consumers.add(name)
+                print_note(f"no process runs the consumer {name}. Its events wait until you start one.")
+
     def _wait(self, moved: int) -> JobResult:
         deadline = time.monotonic() + self._timeout
         with progress("finished", moved) as tell:
@@ -72,6 +81,7 @@ class ReplayWaiter:
                 result = self._tracker.refresh()
                 if result.is_finished:
                     break
+                self._report_stopped_consumers()
                 tell(result.counts.total() - result.counts[Outcome.WAITING])
                 time.sleep(min(remaining, _POLL_INTERVAL_SECONDS))
         return self._tracker.refresh(everything=True)

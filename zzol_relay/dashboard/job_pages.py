@@ -63,6 +63,7 @@ class JobPages:
         # Another process may still add batches.
         may_change = job is None or not result.is_finished or result.oldest_count_at is not None
         is_idle = result.is_complete and time.time() - result.changed_at >= _IDLE_TIMEOUT_SECONDS
+        stopped = await self._site.ask(tracker.stopped_consumers, self._site.settings.heartbeat_interval)
         # Read last, so that the menu of the final update includes all that have failed again.
         await self._site.read_header(request)
         return self._site.render(
@@ -71,7 +72,7 @@ class JobPages:
             actor=job.actor if job else result.actor,
             moved=moved, unchecked=max(0, moved - (result.counts.total() if is_replay else result.moved)),
             result=result, is_replay=is_replay, only=only, total=total, page=number, pages=pages,
-            polls=is_running or (may_change and not is_idle), may_change=may_change,
+            polls=is_running or (may_change and not is_idle), may_change=may_change, stopped_consumers=stopped,
         )  # fmt: skip
 
     async def stop(self, request: Request, viewer: Viewer, form: Form) -> Response:

@@ -15,7 +15,8 @@ from typing import Any
 
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, read_outcomes
+from zzol_relay.base.deployment.sql.instances import InstanceStore
+from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, read_consumers, read_outcomes
 
 _BATCHES_PER_REFRESH = 10
 _AUDIT_SCAN_LIMIT = 1000
@@ -60,6 +61,7 @@ class _Batch:
     selected: int = 0
     counts: Counter[Outcome] = dataclasses.field(default_factory=Counter)
     cached_ids: dict[Outcome, list[int | str]] = dataclasses.field(default_factory=dict)
+    waits_for: set[str] = dataclasses.field(default_factory=set)
     counted_at: float = 0.0
 
     @property
@@ -117,6 +119,15 @@ class JobTracker:
             offset = max(0, offset - size)
         return found
 
+    def stopped_consumers(self, heartbeat_interval: float) -> list[str]:
+        """The consumers that events of this job wait for, and that no process runs."""
+        with self._lock:
+            needed = {name for batch in self._batches if batch.counts[Outcome.WAITING] for name in batch.waits_for}
+        if not needed:
+            return []
+        running = [each for each in InstanceStore(self._db).all() if not each.is_silent(heartbeat_interval)]
+        return sorted(needed - {name for each in running for name in each.declares("consumers")})
+
     def _read_ids(self, audit_id: int, outcome: Outcome | None) -> list[Any]:
         entry = self._audit.get(audit_id)
         if entry is None:
@@ -149,6 +160,8 @@ class JobTracker:
                 outcomes = read_outcomes(self._db, entry)
                 counts = Counter({outcome: len(ids) for outcome, ids in outcomes.items()})
                 counts[Outcome.DELETED] += max(0, entry.affected - counts.total())
+                if counts != batch.counts:
+                    batch.waits_for = read_consumers(self._db, entry, outcomes.get(Outcome.WAITING, []))
                 batch.cached_ids = {outcome: ids for outcome, ids in outcomes.items() if len(ids) <= _MAX_CACHED_IDS}
         batch.counted_at = time.time()
         if counts != batch.counts:

@@ -44,6 +44,15 @@ def read_outcomes(database: Database, entry: AuditEntry) -> dict[Outcome, list[i
     return {Outcome(result): found for result, found in ids.items()}
 
 
+def read_consumers(database: Database, entry: AuditEntry, ids: list[int | str]) -> set[str]:
+    """The consumers of these rows of the batch. Events of the outbox have none."""
+    if entry.action == "replay" or not ids:
+        return set()
+    table = database.tables.inbox_dead_letter if entry.action == "consumer-replay" else database.tables.failure
+    rows = database.read("dead_letters", select(table.c.consumer).where(table.c.id.in_(ids)).distinct())
+    return {row.consumer for row in rows if row.consumer}
+
+
 def _select_outcomes(tables: Tables, entry: AuditEntry) -> Select[Any]:
     rows: Select[Any]
     if entry.action == "replay":
