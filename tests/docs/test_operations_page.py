@@ -140,7 +140,7 @@ def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, ma
 def test_the_output_on_the_pages_has_the_columns_of_the_commands(sqlite_engine, make_relay, cli_env):
     record(make_relay(sqlite_engine, STREAMS, start=False, mode="polling"), sqlite_engine, "ABCD")
     pages = Page("cli.md").text + Page("operations.md").text
-    shown = re.findall(r"```console\n\$ zzol-relay ([^\n]+)\n.*?^(┃[^\n]+)", pages, re.S | re.M)
+    shown = re.findall(r"```console\n\$ zzol-relay ([^\n]+)\n[^`]*?^(┃[^\n]+)", pages, re.S | re.M)
     assert len(shown) == 4
     for command, header in shown:
         drawn = run_cli(*command.split(), FORCE_COLOR="1", TTY_COMPATIBLE="1", COLUMNS="400", **cli_env).out
