@@ -3,7 +3,7 @@
 ``zzol_relay/compat/README.md`` explains them.
 You need not read this file to understand the others. It imports nothing of ``compat``.
 
-``add_arguments`` and ``add_factory`` wrap a function of today. So a comment above its
+``add_arguments`` and ``add_factory`` wrap a current function. So a comment above its
 definition names the adapter, and ``tests/compat/test_marks.py`` checks that. The other calls only add old names.
 The hub is loaded on its first use, so its classes are adapted ``when_defined``.
 """
@@ -36,7 +36,7 @@ _CALLBACKS = "Use the callbacks of relay.hub()."
 
 
 def attach() -> None:
-    """``import zzol_relay`` calls this once."""
+    """Install the adapters. ``import zzol_relay`` calls this once."""
     _events()
     _subscriptions()
     _hub()
@@ -166,7 +166,7 @@ def _snapshot(snapshot: type) -> None:
 
 
 def _is_old_snapshot(self: object, data: object = None, id: object = None, *others: object, **_: object) -> bool:
-    """Today an empty id is an error."""
+    """Whether the arguments have the old form. In the current form, an empty id is an error."""
     return id == "" and isinstance(data, list | tuple) and all(isinstance(each, bytes) for each in data)
 
 

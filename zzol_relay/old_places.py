@@ -43,7 +43,7 @@ _TODAY = {
 
 
 def attach() -> None:
-    """``import zzol_relay`` calls this once."""
+    """Register the old module paths. ``import zzol_relay`` calls this once."""
     for old_place, today in _TODAY.items():
         module = importlib.import_module(f"zzol_relay.{today}")
         _offer(f"zzol_relay.{old_place}", module)
@@ -53,7 +53,7 @@ def attach() -> None:
 
 
 def _offer(name: str, module: ModuleType) -> None:
-    """Let every form of ``import`` find the module under this name. Packages that are gone are made empty."""
+    """Let every form of ``import`` find the module under this name. Packages that are gone become empty stubs."""
     package, _, last_part = name.rpartition(".")
     if package not in sys.modules:
         _offer(package, ModuleType(package))

@@ -112,7 +112,7 @@ def problems(
 
 
 def find_faults(engine: Engine | AsyncEngine | str, streams: Iterable[Stream], settings: Settings) -> list[Fault]:
-    """As ``problems``, for ``zzol-relay serve``, which starts in spite of some."""
+    """Like ``problems``, but returns ``Fault`` objects, because ``zzol-relay serve`` tolerates some of them."""
     streams = _following(engine, settings, streams, LayoutStore.resharded)
     with _procedures(engine, settings) as procedures:
         known = procedures.streams()
@@ -167,7 +167,7 @@ def _following(
 
 
 def _faults(procedures: Procedures, known: str, streams: list[Stream]) -> list[Fault] | None:
-    """Only durable streams have positions, so the others do not depend on that procedure."""
+    """Test the procedures. Only durable streams have positions, so the others do not depend on that procedure."""
     faults = procedures.faults(known)
     if not faults and any(each.durable for each in streams):
         # A backend need not ask for positions, so that grant may be left out on purpose. ``weaknesses`` names it.

@@ -1,4 +1,4 @@
-"""OpenTelemetry traces that go on in consumers. Needs the extra ``otel``, and the setting ``tracing``.
+"""OpenTelemetry traces that continue in consumers. Needs the extra ``otel``, and the setting ``tracing``.
 
 Events that you record or publish carry the current span (W3C ``traceparent``). A consumer's handler runs in a span that
 continues that trace. Continue it yourself where you read events in another way::

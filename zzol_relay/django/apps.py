@@ -33,7 +33,10 @@ class RelayConfig(AppConfig):
 
 
 def _start_relays(**signal: Any) -> None:
-    """A web process polls too, so it starts before it has an event of its own, and outside any transaction."""
+    """Start the relays on a request.
+
+    A web process polls too, so it starts before it has an event of its own, and outside any transaction.
+    """
     for alias, config in configs().items():
         if config.autostart:
             running_relay(alias)

@@ -212,7 +212,7 @@ class HubApplication:
         await run_to_its_end("stop", reset_relays)
 
     async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
-        """The application takes part if it can. Django's own cannot."""
+        """Handle the ASGI lifespan, and forward it if the application supports it. Django's own does not."""
         begun = False
 
         async def receiving() -> Message:
@@ -238,11 +238,14 @@ class HubApplication:
 
 
 def _http_paths(websocket_path: str) -> frozenset[str]:
-    """Below the WebSocket's path, because a proxy may send only that to the ASGI server."""
+    """The paths of the HTTP transports.
+
+    They are below the WebSocket's path, because a proxy may send only that to the ASGI server.
+    """
     prefix = f"/{websocket_path}".removesuffix("/connection/websocket")
     return frozenset((prefix + path).strip("/") for path in PATHS)
 
 
 def _paths(scope: Message) -> tuple[str, str]:
-    """Servers differ in whether the path begins with the ``root_path``."""
+    """The request path with and without its root. Servers differ in whether the path begins with the ``root_path``."""
     return scope["path"], scope["path"].removeprefix(scope.get("root_path", ""))

@@ -1,4 +1,4 @@
-"""System checks. Every command checks the setting. Only ``manage.py check`` asks the database and Redis."""
+"""System checks. Every command checks the setting. Only ``manage.py check`` contacts the database and Redis."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ def _check_routers(alias: str) -> list[checks.CheckMessage]:
 
 
 def _messages(alias: str, report: Sequence[Check]) -> list[checks.CheckMessage]:
-    """Lines that were not checked get one note for each cause. Notes do not fail ``check --fail-level WARNING``."""
+    """Convert a report to Django's messages.
+
+    Skipped checks get one info message per cause, which does not fail ``check --fail-level WARNING``.
+    """
     messages = []
     by_cause: dict[tuple[str, str], list[str]] = {}
     for line in report:
@@ -122,7 +125,7 @@ def _message(alias: str, line: Check) -> checks.CheckMessage:
 
 
 def _in_django_words(advice: str, alias: str) -> str:
-    """The checks advise the settings and commands of ``zzol-relay``. A Django project has others."""
+    """Replace the settings and commands of ``zzol-relay`` in the advice with their Django equivalents."""
     replacements = {
         r"zzol-relay migrate": f"manage.py migrate --database {alias}",
         r"zzol-relay worker": f"manage.py zzol_worker --database {alias}",

@@ -44,7 +44,7 @@ def in_tests() -> bool:
 
 
 def note_databases() -> None:
-    """Remember their names, before Django can put a test database in the place of one."""
+    """Store the database names, before Django replaces them with those of test databases."""
     _real_names.update({alias: each["NAME"] for alias, each in connections.settings.items()})
 
 
@@ -156,13 +156,16 @@ def _refuse_sharing(config: Config, others: Iterable[Config]) -> None:
 
 
 def _is_replaced(alias: str) -> bool:
-    """``manage.py testserver`` changes to a test database, but does not set up the environment of tests."""
+    """Whether the alias points to a test database.
+
+    ``manage.py testserver`` changes to a test database, but does not set up the environment of tests.
+    """
     values = connections.settings[alias]
     real = _real_names.get(alias, values["NAME"])
     return values["NAME"] != real and values["NAME"] in (values["TEST"]["NAME"], f"{TEST_DATABASE_PREFIX}{real}")
 
 
 def _for_tests(config: Config) -> Config:
-    """Tests must reach neither the real tables in another schema nor the real streams."""
+    """Isolate the configuration. Tests must reach neither the real tables in another schema nor the real streams."""
     settings = msgspec.structs.replace(config.settings, schema=None, key_prefix=f"test-{uuid.uuid4().hex[:12]}")
     return dataclasses.replace(config, settings=settings)

@@ -51,7 +51,7 @@ def consumer(
         def count_win(event):
             Player.objects.filter(name=event.data["winner"]).update(wins=F("wins") + 1)
 
-    What the handler changes in the database ``using`` is committed together with the note that the event is done. By
+    What the handler changes in the database ``using`` is committed together with the record that the event is done. By
     default, that is the database whose outbox has the stream. ``Relay.consumer`` explains the other arguments.
     A ``timeout`` is refused, because Python cannot interrupt the handler's thread.
     """
@@ -103,7 +103,7 @@ def consumer(
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _WithoutSession:
-    """``Consumer.package`` looks at ``func``, as with a partial."""
+    """Adapts a handler that takes no session. ``Consumer.package`` reads ``func``, as with a partial."""
 
     func: Callable[[InboundEvent], Any]
 

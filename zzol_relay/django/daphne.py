@@ -1,4 +1,6 @@
-"""Daphne's ``send`` never waits, so a response that does not end would fill the memory if its client does not read.
+"""Adds backpressure to Daphne.
+
+Daphne's ``send`` never waits, so a response that does not end would fill the memory if its client does not read.
 
 The one private detail that this file relies on: ``send`` is a ``functools.partial`` whose first argument is Twisted's
 request. If that changes, responses still work. ``tests/django/test_http_transports.py`` covers it.

@@ -114,7 +114,7 @@ class _Served:
             "query_string": _bytes(request.META.get("QUERY_STRING", "")),
             "headers": [(_bytes(key.lower()), _bytes(value)) for key, value in request.headers.items()],
             _VIEWER: Viewer(name, role),
-            # An open answer would hold a worker of a WSGI server. And so Django checks the login for each update.
+            # Streaming would hold a WSGI worker. Without it, Django also checks the login for each update.
             NO_STREAMING: True,
         }
         body = request.body if request.content_type == _FORM else b""
@@ -164,7 +164,10 @@ def _loop() -> asyncio.AbstractEventLoop:
 
 
 def _has_greenlets_for_threads() -> bool:
-    """Django would then take all requests for async code because of our loop, and refuse their queries."""
+    """Whether gevent or eventlet has patched threading.
+
+    Django would then take all requests for async code because of our loop, and refuse their queries.
+    """
     return threading.get_ident.__module__.startswith(("gevent", "eventlet"))
 
 

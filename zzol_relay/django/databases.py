@@ -89,7 +89,7 @@ def borrowed(wrapper: Any) -> Connection:
 
 
 def django_error(wrapper: BaseDatabaseWrapper, error: DBAPIError) -> Exception:
-    """The error that Django would have raised for this statement. Django notes that the connection may be broken."""
+    """The error that Django would have raised for this statement. Django records that the connection may be broken."""
     assert error.orig is not None
     try:
         with wrapper.wrap_database_errors:

@@ -100,7 +100,7 @@ def cancel(event_id: uuid.UUID | str | None, *, using: str | None = None) -> boo
 
 
 def position(channel: str, *, using: str | None = None) -> Position:
-    """Where a channel of a durable stream stands. Call it first in the atomic block that reads the channel's state."""
+    """Return a durable channel's position. Call it first in the atomic block that reads the channel's state."""
     stream = str(channel).partition(":")[0]
     alias = alias_of(using, stream)
     with statements(alias) as wrapper:
@@ -172,7 +172,10 @@ def _event(channel: str | Event, type: str, data: Any, latest: str | None = None
 
 
 def _plain_data_of(event: Event) -> Any:
-    """A row or a subclass loses its undeclared keys here, because the relay will see only a dict."""
+    """The event's data as plain JSON values.
+
+    A row or a subclass loses its undeclared keys here, because the relay will see only a dict.
+    """
     data = plain(event.data)
     if event.stream not in event_types.events or data == event.data:
         return data

@@ -90,7 +90,10 @@ def _call_and_log(callback: Callable[[], object]) -> None:
 
 @contextmanager
 def _leaving_no_block_open(wrapper: Any) -> Iterator[None]:
-    """Django would end such a block in place of ours, and so never commit on this thread again."""
+    """Roll back ``atomic()`` blocks that the handler leaves open.
+
+    Django would end such a block in place of ours, and so never commit on this thread again.
+    """
     depth = len(wrapper.atomic_blocks)
     try:
         yield
@@ -112,14 +115,14 @@ class _Scope:
         self.call_handler = handler
 
     def flush(self) -> None:
-        """Django keeps nothing back."""
+        """Do nothing, because Django buffers no writes."""
 
     def prepare_for_next(self) -> bool:
         # Callbacks run before the next handler, and no handler asks for a row while a channel is locked.
         return not self._wrapper.run_on_commit and not waits_for_commit(self._wrapper)
 
     def may_commit_after_failure(self) -> bool:
-        """Django drops the callbacks of a savepoint that it rolls back."""
+        """Always true. Django drops the callbacks of a savepoint that it rolls back."""
         return True
 
     def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
@@ -137,7 +140,7 @@ class _Scope:
             error = raised
         if not wrapper.needs_rollback:
             return Ending(error, committed=False)
-        # Django could not go back to the savepoint: the transaction has ended, or the connection.
+        # Django could not roll back to the savepoint: the transaction has ended, or the connection.
         if wrapper.closed_in_transaction:
             raise RolledBackError(_ROLLED_BACK) from error
         if not returned:

@@ -91,14 +91,17 @@ def _is_trusted(origin: str) -> bool:
 
 
 def _own_code(code: int) -> int:
-    """Daphne refuses the standard's own close codes. Only a message that is too big proves that the client is wrong."""
+    """Map a close code to the application range.
+
+    Daphne refuses the standard's own close codes. Only a message that is too big proves that the client is wrong.
+    """
     if code >= _OWN_CODES:
         return code
     return CloseCode.BAD_REQUEST.value if code == _TOO_BIG else CloseCode.SERVER_ERROR.value
 
 
 class Socket:
-    """For ``Hub.asgi``. It makes up for servers from before version 2.3 of the ASGI specification, such as Daphne."""
+    """The socket for ``Hub.asgi``, with workarounds for servers older than ASGI 2.3, such as Daphne."""
 
     def __init__(self, scope: Message, receive: Receive, send: Send) -> None:
         self.scope = scope
@@ -118,7 +121,7 @@ class Socket:
             self._is_open = False
             code = _own_code(message["code"])
             if self.client is not None and any(code in codes for codes in _STAY_AWAY):
-                # These servers drop the reason, and without one centrifuge-js always comes back.
+                # These servers drop the reason, and without one centrifuge-js always reconnects.
                 codec = self.client.codec
                 push = codec.encode({"push": {"disconnect": {"code": code, "reason": message["reason"]}}})
                 content = {"bytes": push} if codec.binary else {"text": push.decode()}
@@ -127,7 +130,7 @@ class Socket:
         await self._send(message)
 
     async def finish(self) -> None:
-        """Daphne leaves a connection open when the application returns."""
+        """Close the socket if it is still open. Daphne leaves a connection open when the application returns."""
         if self._is_open and self._is_old:
             code = self.client and self.client.closed_with
             # Each server raises another error if the client has gone.

@@ -37,7 +37,7 @@ _SHARE = 0.1
 
 
 class Users:
-    """What the clients of one hub share."""
+    """The thread pool and login options that the clients of one hub share."""
 
     def __init__(self, anonymous: bool, info: Callable[[Any], Any] | None) -> None:
         self.anonymous = anonymous
@@ -98,7 +98,7 @@ class Login:
         return await self.on_thread(self._load)
 
     async def on_thread(self, work: Callable[[], T]) -> T:
-        """Each client has one call among the threads at most, so none can crowd out the others."""
+        """Run ``work`` in the thread pool, one call per client at a time, so that no client starves the others."""
         async with self._lock:
             return await self._users.on_thread(work)
 
@@ -129,7 +129,7 @@ def with_user(callback: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
 
 
 def at_one_moment(alias: str, read: Callable[[Any, Member], Any]) -> Callable[[Any, Member], Snapshot | None]:
-    """``read`` returns a state. The same transaction reads which events of the channel are in it."""
+    """Wrap ``read``, so that the state and the channel's sequence come from one consistent database snapshot."""
 
     def snapshot(user: Any, member: Member) -> Snapshot | None:
         wrapper, tables = connections[alias], process_of(get_relay(alias)).database.tables

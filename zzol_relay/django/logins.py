@@ -1,4 +1,4 @@
-"""Tells all hubs when a login has ended. No error here may break the logout or the ``save()`` that has caused it."""
+"""Notifies hubs when a login has ended. No error here may break the logout or the ``save()`` that has caused it."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _has_users(model: Any) -> bool:
 
 
 def _hubs_are_told() -> bool:
-    """Tests need no Redis."""
+    """Whether to notify the hubs. Tests skip that unless ``autostart`` is on, so that they need no Redis."""
     return not in_tests() or any(config.autostart for config in configs().values())
 
 
@@ -89,7 +89,7 @@ def _after_flush(session: Any, then: Callable[[], None]) -> None:
 
 
 def _reconnect_after_logout(session: Any, user: str) -> None:
-    """A session in a database is gone when that database commits. Any other is gone already."""
+    """Reconnect the user once the session is deleted: after the commit for a database session, otherwise now."""
     model = getattr(session, "model", None)
     if model is None:
         _reconnect([user])
@@ -119,7 +119,7 @@ def _deleted(instance: Any, using: str, **signal: Any) -> None:
 
 
 def _is_accepted(user: Any) -> bool:
-    """False also if we cannot tell: a user who may stay only connects again."""
+    """Whether the user may still log in. False if unsure, which only costs a valid user a reconnect."""
     is_active: Any = getattr(user, "is_active", True)
     # save() also takes "False", "0", and an expression such as ~F("is_active").
     if not is_active or isinstance(is_active, str) or hasattr(is_active, "resolve_expression"):
@@ -145,7 +145,7 @@ def _name(user: Any) -> str:
 
 
 def _reconnect(users: list[str]) -> None:
-    """All connections of the users close. Those with a session that is still valid come back, and lose nothing."""
+    """Close all connections of the users. Clients with a valid session reconnect, and lose nothing."""
     with _logging_failure():
         for alias in configs():
             with _logging_failure():
@@ -165,7 +165,10 @@ def _logging_failure() -> Iterator[None]:
 
 
 def _tell_hubs(alias: str, users: list[str]) -> None:
-    """It stops at the first error. Otherwise each of a thousand deleted users would wait for ``redis_timeout``."""
+    """Send a disconnect command per user, and stop at the first error.
+
+    Otherwise each of a thousand deleted users would wait for ``redis_timeout``.
+    """
     relay = get_relay(alias)
     if relay.circuit == "closed":
         hubs = HubDirectory(relay.settings, process_of(relay).redis)

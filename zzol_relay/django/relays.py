@@ -25,7 +25,10 @@ from zzol_relay.typed.declarations import EventTypes
 
 
 class _Made(NamedTuple):
-    """``name`` is the NAME of the database. Django changes it when tests begin, and in each process of tests."""
+    """A cached relay with the configuration that it was created from.
+
+    ``name`` is the NAME of the database. Django changes it when tests begin, and in each process of tests.
+    """
 
     relay: Relay
     config: Config
@@ -56,7 +59,7 @@ def new_relay(using: str | None = None, *, worker: bool | None = None) -> Relay:
 
 
 def running_relay(alias: str) -> Relay:
-    """Like ``get_relay``, and start it unless ``autostart`` is off. That waits briefly for servers that are away."""
+    """Like ``get_relay``, and start it unless ``autostart`` is off. That waits briefly for unavailable servers."""
     notice_fork()
     relay, config, *_ = _current(alias)
     if config.autostart and (process_of(relay).is_new or _lock(f"start {alias}").locked()) and _may_start(alias):
@@ -81,7 +84,10 @@ def reset_relays() -> None:
 
 
 def _forget_values_of_test(made: _Made) -> None:
-    """The relay stores them on its own connection, so the rollback of a ``TestCase`` leaves them for the next test."""
+    """Delete the settings that a test has stored.
+
+    The relay stores them on its own connection, so the rollback of a ``TestCase`` leaves them for the next test.
+    """
     database = process_of(made.relay).database
     agreement = database.agreement
     may_have_stored = bool(agreement.stored or agreement.to_store() or agreement.renewed_pending())
@@ -173,6 +179,6 @@ def _stop_at_exit() -> None:
 
 
 def _lock(purpose: str) -> Any:
-    """Each process has its own, because a lock that was inherited may be held."""
+    """A per-process lock, because a lock that was inherited may be held."""
     key = os.getpid(), purpose
     return _locks.get(key) or _locks.setdefault(key, threading.Lock())

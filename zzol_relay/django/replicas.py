@@ -20,7 +20,7 @@ _log = get_logger("zzol_relay.django")
 
 _NAMED_MODELS = 3
 _TRIES = 8
-"""A router may choose by chance, among the replicas and the primary."""
+"""A router may choose at random among the replicas and the primary."""
 
 _wants_primary: ContextVar[bool] = ContextVar("wants_primary", default=False)
 _examined: set[tuple[str, str]] = set()
@@ -121,7 +121,10 @@ def _replicas_of(model: Any, alias: str) -> set[str]:
 
 
 def warn_of_replica_reads(alias: str, reader: str) -> None:
-    """Call it in the transaction of the ``reader``. Only the first call for each reader asks the routers."""
+    """Warn if reads go to a replica.
+
+    Call it in the transaction of the ``reader``. Only the first call for each reader asks the routers.
+    """
     if (alias, reader) in _examined:
         return
     _examined.add((alias, reader))

@@ -1,4 +1,4 @@
-"""Finds the user of a session. "Nobody" is an answer only if the store of the sessions has answered."""
+"""Finds the user of a session. An outage of the session store raises, so that it is not mistaken for a logout."""
 
 from __future__ import annotations
 
@@ -45,10 +45,13 @@ def user_of(session_key: str | None) -> Any:
 
 
 class _Copy(dict[str, Any]):
-    """Django may give a session a new key while it checks it. A WebSocket could not tell the browser that key."""
+    """A detached copy of a session.
+
+    Django may give a session a new key while it checks it. A WebSocket could not tell the browser that key.
+    """
 
     def flush(self) -> None:
-        """Left to the next request."""
+        """Do nothing. The next HTTP request changes the real session."""
 
     cycle_key = flush
 
@@ -62,7 +65,7 @@ def _load(session_key: str) -> dict[str, Any]:
         return data
     # Other stores, such as the cache, swallow their errors and return an empty session.
     _require_answer(store, session_key)
-    # It may have come back just now.
+    # The store may have recovered since the first read.
     return dict(new_store(session_key).items())
 
 
@@ -88,7 +91,7 @@ def _require_readable_file(store: Any, session_key: str) -> None:
     try:
         Path(store.storage_path, store.file_prefix + session_key).read_bytes()
     except FileNotFoundError:
-        # The whole folder may be away.
+        # The whole folder may be unavailable.
         os.stat(store.storage_path)
     except OSError as error:
         if error.errno != errno.ENAMETOOLONG:
@@ -96,7 +99,10 @@ def _require_readable_file(store: Any, session_key: str) -> None:
 
 
 def _cache_hides_an_outage() -> bool:
-    """A cache can be told to swallow errors, as by ``IGNORE_EXCEPTIONS`` of django-redis. It then finds nothing."""
+    """Detect an outage with a probe key.
+
+    A cache can be told to swallow errors, as by ``IGNORE_EXCEPTIONS`` of django-redis. It then finds nothing.
+    """
     cache = caches[settings.SESSION_CACHE_ALIAS]
     if isinstance(cache, DummyCache) or cache.get(_PROBE):
         return False

@@ -1,4 +1,4 @@
-"""For the tests of a Django project: see which events it has recorded. You need no Redis."""
+"""Test helpers for a Django project: see which events it has recorded. You need no Redis."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class ProjectEvents(RecordedEvents):
             self._connections.add(wrapper)
 
     def _look(self) -> None:
-        """In a ``TestCase``, nothing tells us when a block without a savepoint ends. So look when the test asks."""
+        """Detect finished blocks on demand. In a ``TestCase``, no hook runs when a block without a savepoint ends."""
         for wrapper in tuple(self._connections):
             commit_in_test(wrapper)
 

@@ -1,4 +1,4 @@
-"""Django keeps a connection for each thread, and closes it after a request. Our threads have no requests."""
+"""Closes Django's per-thread connections on our threads. Django only does that at the end of a request."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ def like_a_request(keep: str | None = None) -> Iterator[None]:
 
 
 def end_manual_transactions() -> None:
-    """With ``AUTOCOMMIT = False``, even a read leaves a transaction open. Its snapshot would never show a logout."""
+    """Roll back implicit transactions.
+
+    With ``AUTOCOMMIT = False``, even a read leaves a transaction open. Its snapshot would never show a logout.
+    """
     for wrapper in connections.all(initialized_only=True):
         if wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block:
             try:
@@ -56,7 +59,7 @@ def _close_old(keep: str | None) -> None:
 
 
 class _Closer:
-    """Python drops it when its thread ends. Django's own objects would wait for the garbage collector."""
+    """Closes a thread's connections when the thread ends. Otherwise they would wait for the garbage collector."""
 
     def __init__(self) -> None:
         self._pid = os.getpid()

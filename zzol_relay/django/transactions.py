@@ -2,7 +2,7 @@
 
 ``transaction.on_commit()`` would not do. Django runs those hooks although the server has rolled back after a deadlock
 that the application caught, skips them if an earlier hook raises, and does not run them with ``AUTOCOMMIT = False``.
-And it has no hook before the commit. So, while we wait for a transaction, we stand in for ``commit()`` and
+And it has no hook before the commit. So, while we wait for a transaction, we override ``commit()`` and
 ``rollback()`` of its connection.
 
 A ``TestCase`` never commits. There, the end of the application's outermost block takes the place of the commit.
@@ -157,7 +157,7 @@ class _Watch:
         return type(self._wrapper).savepoint(self._wrapper)
 
     def _end_block(self, savepoint_id: str) -> None:
-        """Django also calls this after it has rolled back to the savepoint."""
+        """Override ``savepoint_commit``. Django also calls this after it has rolled back to the savepoint."""
         self.commit_in_test()
         type(self._wrapper).savepoint_commit(self._wrapper, savepoint_id)
 
@@ -189,7 +189,10 @@ class _Watch:
 
 
 def _in_own_block(wrapper: Any) -> bool:
-    """The blocks of ``TestCase`` do not count: code that relies on them would fail outside of tests."""
+    """Whether the application has opened an ``atomic()`` block.
+
+    The blocks of ``TestCase`` do not count: code that relies on them would fail outside of tests.
+    """
     return bool(wrapper.in_atomic_block and not wrapper.atomic_blocks[-1]._from_testcase)
 
 

@@ -102,7 +102,7 @@ class Watchdog:
         )
 
     def watch(self, pid: int | None) -> None:
-        """Kill this child from now on, or none."""
+        """Set the child to kill when this process ends. None clears it."""
         assert self._process.stdin is not None
         # Somebody may have killed the watchdog.
         with contextlib.suppress(BrokenPipeError):
@@ -156,7 +156,7 @@ class ChildProcess:
                 os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def end(self, timeout: float = 0.0) -> None:
-        """Ask it to end, and kill it after ``timeout`` seconds; 0 kills it at once. Safe to call twice."""
+        """Send SIGTERM, and kill it after ``timeout`` seconds; 0 kills it at once. Safe to call twice."""
         if self.running and timeout > 0:
             self.signal(signal.SIGCONT)
             self.signal(signal.SIGTERM)
@@ -188,7 +188,7 @@ class ProcessGroup(ChildProcess):
                 os.killpg(group, number)
 
     def _other_groups(self) -> set[int]:
-        """Only Linux lists them."""
+        """The other process groups of the session. Only Linux lists them."""
         groups = set()
         for pid in (int(path.name) for path in Path("/proc").glob("[0-9]*")):
             with contextlib.suppress(OSError):

@@ -37,7 +37,7 @@ class DeclaredListener(NamedTuple):
 
 
 class Lifecycle:
-    """One instance per application. Any thread may call ``start``."""
+    """Starts and stops the relay of one application. Any thread may call ``start``."""
 
     def __init__(self, app: Flask, relay: Relay, engine: Engine) -> None:
         self.app = app
@@ -56,7 +56,10 @@ class Lifecycle:
         self._listeners.append(declared)
 
     def start_with_first_request(self) -> None:
-        """``before_request`` is not enough, because Socket.IO's requests never reach it."""
+        """Hook the start into the WSGI application.
+
+        ``before_request`` is not enough, because Socket.IO's requests never reach it.
+        """
         app = self.app
         wsgi_app = app.wsgi_app
         request_context = app.request_context
@@ -87,7 +90,7 @@ class Lifecycle:
             )
 
     def _spawn_start(self) -> threading.Event:
-        """The start has its own thread, so that the timeout of a request cannot abort it."""
+        """Start the relay on a separate thread, so that the timeout of a request cannot abort it."""
         ours = threading.Event()
         started = self._started.setdefault(os.getpid(), ours)
         if started is not ours:
@@ -131,7 +134,10 @@ class Lifecycle:
 
 
 def _warn_if_not_patched(app: Flask) -> None:
-    """Flask-SocketIO uses gevent or eventlet whenever one is installed. Their queues are not for native threads."""
+    """Warn of greenlets without monkey patching.
+
+    Flask-SocketIO uses gevent or eventlet whenever one is installed. Their queues are not for native threads.
+    """
     mode = getattr(app.extensions.get("socketio"), "async_mode", None)
     if mode in ("gevent", "gevent_uwsgi"):
         monkey = sys.modules.get("gevent.monkey")

@@ -5,16 +5,16 @@ that the user describes in a file. The runner imports no scenario.
 
 1. ``plan`` says what a run does. ``target`` reads the user's settings, and ``errors`` keep a run from starting.
 2. ``runner`` is the parent process. Its ``Load`` polls the players, keeps the deadlines, handles Ctrl-C, and causes
-   the faults. A ``Scenario`` tells it when the load is over, and what the players were owed.
-3. ``crowd`` is a child process with many players, and ``processes`` starts it. A player connects through ``sdk``.
+   the faults. A ``Scenario`` tells it when the load is over, and what the players should have received.
+3. ``player_group`` is a child process with many players, and ``processes`` starts it. Players connect through ``sdk``.
 4. ``deployment`` starts private servers, and ``faults`` breaks them.
 5. ``meter`` measures, ``tally`` compares numbered messages with what has arrived, and ``result`` adds it all up.
    ``thresholds`` limit errors and latencies. ``sql`` has the statements.
 6. ``terminal`` and ``page`` show the result, with ``charts`` and ``machine``.
 7. ``capacity`` repeats all that with more and more rooms.
 
-A scenario subclasses ``runner.Scenario`` and ``crowd.Crowd``. Each has its own judge and its own
-report: a tap has a number that says what must arrive, but the events of a game can only be compared with those of the
+A scenario subclasses ``runner.Scenario`` and ``player_group.PlayerGroup``. Each has its own verifier and its own
+report: a tap (a small client message) is numbered, but the events of a game can only be compared with those of the
 other players and with the outbox.
 """
 

@@ -111,7 +111,7 @@ def distribution_chart(percentiles: Mapping[str, Callable[[float], float]]) -> M
 
 
 def linear_chart(lines: _Lines, faults: Sequence[FaultMark], **options: Any) -> Markup:
-    """For a page with ``base.css``."""
+    """Draw a chart with a linear y axis, for a page with ``base.css``."""
     high = max((y for points in lines.values() for _, y in points if y is not None), default=1.0) or 1.0
     unit = 10.0 ** math.floor(math.log10(high / 5))
     step = next(unit * factor for factor in (1, 2, 5, 10) if 5 * unit * factor >= high * 0.999)
@@ -176,7 +176,7 @@ def _place(labels: Sequence[tuple[str, float]], xs: Sequence[float]) -> list[_La
 
 
 def _add_labels(root: Any, plot: Any, labels: Sequence[_Label], color: str) -> Any:
-    """pygal has no labels for lines. Its view knows where an x is only while it renders."""
+    """Label the fault lines. pygal has no labels for lines. Its view knows where an x is only while it renders."""
     for label in labels:
         style = f"fill: {color}; font-size: 12px; text-anchor: {label.anchor}"
         place = {"x": plot.view.x(label.x), "y": -3 - label.row * _ROW}

@@ -1,6 +1,6 @@
 """A process with players. It has whole rooms, so it can compare what they sent with what they got.
 
-Its parent sends the time at which to begin, perhaps ``FINISH`` or ``STOP``, and then the scenario's order to judge.
+Its parent sends the time at which to begin, perhaps ``FINISH`` or ``STOP``, and then the scenario's command to verify.
 It sends ``Entered`` until the initial rooms are in, ``READY``, a ``Second`` each second, and at last its ``Verdict``.
 Times are those of ``time.monotonic()``, which all processes of a machine share.
 """
@@ -36,7 +36,7 @@ STOP = "stop"
 FINISH = "finish"
 """Players that play on beyond the planned time may end their turns now."""
 LONGEST_WAIT = 10
-"""At the end, players wait so many times ``patience`` if messages keep coming."""
+"""The final wait is at most this multiple of the player timeout (``--patience``), even if messages keep arriving."""
 
 _PULSE = 0.05
 _TIME_TO_LEAVE = 5.0
@@ -47,7 +47,7 @@ _Order = TypeVar("_Order")
 
 
 class Entered(NamedTuple):
-    """So many more players are in their rooms. With a ``problem``, the others have given up."""
+    """Reports additional players that have joined. With a ``problem``, the others have given up."""
 
     players: int
     problem: str = ""
@@ -60,7 +60,7 @@ class RoomJoined(NamedTuple):
 
 
 class Second(NamedTuple):
-    """``cpu`` is the share of a core that the process has used."""
+    """The measurements of one second. ``cpu`` is the share of a core that the process has used."""
 
     number: int
     meter: Meter
@@ -68,7 +68,7 @@ class Second(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """``counts`` are those of the scenario's judge. ``rest`` is what has happened since the last ``Second``."""
+    """The verification result of one process. ``rest`` has the measurements since the last ``Second``."""
 
     counts: Counter[str]
     examples: list[str]
@@ -77,7 +77,10 @@ class Verdict(NamedTuple):
 
 
 class Crowd(abc.ABC, Generic[_Order]):
-    """It talks to the parent. The subclass of a scenario brings the players, and judges them."""
+    """Runs the players of one process, and reports to the parent.
+
+    Each scenario's subclass creates and verifies them.
+    """
 
     def __init__(self, pipe: Connection, plan: LoadPlan, meter: Meter) -> None:
         self._pipe = pipe
@@ -87,7 +90,7 @@ class Crowd(abc.ABC, Generic[_Order]):
         self._may_finish = asyncio.Event()
 
     async def run(self) -> None:
-        """It ends when the parent closes the pipe."""
+        """Run until the parent closes the pipe."""
         _listen(self._pipe, self._orders)
         try:
             if await self._enter():
@@ -144,7 +147,7 @@ class Crowd(abc.ABC, Generic[_Order]):
 
     @abc.abstractmethod
     async def _judge(self, order: _Order) -> Verdict:
-        """Wait for what is still on its way, and compare."""
+        """Wait for in-flight messages, and verify the deliveries."""
 
     @abc.abstractmethod
     async def _leave(self) -> None:
@@ -164,7 +167,7 @@ def allow_open_files() -> float:
 
 
 def run_process(make_crowd: Callable[[], Crowd[Any]]) -> None:
-    """Prepare this process for many players, and run the crowd on a new loop."""
+    """Prepare this process for many players, and run the player group on a new loop."""
     for ignored in (signal.SIGINT, signal.SIGTERM):
         signal.signal(ignored, signal.SIG_IGN)
     # The SDK and the websockets library would print what is counted as errors anyway.

@@ -77,7 +77,7 @@ class _Serve(Program):
 
 
 class Deployment(NamedTuple):
-    """``plan`` leads to it."""
+    """A running private deployment. ``plan`` has its addresses."""
 
     plan: LoadPlan
     description: str
@@ -95,7 +95,7 @@ class Deployment(NamedTuple):
 
 @contextlib.contextmanager
 def private_deployment(plan: LoadPlan) -> Iterator[Deployment]:
-    """Start it. Raises ``EmbeddedServiceError`` if a program is missing, and ``PlanError``."""
+    """Start the deployment. Raises ``EmbeddedServiceError`` if a program is missing, and ``PlanError``."""
     private = plan.private
     stream = {"publish": "user", "durable": private.durable}
     config = load_config({"streams": {plan.stream: stream}}, {})

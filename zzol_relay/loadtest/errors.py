@@ -18,4 +18,4 @@ class JoinError(PlanError):
 
 
 class EntryError(JoinError):
-    """A player could not get into its room. The message is what it was told."""
+    """A player could not get into its room. The message is the error that it received."""

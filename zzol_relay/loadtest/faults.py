@@ -43,7 +43,7 @@ _FAULT = re.compile(r"^([a-z-]+)@(\d+(?:\.\d+)?)(?::(\d+(?:\.\d+)?))?$")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Fault:
-    """``at`` counts the seconds after the ramp. ``seconds`` is its length, or 0 if it has none.
+    """A planned fault. ``at`` counts the seconds after the ramp. ``seconds`` is its length, or 0 if it has none.
 
     With ``waits_for_others``, it begins only when all faults that are planned before it are over.
     A ``kill-busy-worker`` waits up to ``waits_for_work`` seconds until a consumer is at work. That delays the faults
@@ -61,7 +61,7 @@ class Fault:
 
 
 def parse_fault(text: str, kinds: Kinds = FAULTS) -> Fault:
-    """``kind@second[:seconds]``. Raises ``PlanError``."""
+    """Parse ``kind@second[:seconds]``. Raises ``PlanError``."""
     match = _FAULT.match(text)
     if match is None:
         raise PlanError(f"{text!r} is no fault; write KIND@SECOND or KIND@SECOND:SECONDS, for example redis-down@30:15")
@@ -126,7 +126,7 @@ class FaultRunner:
     def __init__(self, targets: Targets, faults: Sequence[Fault], began: float, seed: int) -> None:
         self.occurrences: list[Occurrence] = []
         self.backlogs_at_kills: list[int] = []
-        """Of each ``kill-busy-worker``."""
+        """The backlog size at each ``kill-busy-worker``."""
         self.found_no_work = False
         """A fault has waited in vain for a consumer to handle an event."""
         self._delay = 0.0
@@ -205,7 +205,7 @@ class FaultRunner:
         self._after(occurrence)
 
     def _delay_until(self, look: Callable[[], int], seconds: float) -> int:
-        """Returns the first answer that is not 0 or False, or the last one if the time or the load is over first."""
+        """Poll until the result is truthy, the timeout expires or the load ends. Returns the last result."""
         began = time.monotonic()
         while not (found := look()):
             if time.monotonic() > began + seconds or self._stopping.wait(_POLL):
@@ -242,7 +242,7 @@ class FaultRunner:
                 self._restart(killed, after=0.0)
 
     def _make_workers_busy(self, fault: Fault) -> int:
-        """Returns how many events they have left."""
+        """Build up a backlog. Returns how many events the workers have left."""
         targets = self._targets
         left = targets.keep_workers_busy(lambda: self._hurrying.wait(fault.seconds))
         expects_work = bool(fault.waits_for_work) and not self.found_no_work

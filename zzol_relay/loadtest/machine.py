@@ -18,7 +18,7 @@ def describe_machine() -> dict[str, Any]:
 
 
 def machine_line() -> str:
-    """The same for people."""
+    """The machine's description as one line of text."""
     return "{processor}, {cpus} CPUs, load average {load_average}".format_map(describe_machine())
 
 

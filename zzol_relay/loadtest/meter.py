@@ -7,7 +7,7 @@ import math
 from collections import Counter, defaultdict
 
 _STEPS = 100
-"""For each factor of e, so a latency is exact to half a percent."""
+"""Histogram buckets per factor of e, so a latency is exact to half a percent."""
 _MOST_ERRORS = 100
 """Further texts of errors are counted together."""
 
@@ -30,7 +30,7 @@ class Latencies(Counter[int]):
 
 @dataclasses.dataclass(slots=True)
 class Meter:
-    """What has happened in some time."""
+    """The counters, latency histograms and errors of one interval."""
 
     counts: Counter[str] = dataclasses.field(default_factory=Counter)
     took: defaultdict[str, Latencies] = dataclasses.field(default_factory=lambda: defaultdict(Latencies))
@@ -49,7 +49,7 @@ class Meter:
             self.note_error(text, count)
 
     def take(self) -> Meter:
-        """What it has so far. It begins again."""
+        """Return the measurements so far, and reset the meter."""
         taken, new = Meter(self.counts, self.took, self.errors), Meter()
         self.counts, self.took, self.errors = new.counts, new.took, new.errors
         return taken
@@ -68,6 +68,6 @@ class Meter:
         return 100 * errors / total if total else None
 
     def percentile(self, way: str, share: float) -> float | None:
-        """In milliseconds. None without samples."""
+        """A latency percentile in milliseconds. None without samples."""
         latencies = self.took.get(way)
         return round(latencies.percentile(share), 2) if latencies else None

@@ -20,9 +20,9 @@ from zzol_relay.loadtest.thresholds import Threshold
 
 SOCKET_PATH = "/connection/websocket"
 PORT = "{port}"
-"""In the user's command that starts the web server."""
+"""The placeholder in the user's command that starts the web server."""
 API_CONNECTIONS = 50
-"""Of one process, if the taps go through the HTTP API."""
+"""Per process, if the taps (small client messages) go through the HTTP API."""
 
 _SCHEMES = {"ws": "ws", "wss": "wss", "http": "ws", "https": "wss"}
 
@@ -75,7 +75,7 @@ class LoadPlan:
     seconds: float
     ramp_up: float = 0.0
     warm_up: int = 0
-    """Seconds of full load between the ramp-up and ``seconds``. Thresholds do not judge them."""
+    """Seconds of full load between the ramp-up and ``seconds``. Thresholds ignore them."""
     thresholds: tuple[Threshold, ...] = ()
     drops: float
     publishers_drop: bool = True
@@ -89,11 +89,11 @@ class LoadPlan:
     api_key: str = dataclasses.field(default="", repr=False)
     secret: str = dataclasses.field(default="", repr=False)
     claims: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """Each token has them."""
+    """Claims that are added to each token."""
     settings: Settings | None = None
-    """They name the database of the transactions."""
+    """The settings that name the database of the transactions."""
     environment: Mapping[str, str] | None = dataclasses.field(default=None, repr=False)
-    """For the user's file, if the game runs in a private deployment."""
+    """The environment of the user's file, if the game runs in a private deployment."""
     run_id: str = dataclasses.field(default_factory=new_run_id)
 
     @property
@@ -107,7 +107,7 @@ class LoadPlan:
 
     @property
     def duration(self) -> float:
-        """Of the whole load, with its ramp-up."""
+        """The seconds of the whole load, with its ramp-up."""
         return self.measured_from + self.seconds
 
     @property

@@ -76,7 +76,7 @@ def counted(*parts: tuple[int, str]) -> str:
 
 @dataclasses.dataclass
 class Result:
-    """It fills while the test runs."""
+    """The result of a run, updated while the test runs."""
 
     flaw_names: ClassVar[dict[str, str]] = FLAWS
     input_name: ClassVar[str] = "taps"
@@ -94,9 +94,9 @@ class Result:
     """All that has ended after the ramp-up, also while the load drained."""
     timeline: defaultdict[int, Meter] = dataclasses.field(default_factory=lambda: defaultdict(Meter))
     whole_seconds: int = 0
-    """So many of the timeline are complete."""
+    """The number of seconds in the timeline that all processes have reported."""
     cpu: defaultdict[int, list[float]] = dataclasses.field(default_factory=lambda: defaultdict(list))
-    """Of each process of the players, in each second."""
+    """The CPU use of each player process, in each second."""
     verdict: Counter[str] = dataclasses.field(default_factory=Counter)
     examples: list[str] = dataclasses.field(default_factory=list)
     faults: list[tuple[str, float, float]] = dataclasses.field(default_factory=list)
@@ -106,9 +106,9 @@ class Result:
     found_no_work: bool = False
     """The standard faults have waited in vain for a consumer to handle an event."""
     problems: list[str] = dataclasses.field(default_factory=list)
-    """Of the private deployment."""
+    """Failures of the private deployment."""
     traceback: str = ""
-    """Of an error in the user's file."""
+    """The traceback of an error in the user's file."""
     join_failure: str = ""
     """Why a room could not join during the ramp-up. That ends the load."""
     _reports: Counter[int] = dataclasses.field(default_factory=Counter)

@@ -1,6 +1,6 @@
 """The one runner of a load test: it gathers the players, keeps the time, causes the faults, and collects the verdicts.
 
-What the players do, and what they are judged against, comes from a ``Scenario``.
+What the players do, and what they are verified against, comes from a ``Scenario``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.temporary import deleted_after_a_kill
 
 SLACK = 120.0
-"""Seconds that a process gets beyond each deadline, to count."""
+"""Seconds that a process gets beyond each deadline, to compute its results."""
 NO_ANSWER = "a process of the players does not answer"
 
 _TIME_TO_START = 120.0
@@ -37,13 +37,13 @@ _STOPPING = "Stopping, and waiting for what is on its way. Press Ctrl-C again to
 
 
 class Watcher:
-    """Is told how a run goes. This one shows nothing."""
+    """Receives progress notifications. This base class ignores them."""
 
     def say(self, text: str) -> None:
-        """Something has happened."""
+        """Show a status message."""
 
     def joined(self, players: int, of: int) -> None:
-        """So many players are in their rooms."""
+        """Report how many players have joined."""
 
     def load_begins(self, deployment: Deployment | None) -> None:
         """The players begin to play. ``deployment`` is the private one."""
@@ -53,10 +53,10 @@ class Watcher:
 
 
 class Scenario(abc.ABC):
-    """One kind of load, in the parent process. It waits only through the ``Load``, so that Ctrl-C is always heard."""
+    """One kind of load, in the parent process. It waits only through the ``Load``, so that Ctrl-C is handled."""
 
     longest_silence = math.inf
-    """A process that reports nothing for so many seconds, and ``SLACK``, ends the run."""
+    """A process that reports nothing for this many seconds plus the grace period ends the run."""
     no_answer = NO_ANSWER
     """The error if a process is silent or late."""
 
@@ -66,7 +66,10 @@ class Scenario(abc.ABC):
 
     @abc.abstractmethod
     def judge(self, load: Load) -> None:
-        """The faults are over too, and in the result. Find out what was owed, and call ``load.collect_verdicts``."""
+        """Determine the expected deliveries, and call ``load.collect_verdicts``.
+
+        All faults are in the result by now.
+        """
 
     def on_poll(self, load: Load) -> None:  # noqa: B027
         """Add to the result what the parent itself has measured."""
@@ -79,7 +82,7 @@ class Scenario(abc.ABC):
 
 
 class Load:
-    """From the first input to the verdict. With a private ``deployment``, it causes the faults of the plan."""
+    """Drives a run from the first input to the verdict. With a private ``deployment``, it injects the faults."""
 
     def __init__(
         self,
@@ -105,7 +108,7 @@ class Load:
         """The load has ended early."""
         self._interrupted = threading.Event()
         self._heard_at = dict.fromkeys(range(result.plan.processes), self.began)
-        """Of each process that has not sent its verdict yet. It reports each second."""
+        """The last report time of each process that has not sent its verdict yet. Processes report every second."""
 
     def run(self) -> None:
         """Fills the result. Ctrl-C ends the load early, and a second one the run."""
@@ -124,7 +127,10 @@ class Load:
             self._result.problems += self._deployment.crashes()
 
     def wait_until(self, is_done: Callable[[], bool], *, within: float = math.inf) -> None:
-        """Raises ``TimeoutError`` after ``within`` seconds and ``SLACK``, or if a process has fallen silent."""
+        """Poll until ``is_done()``.
+
+        Raises ``TimeoutError`` after ``within`` seconds and ``SLACK``, or if a process has fallen silent.
+        """
         deadline = time.monotonic() + within + SLACK
         while not is_done():
             self._poll()
@@ -133,7 +139,7 @@ class Load:
                 raise TimeoutError(self._scenario.no_answer)
 
     def wait_for_faults(self) -> None:
-        """Return when the last one is over, and all are in the result."""
+        """Return when the last fault is over, and all are in the result."""
         faults = self._faults
         if faults and not self._has_noted_faults:
             self.wait_until(lambda: not faults.running)
@@ -146,25 +152,25 @@ class Load:
         return time.monotonic() - self.began
 
     def say(self, text: str) -> None:
-        """Tell the user."""
+        """Show a status message."""
         self._watcher.say(text)
 
     def tell_players(self, order: object) -> None:
-        """Send each process an order of the scenario."""
+        """Send each process a control command of the scenario."""
         self._crowds.send(order)
 
     def pause(self, seconds: float) -> None:
-        """Let about so much time pass, and go on watching the players."""
+        """Wait about ``seconds``, and keep polling the players."""
         for _ in range(round(seconds / _POLL)):
             self._poll()
 
     def collect_verdicts(self, order: object, *, within: float) -> None:
-        """Send each process the order to judge, and add their verdicts to the result."""
+        """Send each process the command to verify, and add their verdicts to the result."""
         self._crowds.send(order)
         self.wait_until(lambda: not self._heard_at, within=within)
 
     def stop(self) -> None:
-        """End the load now. What was sent until now is still judged."""
+        """End the load now. What was sent until now is still verified."""
         self.is_stopped = True
         self._result.seconds = min(self._result.seconds, self.elapsed)
         self._crowds.send(STOP)
@@ -249,7 +255,10 @@ def gather(plan: LoadPlan, crowd: Callable[..., None], watcher: Watcher, *, pati
 
 
 def _start(plan: LoadPlan, crowds: Processes, process: Callable[..., None]) -> None:
-    """Ctrl-C reaches the new processes too. It must wait until they ignore it, or each prints a traceback."""
+    """Start the processes with SIGINT blocked.
+
+    Ctrl-C reaches the new processes too. It must wait until they ignore it, or each prints a traceback.
+    """
     # This would unblock the signal.
     resource_tracker.ensure_running()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])

@@ -1,4 +1,4 @@
-"""What the players of all scenarios do alike with the official Python SDK: connect, subscribe, and note trouble."""
+"""What the players of all scenarios do alike with the official Python SDK: connect, subscribe, and record errors."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
 
 LONGEST_PAUSE = 2.0
-"""Seconds between two attempts to connect or to subscribe."""
+"""The max backoff between two attempts to connect or to subscribe."""
 OVERLOAD_CODES = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, HTTPStatus.TOO_MANY_REQUESTS)
 """Refusals that count as errors. All others come from a rule of the game."""
 
 
 class Trouble(Exception):  # noqa: N818
-    """What a player was told. ``code`` is a number of the protocol or an HTTP status, or 0 if there was no answer."""
+    """A failure that a player saw. ``code`` is a protocol code or an HTTP status, or 0 if there was no response."""
 
     def __init__(self, text: str, code: int = 0, *, refused: bool = False) -> None:
         super().__init__(text)
@@ -96,7 +96,7 @@ class ChannelClient(centrifuge.SubscriptionEventHandler, abc.ABC):
     ) -> None:
         self.target = target
         self.trouble: Trouble | None = None
-        """The last one of its connection or subscription."""
+        """The last failure of its connection or subscription."""
         self.sent_away = False
         """The server has ended the connection or the subscription, and the SDK does not try again."""
         self._plan = plan

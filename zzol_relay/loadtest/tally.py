@@ -19,7 +19,7 @@ class Sent:
     """
 
     times: array[float] = dataclasses.field(default_factory=lambda: array("d"))
-    """When each was sent. Its place here is its number."""
+    """The send time of each message, indexed by its number."""
     acknowledged: array[int] = dataclasses.field(default_factory=lambda: array("I"))
     refused: array[int] = dataclasses.field(default_factory=lambda: array("I"))
 
@@ -51,7 +51,7 @@ class Heard:
         self.highest = max(self.highest, number)
 
     def begin_again(self, excuse: Excuse, now: float) -> None:
-        """The receiver goes on from now. This excuses no message that a later one had already overtaken."""
+        """Allow a gap up to now, after a reconnect. It covers no message that a later one had already overtaken."""
         self.gaps.append(ExcusedSpan(excuse, self.highest, now))
 
     def excuse(self, number: int, sent: float) -> Excuse | None:
@@ -69,7 +69,7 @@ def is_complete(sent: Sent, heard: Heard) -> bool:
 def judge(sent: Sent, heard: Heard, *, present: bool = True) -> Counter[str]:
     """Like ``tally``, but only what is missing without a reason is ``lost``.
 
-    The rest is counted by its excuse, or as ``unreached`` if the receiver is not ``present`` any more. A message is
+    The rest is counted by its gap reason, or as ``unreached`` if the receiver is not ``present`` any more. A message is
     ``invented`` if it has come although it was refused, rolled back or never sent.
     """
     counts, got = tally(sent.acknowledged, heard.numbers), set(heard.numbers)

@@ -25,7 +25,10 @@ def deleted_after_a_kill(path: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def temporary_database(kind: Literal["mariadb", "mysql", "sqlite"] | None) -> Iterator[StartedDatabase]:
-    """A server has a watchdog of its own. SQLite is one file, in a directory that was made for it."""
+    """Start a database whose files are deleted even after a kill.
+
+    A server has a watchdog of its own. SQLite is one file, in a directory that was made for it.
+    """
     with contextlib.ExitStack() as exits, start_database(kind) as database:
         if database.server is None:
             file = make_url(database.url).database

@@ -18,7 +18,7 @@ from zzol_relay.loadtest.runner import Watcher
 
 
 class ProgressDisplay(Watcher):
-    """On standard error: a bar on a terminal, and otherwise a line every few seconds."""
+    """Shows progress on standard error: a bar on a terminal, and otherwise a line every few seconds."""
 
     def __init__(self, *, lines_per_load: int = 10) -> None:
         self._lines_per_load = lines_per_load

@@ -28,7 +28,7 @@ _EXAMPLES = "write it like 'errors<1%', 'p95<100ms' or 'answer.p99<250ms', in qu
 
 
 class Samples(NamedTuple):
-    """What thresholds judge. One without a row applies to each of ``default_rows``.
+    """The input of thresholds. A threshold without a row applies to each of ``default_rows``.
 
     ``error_percent`` is None if nothing was sent. ``aliases`` has the names of rows by their labels in the report.
     """
@@ -41,7 +41,10 @@ class Samples(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Threshold:
-    """With a ``percentile``, ``limit`` is a latency in milliseconds. Without, it is an error rate in percent."""
+    """An upper limit.
+
+    With a ``percentile``, ``limit`` is a latency in milliseconds. Without, it is an error rate in percent.
+    """
 
     limit: float
     inclusive: bool = False
@@ -63,7 +66,10 @@ class Threshold:
         return f"{row}.{statistic}" if row else statistic
 
     def evaluate(self, samples: Samples) -> Evaluation:
-        """Of several rows, the slowest counts: many fast samples must not hide a slow step."""
+        """Compare the samples with the limit.
+
+        Of several rows, the slowest counts: many fast samples must not hide a slow step.
+        """
         if self.percentile is None:
             return Evaluation(self, samples.error_percent)
         rows = {name: latencies for name, latencies in samples.rows.items() if latencies}
@@ -100,7 +106,7 @@ class Evaluation(NamedTuple):
 
     @property
     def measured(self) -> str:
-        """Such as "answer.p95 was 310 ms"."""
+        """The measurement as text, such as "answer.p95 was 310 ms"."""
         threshold = self.threshold
         if self.value is None:
             existing = f" (these rows have some: {', '.join(self.existing_rows)})" if self.existing_rows else ""
@@ -119,12 +125,12 @@ class Evaluation(NamedTuple):
 
 
 def rounded(value: float) -> str:
-    """With three significant digits or more, so that a small error rate does not read as 0."""
+    """Format with three significant digits or more, so that a small error rate does not read as 0."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def parse_threshold(text: str) -> Threshold:
-    """Raises ``PlanError``."""
+    """Parse a ``--threshold``. Raises ``PlanError``."""
     if len(text) > _MAX_LENGTH:
         raise PlanError(f"a --threshold is longer than {_MAX_LENGTH} characters: {_EXAMPLES}")
     try:

@@ -1,4 +1,4 @@
-"""The HTTP side of the API: checks the key and the limits, reads the request, and counts the answer."""
+"""The HTTP side of the API: checks the key and the limits, reads the request, and counts the response."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _WITH_400 = ("publish", "broadcast", "presence", "history", "disconnect")
 """These calls and ``batch`` answer an unreadable request with the status 400, and backends rely on that. The others
 answer it with 200 and error 107, because libraries hide the body of a 400."""
 _BATCH_REPLIES = 4
-"""The replies of a batch may be so many times as large as a request."""
+"""The replies of a batch may be this many times as large as a request."""
 _BATCH_AT_ONCE = 32
 """A parallel batch runs as many commands at once as one broadcast sends."""
 
@@ -115,7 +115,10 @@ class Api:
         return await reply_of(self._calls[method](request))
 
     async def _batch(self, body: bytearray) -> Reply:
-        """Libraries expect ``replies`` with the status 200, so an error of the whole batch has another."""
+        """Run a batch.
+
+        Libraries expect ``replies`` with the status 200, so an error of the whole batch has another status.
+        """
         batch, limits = _decode(body, Batch), self._limits
         if len(batch.commands) > limits.api_channels:
             raise HTTPException(413, f"more than {limits.api_channels} commands (the limit api_channels)")
@@ -132,18 +135,18 @@ class Api:
         raise HTTPException(400, "the body is incomplete")
 
     def _count(self, method: str, reply: Reply) -> None:
-        """A broadcast counts with the first error of its channels."""
+        """Count the response, and log errors. A broadcast counts with the first error of its channels."""
         replies = reply.get("result", {}).get("responses", (reply,))
         code = next((each["error"]["code"] for each in replies if "error" in each), 0)
         self._answers(method, code).inc()
-        # Not each one: everybody who can reach the port could fill the log.
+        # Rate-limited: everybody who can reach the port could fill the log.
         if code and time.monotonic() - self._logged.get(code, -math.inf) > _LOG_INTERVAL:
             self._logged[code] = time.monotonic()
             _log.warning("the HTTP API refused a call", extra={"method": method, "code": code})
 
 
 def _older_key(scope: Scope) -> bytes:
-    """From ``Authorization: apikey KEY`` or ``?api_key=KEY``."""
+    """The API key from ``Authorization: apikey KEY`` or ``?api_key=KEY``."""
     scheme, _, key = next((value for name, value in scope["headers"] if name == b"authorization"), b"").partition(b" ")
     if scheme.lower() == b"apikey":
         return bytes(key.strip())

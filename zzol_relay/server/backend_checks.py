@@ -14,14 +14,14 @@ from zzol_relay.hub.backend.backend import CALLS
 from zzol_relay.server.config import Config, backend_of, webhooks_of
 
 _EMPTY_LISTS = 4
-"""A load balancer may give each to another server."""
+"""Test requests per webhook. A load balancer may route each to a different server."""
 _START_IT = "start it, or correct its URL"
 _NO_REDIRECTS = "write the final URL, because redirects are not followed"
 _OF_A_PROXY = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 
 async def check_backends(settings: Settings, config: Config) -> list[Check]:
-    """Ask all of them at once, each within its own timeout."""
+    """Check all servers concurrently, each within its own timeout."""
     checks = [
         _check_webhook(name, webhook, config.webhooks[name].stream)
         for name, webhook in webhooks_of(settings, config).items()
@@ -36,7 +36,7 @@ async def check_backends(settings: Settings, config: Config) -> list[Check]:
 
 
 async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
-    """Every receiver accepts an empty list of events. It is signed, so this tries the secret too."""
+    """Post empty event lists, which every receiver accepts. They are signed, so this tests the secret too."""
     line = f"webhook {name}"
     client = WebhookClient(name, webhook, connections=1)
     try:
@@ -75,7 +75,7 @@ async def _send_empty_lists(client: WebhookClient) -> tuple[int, WebhookError | 
 
 
 async def _check_call(call: str, url: str, timeout: float) -> Check:
-    """A real call could place an order, so this is a GET without the secret.
+    """Check that the URL is reachable. A real call could place an order, so this is a GET without the secret.
 
     A backend that works refuses it, with 403, 404 or 405. So this shows only that a server is there.
     """

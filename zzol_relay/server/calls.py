@@ -29,7 +29,7 @@ Reply = dict[str, Any]
 INTERNAL, UNKNOWN_CHANNEL, LIMIT_EXCEEDED, BAD_REQUEST = 100, 102, 106, 107
 
 _CHANNELS_AT_ONCE = 32
-"""Of one broadcast. So all calls together fit into ``direct_queue``, and none holds up the others."""
+"""Per broadcast. With this limit, all calls together fit into ``direct_queue``, and none starves the others."""
 _SMALL = 1024
 """Larger events wait until they fit into their half of ``direct_queue_bytes``."""
 
@@ -172,7 +172,7 @@ class Calls(ClientCalls):
             event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
             event = Event(channel, type_, data, event_id=event_id, latest=latest, tags=tags)
             return self._relay.publish(event, once=bool(key))
-        # The way of the clients' inputs.
+        # The fast path, which client inputs use too.
         validate_name("type", type_, MAX_TYPE)
         entry_id: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         process_of(self._relay).realtime.direct.forward(channel, type_, data.text, entry_id)

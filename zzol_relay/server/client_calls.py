@@ -1,4 +1,4 @@
-"""The calls of the HTTP API that look at clients, or give directives for them. The formats are those of Centrifugo."""
+"""The HTTP API calls that inspect clients or send directives (control commands). The formats are Centrifugo's."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from zzol_relay.server.config import Config
 from zzol_relay.server.patterns import matcher
 
 _SEARCHED = 50_000
-"""A pattern is compared with so many channels, the largest first."""
+"""A pattern is compared with at most this many channels, the largest first."""
 
 
 # Libraries send null for a field that they do not use. It always means the same as leaving the field out.
@@ -118,7 +118,7 @@ class ClientCalls:
         self._relay = relay
         self._hub = hub
         self._most = config.limits.api_channels
-        # These questions take a thread, and may take long in a large deployment.
+        # These queries take a thread, and may take long in a large deployment.
         self._looking = asyncio.Lock()
         self._thread = OwnThreads("api")
 
@@ -199,7 +199,7 @@ class ClientCalls:
         raise RefusedError(text, ErrorCode.NOT_AVAILABLE)
 
     def _for_nobody(self, channel: str) -> Reply:
-        """It still says if the channel is unknown."""
+        """The reply to a call that matches no connection. An unknown channel is still an error."""
         check_channel(self._hub, channel)
         return {}
 

@@ -87,7 +87,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoadedConfig(Config, frozen=True, kw_only=True):
-    """With what only the text of the file shows."""
+    """A ``Config`` with the details that parsing the file would otherwise lose."""
 
     with_empty_per_user: frozenset[str] = frozenset()
     """These streams have ``per_user = ""``, which sets no rule. The server warns of that."""
@@ -161,7 +161,7 @@ def webhooks_of(settings: Settings, config: Config) -> dict[str, Webhook]:
 
 
 def client_tokens(settings: Settings, config: Config, *, dev: bool = False) -> Tokens | None:
-    """None if there is no key, and the backend decides who connects."""
+    """The token verifier. None if there is no key, and the backend decides who connects."""
     if "connect" in config.backend and not (settings.token_key or settings.token_jwks_url):
         return None
     return tokens_of(settings, dev=dev)

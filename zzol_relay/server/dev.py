@@ -52,7 +52,7 @@ def private_servers(settings: Settings, config: Config) -> Iterator[Settings]:
         api_key=settings.api_key or secrets.token_hex(16),
         token_key=settings.token_key or secrets.token_hex(16),
     )
-    # Refuse a wrong key before the servers have taken their time.
+    # Reject an invalid key before the slow start of the servers.
     tokens_of(settings, dev=True).issue("dev")
     with RedisServer() as redis, start_database() as database:
         if database.kind == "sqlite":

@@ -1,7 +1,7 @@
 """When the server runs a full garbage collection.
 
-A full collection looks at every object of every connection, and stops all clients meanwhile: with 10,000 of them for
-most of a second. Python starts one whenever enough new objects have stayed, as they do when a crowd connects. It finds
+A full collection scans every object of every connection, and stops all clients meanwhile: with 10,000 of them for
+most of a second. Python starts one whenever enough new objects survive, as in a burst of connections. It finds
 next to nothing, because connections are freed without it. So the server waits for a sign that there is garbage.
 """
 
@@ -16,7 +16,7 @@ INTERVAL = 10.0
 """Seconds between two calls of ``check``."""
 
 _BLOCKS_OF_A_CLIENT = 200
-"""Of Python's memory. This is about what a client in one room needs."""
+"""The approximate number of Python memory blocks that a client in one room needs."""
 _NEVER = 1_000_000_000
 
 

@@ -1,6 +1,6 @@
-"""Spreads the handshakes of a crowd over the turns of the event loop, so that connected clients go on.
+"""Spreads a burst of handshakes over several event loop iterations, so that connected clients are still served.
 
-A handshake costs as much as several inputs, also if the hub refuses it. Thousands in one turn would take seconds.
+A handshake costs as much as several inputs, also if the hub refuses it. Thousands in one iteration would take seconds.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import NamedTuple
 PER_TURN = 8
 _MAX_WAITING = 1000
 _REFUSALS_PER_TURN = 32
-"""More than the listener accepts in a turn, so the queue cannot grow for long."""
+"""More than the listener accepts per iteration, so the queue cannot grow for long."""
 _TEXT = b"the server is overloaded; come back\n"
 _REFUSAL = (
     b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nConnection: close\r\n"
@@ -30,21 +30,24 @@ class _Waiting(NamedTuple):
 
 
 class Handshakes:
-    """If too many wait, the newest get 503, and ``refused`` is called for each."""
+    """A queue of pending handshakes. When it is full, the newest get 503, and ``refused`` is called for each."""
 
     def __init__(self, refused: Callable[[], None]) -> None:
         self._refused = refused
         self._waiting: deque[_Waiting] = deque()
         self._begun = 0
-        """In this turn."""
+        """Handshakes started in this loop iteration."""
         self._scheduled = False
 
     def add(self, transport: asyncio.Transport, begin: Callable[[], None]) -> None:
-        """For a WebSocket."""
+        """Start a WebSocket handshake, now or in a later loop iteration."""
         self._add(_Waiting(transport, begin, give_up=functools.partial(_send_refusal, transport)))
 
     async def wait_for_turn(self, transport: asyncio.Transport) -> bool:
-        """For an HTTP transport. It words its own refusal, because a 503 would end an ``EventSource`` for good."""
+        """Wait until an HTTP transport may connect, or return False if it is refused.
+
+        The caller sends its own refusal, because a 503 would end an ``EventSource`` permanently.
+        """
         if transport.is_closing():
             return False
         has_turn: asyncio.Future[bool] = asyncio.get_running_loop().create_future()

@@ -76,7 +76,7 @@ class GuardedHttp(FastHttp):
 
     - It is closed if it takes longer than ``timeout`` to send a request, or if its headers do not end.
     - Its requests are neither read nor parsed faster than they are answered. Parsed, 40 bytes take 5 kB.
-    - A WebSocket handshake waits for its turn in ``handshakes``. It is refused if an earlier request has no answer yet.
+    - A WebSocket handshake is queued in ``handshakes``. It is refused if an earlier request has no answer yet.
     - It leaves neither a timer nor garbage behind, and does not hold up a shutdown.
     """
 
@@ -92,7 +92,7 @@ class GuardedHttp(FastHttp):
         self._head_bytes = 0
         """Bytes that have come since the end of a head, the last piece of a body, or the end of a request."""
         self._refusal = ""
-        """The answer to an invalid request. It waits for the answers to the requests before it."""
+        """The response to an invalid request. It is sent after the responses to the earlier requests."""
         self._fault: str | None = None
         """Why we have stopped the parser at the end of a head."""
         self._unparsed = bytearray()
@@ -120,7 +120,7 @@ class GuardedHttp(FastHttp):
         begins_with_handshake = self._has_sent_nothing and data.startswith(_HANDSHAKE)
         self._has_sent_nothing = False
         if begins_with_handshake:
-            # Parsing waits too: thousands of handshakes can arrive in one turn.
+            # Parsing waits too: thousands of handshakes can arrive in one loop iteration.
             self._cancel_deadline()
             self._handshakes.add(self.transport, functools.partial(self._take_in_turn, data))
         else:
@@ -181,7 +181,7 @@ class GuardedHttp(FastHttp):
         self.parser = None  # type: ignore[assignment]
 
     def _refuse_because(self, reason: str) -> None:
-        """The requests before this one are carried out, and their callers must not take the 400 for their answer."""
+        """Respond with 400 after the earlier pipelined requests, so that it is not taken for their response."""
         self._log.refused("a request", reason)
         self._unparsed.clear()
         text = f"The request is refused: {reason}."
@@ -231,7 +231,7 @@ class GuardedHttp(FastHttp):
         super().on_message_complete()
 
     def _start_deadline(self) -> None:
-        """A deadline that runs already stays, so that a client gains no time by sending byte after byte."""
+        """Start the request timeout unless it is running, so that a client gains no time by sending byte after byte."""
         if self._deadline is None:
             self._deadline = self.loop.call_later(self._timeout, self._time_is_up)
 
@@ -248,7 +248,7 @@ class GuardedHttp(FastHttp):
 
 
 class _Flow(FlowControl):
-    """Reads on only when no request of the connection waits. uvicorn would read on after each answer, without limit."""
+    """Resumes reading only when no request is pipelined. uvicorn would resume after each response, without limit."""
 
     def __init__(self, transport: asyncio.Transport, waiting: Sized) -> None:
         super().__init__(transport)

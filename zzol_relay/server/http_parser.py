@@ -1,4 +1,4 @@
-"""For speed: HTTP with uvicorn's parser in C (httptools), and what that parser lacks.
+"""Fast HTTP parsing with uvicorn's parser in C (httptools), and what that parser lacks.
 
 With the parser in Python (h11), a call of ``/api/publish`` takes almost twice the CPU time.
 
@@ -104,7 +104,7 @@ class FastHttp(HttpToolsProtocol):
 
 
 def next_cut(data: bytes | bytearray) -> int:
-    """The first place at which a head may end, or else the end of the data."""
+    """The first offset at which a head may end, or else the end of the data."""
     blank_line = _BLANK_LINE.search(data)
     return blank_line.end() if blank_line else len(data)
 

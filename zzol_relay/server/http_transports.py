@@ -55,7 +55,7 @@ class OfferingHttp(GuardedHttp):
         return await self._handshakes.wait_for_turn(self.transport)
 
     def hand_over(self, cycle: RequestResponseCycle, headers: Headers) -> EndlessResponse:
-        """From now on uvicorn takes the client of this request for gone, and leaves its socket alone."""
+        """Detach the socket from uvicorn, which then treats the client as disconnected."""
         cycle.disconnected = True
         self.connections.discard(self)
         self._cancel_deadline()
@@ -69,7 +69,7 @@ class OfferingHttp(GuardedHttp):
         cycle.scope["query_string"] = b""
         self.headers = []
         chunked = cycle.scope["http_version"] != "1.0"
-        # These have the date.
+        # The default headers include Date.
         headers = [*self.server_state.default_headers, *headers]
         return SocketResponse(self.transport, headers, chunked=chunked, patience=self._patience)
 

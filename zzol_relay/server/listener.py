@@ -32,7 +32,7 @@ _log = get_logger("zzol_relay.server")
 _KEEP_ALIVE = 75
 """Longer than the 60 s of most load balancers, so that they do not send a call into a closing connection."""
 _BACKLOG = 2048
-"""Connections that wait in the kernel to be accepted, such as a crowd that comes back after a restart."""
+"""Connections that wait in the kernel to be accepted, such as a reconnect storm after a restart."""
 _GRACEFUL_SHUTDOWN = 3
 
 
@@ -68,7 +68,7 @@ class Listener(uvicorn.Server):
         super().__init__(config)
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
-        # In each turn, uvloop accepts one connection from each socket. In the long turns of an overload, calls and
+        # uvloop accepts one connection per socket and loop iteration. Under overload, iterations are long, so calls and
         # probes would wait for seconds behind the clients that are to be refused.
         with contextlib.ExitStack() as stack:
             if sockets:

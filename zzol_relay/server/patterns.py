@@ -46,7 +46,7 @@ def _without_braces(parts: list[str]) -> list[str]:
 
 
 def _outer_braces(parts: list[str]) -> list[int]:
-    """The places of the first opening brace, its own commas and its closing brace. Empty if there is no such pair."""
+    """The indexes of the first opening brace, its own commas and its closing brace. Empty if there is no such pair."""
     borders = []
     depth = 0
     for place, part in enumerate(parts):

@@ -18,7 +18,7 @@ class SocketResponse(asyncio.Protocol):
     """An ``EndlessResponse``. The connection ends with it, so no further request is read.
 
     Without ``chunked`` it is for HTTP/1.0, which nginx speaks by default. The kernel ends the connection if the client
-    takes nothing for ``patience`` seconds. That finds a dead ``EventSource``, which cannot answer pings.
+    reads nothing for ``patience`` seconds. That finds a dead ``EventSource``, which cannot answer pings.
     """
 
     __slots__ = ("_chunked", "_closing", "_head", "_ignored_bytes", "_lost", "_transport")
@@ -81,7 +81,7 @@ class SocketResponse(asyncio.Protocol):
         await self.wait()
 
     def _abort_later(self) -> None:
-        """A transport that is closed waits for ever for a client that does not read."""
+        """Schedule an abort. A transport that is closed waits for ever for a client that does not read."""
         if self._closing is None:
             self._closing = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT, self.abort)
 

@@ -68,7 +68,10 @@ class WebSocketServer:
         return refusal
 
     def _log_refused_page(self, request: Request) -> None:
-        """Browsers do not show the reason. Not each time: everybody who can reach the port could fill the log."""
+        """Log a refused origin, because browsers hide the reason.
+
+        Rate-limited, so that clients cannot flood the log.
+        """
         now = time.monotonic()
         if now < self._next_log:
             return
@@ -105,5 +108,5 @@ class WebSocketServer:
 
 
 def _origin_of(request: Request) -> str:
-    """Repeated headers are joined, so that they match nothing."""
+    """The ``Origin`` header. Repeated headers are joined, so that they match nothing."""
     return ",".join(request.headers.get_all("Origin"))

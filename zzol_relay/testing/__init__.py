@@ -1,4 +1,4 @@
-"""For the tests of your application: see what it recorded, publish by hand, run its consumers, and let time pass.
+"""Test helpers for your application: see what it recorded, publish by hand, run its consumers, and let time pass.
 
 ``zzol_relay.testing.plugin`` has pytest fixtures with a private database, a private Redis, a relay and players. The
 rest works without pytest.

@@ -1,6 +1,6 @@
-"""Keeps the clock of time limits running under freezegun.
+"""Keeps the monotonic clock running under freezegun.
 
-freezegun also stops ``time.monotonic()``. Then ``asyncio.sleep()`` never returns, and no time limit ends.
+freezegun also stops ``time.monotonic()``. Then ``asyncio.sleep()`` never returns, and no timeout expires.
 """
 
 from __future__ import annotations

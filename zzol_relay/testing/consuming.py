@@ -54,7 +54,7 @@ async def _run_consumers(relay: Relay, timeout: float) -> None:
             stack.push_async_callback(group.close)
         process.observers.add(progress.observe)
         stack.callback(process.observers.remove, progress.observe)
-        # The consumers of a started relay remember their waits. If their event loop stands still, wait() reports that.
+        # The consumers of a started relay may be in a backoff. If their event loop is blocked, wait() reports that.
         with suppress(TimeoutError):
             await asyncio.wait_for(process.consumers.end_waits(), timeout)
         await stack.enter_async_context(process.consumers.running())
@@ -75,7 +75,7 @@ class _Progress:
             for key in process_of(relay).streams.keys_of(consumer.stream.name)
         ]
         self._positions: list[str] | None = None
-        """How far each group had read at the last look, if that found nothing to do."""
+        """How far each group had read at the last poll, if that found nothing to do."""
         self._replays: set[int] = set()
         self._failure = ""
         self._last_error = ""
@@ -87,7 +87,10 @@ class _Progress:
             self._last_error = event.error
 
     async def wait(self, timeout: float) -> None:
-        """A handler may record an event while we look. So two looks in a row must find the same, and no work."""
+        """Poll until the consumers are idle.
+
+        A handler may record an event during a poll, so two consecutive polls must find the same offsets and no work.
+        """
         deadline = time.monotonic() + timeout
         while True:
             work = await self._work_left()
@@ -133,7 +136,7 @@ class _Progress:
         return bool(found)
 
     def _note_failed_replays(self) -> None:
-        """No telemetry reports these. They are dead letters again."""
+        """Detect replays that became dead letters again. No telemetry reports these."""
         while self._replays:
             with suppress(DeadLetterError):
                 dead = self._relay.consumer_dead_letters.show(self._replays.pop())

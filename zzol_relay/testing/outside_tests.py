@@ -20,7 +20,10 @@ def warn_outside_tests() -> None:
 
 
 def _has_tests(case: type[object]) -> bool:
-    """Many libraries import unittest, so only a test case that is not its own counts."""
+    """Whether a test case is defined.
+
+    Many libraries import unittest, so only a test case that is not its own counts.
+    """
     is_of_unittest = case.__module__.startswith("unittest.")
     return not is_of_unittest or any(_has_tests(each) for each in case.__subclasses__())
 

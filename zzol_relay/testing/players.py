@@ -65,7 +65,7 @@ class Players:
         self._objection: BaseException | None = None
 
     def __call__(self, count: int, *, path: str = "/ws", patience: float = 10.0) -> list[Player]:
-        """So many new players, who share their ``room``. ``path`` is that of the hub's WebSocket."""
+        """Create ``count`` players, who share their ``room``. ``path`` is that of the hub's WebSocket."""
         if not self._is_on_its_loop():
             raise RuntimeError(
                 "the application runs on the event loop of the session. Write the test with 'async def', and mark it"
@@ -84,7 +84,7 @@ class Players:
         self._objection = self._objection or error
 
     async def _close(self) -> None:
-        """Raises the first error of a function of ``Player.watch``."""
+        """Disconnect all players. Raises the first error of a function of ``Player.watch``."""
         await asyncio.gather(*(device.close() for device in self._devices))
         if self._objection:
             raise self._objection

@@ -74,7 +74,7 @@ def zzol_redis() -> Iterator[RedisServer]:
 
 @pytest.fixture(scope="session")
 def zzol_settings() -> dict[str, Any]:
-    """Settings of ``zzol_relay``. By default they make pauses short."""
+    """Settings of ``zzol_relay``. By default they shorten poll intervals and retry delays."""
     return {
         "poll_interval": 0.05,
         "predecessor_wait": 0.02,
@@ -163,7 +163,7 @@ def _on_the_sessions_loop(scope: Literal["session", "function"]) -> Callable[[An
 
 @_on_the_sessions_loop("session")
 async def _zzol_port(zzol_app: Any) -> AsyncIterator[int]:
-    """A relay cannot start twice, so the application runs once for all tests."""
+    """Serve the application. A relay cannot start twice, so the application runs once for all tests."""
     try:
         from zzol_relay.testing.players import serving
     except ModuleNotFoundError as error:
@@ -176,7 +176,7 @@ async def _zzol_port(zzol_app: Any) -> AsyncIterator[int]:
 async def zzol_players(_zzol_port: int) -> AsyncIterator[Callable[..., list[Player]]]:
     """``ann, bob = zzol_players(2)`` makes players of the load test, on the application of ``zzol_app``.
 
-    The call also takes ``path="/ws"`` for your hub, and ``patience=10.0``, the seconds that a player waits. Mark the
+    The call also takes ``path="/ws"`` for your hub, and ``patience=10.0``, a player's timeout in seconds. Mark the
     test with ``pytest.mark.asyncio(loop_scope="session")``. It needs pytest-asyncio, and the extra loadtest.
     """
     from zzol_relay.testing.players import Players

@@ -74,7 +74,7 @@ class RecordedEvents(list[Event]):
         return "\n".join([f"{len(self)} recorded:", *lines]) if lines else "nothing recorded"
 
     def _add(self, events: Sequence[Event], relay: Relay | None = None, spelling: Spelling | None = None) -> None:
-        """``relay`` has the declarations, which decide what is stored."""
+        """Append copies of the events. ``relay`` has the declarations, which decide what is stored."""
         # Copy the data, because the outbox does not see later changes either.
         copies = [dataclasses.replace(event, data=copy.deepcopy(event.data)) for event in events]
         if relay is not None:
@@ -150,5 +150,9 @@ def listening(relay: Relay, listener: RecordingListener) -> Iterator[None]:
 
 
 def _key(event: Event) -> tuple[str, str, int]:
-    """Not its id: a direct event may have none, and an id may be recorded again with other data after a rollback."""
+    """The lookup key of an event's stored data.
+
+    The event id is unsuitable: a direct event may have none, and an id may be recorded again with other data after a
+    rollback.
+    """
     return event.stream, event.type, id(event.data)

@@ -54,7 +54,7 @@ def holding_timers(job: ScheduledEvents, database: Database) -> Iterator[None]:
 
 
 def release_timers(database: Database, ids: Collection[int]) -> None:
-    """Take their delay away. Their events get the present time, so that they do not come from the future."""
+    """Make the timers due. Their events get the present time, so that they do not come from the future."""
     scheduled = database.tables.scheduled
     c = scheduled.c
     release = update(scheduled).where(c.due_at.is_not(None)).values(due_at=c.created_at, occurred_at=utc_now())
@@ -67,7 +67,7 @@ def release_timers(database: Database, ids: Collection[int]) -> None:
 
 
 def move_timers(database: Database, left: Mapping[int, timedelta]) -> None:
-    """Make each one due after so much time. Its event gets that time too."""
+    """Reschedule each timer by its remaining time. Its event gets that time too."""
     scheduled = database.tables.scheduled
     waiting = update(scheduled).where(scheduled.c.due_at.is_not(None))
 
@@ -133,7 +133,10 @@ class Cleaner:
 
 
 def _holders_of_locks(connection: Connection) -> Sequence[int]:
-    """The ids of their connections. A user without the privilege PROCESS finds none, and can only wait."""
+    """The ids of the connections that hold locks.
+
+    A user without the privilege PROCESS finds none, and can only wait.
+    """
     try:
         return connection.execute(_TRANSACTIONS_WITH_LOCKS).scalars().all()
     except DBAPIError as error:

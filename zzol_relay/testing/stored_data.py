@@ -34,7 +34,7 @@ class StoredData:
         """The decoded JSON, without the keys that the declaration has removed."""
         self._declared: tuple[Any, ...] = ()
         self._classes: frozenset[type] = frozenset()
-        """Those of the declaration, at every depth."""
+        """The classes in the declaration, at every depth."""
         self._as_read: object = _NO_JSON
         """The model that a handler gets."""
         if event_types is not None and event.type in event_types.events.get(event.stream, ()):
@@ -86,7 +86,10 @@ class StoredData:
         return any(key in fields and fields[key] == part for fields in map(_fields_of, forms))
 
     def _may_be(self, wanted: object) -> bool:
-        """``Left(player="ann")`` is not ``Joined(player="ann")``, although their JSON is the same."""
+        """Whether the class of ``wanted`` fits.
+
+        ``Left(player="ann")`` is not ``Joined(player="ann")``, although their JSON is the same.
+        """
         if not _has_fields(wanted):
             return True
         if self._declared:
@@ -125,7 +128,7 @@ def _has_fields(value: object) -> bool:
 
 
 def _fields_of(value: Any) -> Mapping[str, Any]:
-    """By their names in JSON."""
+    """The fields of a value, by their names in JSON."""
     if isinstance(value, Mapping):
         return value
     if dataclasses.is_dataclass(value):

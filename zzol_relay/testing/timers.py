@@ -1,6 +1,6 @@
 """Lets time pass for scheduled events.
 
-The database's clock cannot be set, so this moves the events instead. It counts a time of its own, which stands still
+The database's clock cannot be set, so this moves the events instead. It keeps a virtual clock, which stands still
 while the consumers work. So a timer of 10 s that renews itself fires exactly three times in 30 s, on any machine.
 """
 
@@ -24,9 +24,9 @@ _PAUSE = 0.01
 
 
 async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> None:
-    """Let so many seconds pass for scheduled events, without waiting for them.
+    """Advance time by ``seconds`` for scheduled events, without waiting for them.
 
-    The events that become due are published one time after the other. After each, the relay's consumers run as in
+    The events that become due are published in order of due time. After each, the relay's consumers run as in
     ``run_consumers``. So an event that a handler schedules fires too, if its time is within ``seconds``. No clock
     changes: not ``datetime.now()``, and not that of the database.
 
@@ -46,7 +46,7 @@ async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> N
 
 
 async def _step_through(relay: Relay, due: dict[int, timedelta], end: timedelta, timeout: float) -> None:
-    """``now``, ``end`` and the times in ``due`` count from the beginning of the call."""
+    """Fire the timers in order. ``now``, ``end`` and the times in ``due`` count from the beginning of the call."""
     database = process_of(relay).database
     now = timedelta(0)
     while True:
@@ -64,7 +64,10 @@ async def _step_through(relay: Relay, due: dict[int, timedelta], end: timedelta,
 
 
 async def _fire(relay: Relay, firing: Collection[int], timeout: float) -> None:
-    """The relay skips a scheduled event while its channel is locked."""
+    """Run the scheduler until these timers have fired.
+
+    The relay skips a scheduled event while its channel is locked.
+    """
     process = process_of(relay)
     deadline = time.monotonic() + timeout
     while True:

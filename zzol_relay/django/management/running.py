@@ -1,4 +1,4 @@
-"""What the commands share that run until they get a signal."""
+"""The base class of the commands that run until they receive a signal."""
 
 from __future__ import annotations
 

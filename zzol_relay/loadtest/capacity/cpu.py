@@ -20,7 +20,10 @@ _DATABASE = "database"
 
 
 class CpuUse(NamedTuple):
-    """``cores`` is by program, with its child processes. ``saturated`` names those that were out of CPU."""
+    """CPU use over an interval.
+
+    ``cores`` is by program, with its child processes. ``saturated`` names those that were out of CPU.
+    """
 
     cores: dict[str, float]
     saturated: list[str]
@@ -28,7 +31,10 @@ class CpuUse(NamedTuple):
 
 
 class CpuSample(NamedTuple):
-    """``seconds`` is the CPU time by program and process id. ``idle_seconds`` is the sum of all cores."""
+    """A reading of the CPU counters.
+
+    ``seconds`` is the CPU time by program and process id. ``idle_seconds`` is the sum of all cores.
+    """
 
     at: float
     idle_seconds: float
@@ -69,7 +75,7 @@ def _programs_of(deployment: Deployment) -> dict[str, Server]:
 
 
 def _cpu_seconds(program: Server) -> dict[int, float]:
-    """A process that has ended is left out."""
+    """CPU time by process id. A process that has ended is left out."""
     try:
         parent = psutil.Process(program.pid)
         processes = [parent, *parent.children(recursive=True)]

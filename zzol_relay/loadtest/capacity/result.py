@@ -13,7 +13,7 @@ from zzol_relay.loadtest.thresholds import rounded
 
 @dataclasses.dataclass(slots=True)
 class Capacity:
-    """It fills while the search runs. ``plan`` is that of the first step."""
+    """The result, updated while the search runs. ``plan`` is that of the first step."""
 
     plan: LoadPlan
     max_rooms: int

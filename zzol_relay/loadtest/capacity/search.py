@@ -16,14 +16,17 @@ class Trial(NamedTuple):
 
 
 class Bounds(NamedTuple):
-    """``passing`` is 0 if no step has passed below the ``failing`` one, which is None if no step has failed."""
+    """The search range.
+
+    ``passing`` is 0 if no step has passed below the ``failing`` one, which is None if no step has failed.
+    """
 
     passing: int
     failing: int | None
 
 
 def bounds_of(trials: Sequence[Trial]) -> Bounds:
-    """Of several trials with the same number of rooms, the last one counts."""
+    """Compute the search range. Of several trials with the same number of rooms, the last one counts."""
     outcomes = dict(trials)
     failing = min((rooms for rooms, passed in outcomes.items() if not passed), default=None)
     passing = max((rooms for rooms in outcomes if failing is None or rooms < failing), default=0)
@@ -31,7 +34,7 @@ def bounds_of(trials: Sequence[Trial]) -> Bounds:
 
 
 def next_rooms(trials: Sequence[Trial], *, first: int, maximum: int) -> int | None:
-    """None when the result is confirmed."""
+    """The number of rooms for the next step. None when the result is confirmed."""
     if not trials:
         return min(first, maximum)
     passing, failing = bounds_of(trials)

@@ -93,7 +93,7 @@ def _run_step(plan: LoadPlan, run: RunLoad, watcher: Watcher, *, is_first: bool)
 
 
 def _has_unmatched_threshold(result: Result) -> bool:
-    """Without an overload, that is a wrong name, and fewer rooms would not help."""
+    """Whether a threshold has no samples. Without an overload, that is a wrong name, and fewer rooms would not help."""
     is_healthy = result.exact and not result.total.counts["errors"]
     return is_healthy and any(each.value is None for each in result.evaluations)
 
@@ -107,7 +107,7 @@ def _outcome_of(step: Step) -> str:
 
 
 class _StepWatcher(Watcher):
-    """Passes the progress on, and samples the CPU during the seconds that thresholds judge."""
+    """Passes the progress on, and samples the CPU during the seconds that thresholds evaluate."""
 
     def __init__(self, watcher: Watcher, *, is_first: bool) -> None:
         self._watcher = watcher

@@ -17,7 +17,7 @@ _OTHER_MACHINE = "To get further, use more cores, or run the load test on a mach
 
 @dataclasses.dataclass(slots=True)
 class Step:
-    """If the players could not join, ``result`` has nothing but its ``join_failure``."""
+    """One load level. If the players could not join, ``result`` has nothing but its ``join_failure``."""
 
     result: Result
     cpu: CpuUse
@@ -36,7 +36,7 @@ class Step:
 
     @property
     def fails_the_run(self) -> bool:
-        """Whether something went wrong that no overload excuses."""
+        """Whether something went wrong that no overload explains."""
         result = self.result
         if any(result.flaws.get(name) for name in _NEVER_ALLOWED) or result.problems:
             return True
@@ -93,7 +93,7 @@ class Step:
         return names
 
     def latency(self, percentile: float) -> float | None:
-        """In milliseconds, of the slowest row that a threshold limits."""
+        """The latency in milliseconds of the slowest row that a threshold limits."""
         rows = {each.row for each in self.result.plan.thresholds if each.percentile} or {""}
         samples = self.result.samples
         values = [Threshold(0.0, percentile=percentile, row=row).evaluate(samples).value for row in rows]

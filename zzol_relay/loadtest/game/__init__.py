@@ -3,8 +3,8 @@
 1. ``session`` prepares the run, and plugs the scenario ``Game`` into ``loadtest.runner``.
 2. ``script`` loads the file, and shows its errors. Its functions get a ``player``.
 3. A player has a ``browser`` for HTTP, and a ``connection``, which has each ``channel``. ``shared`` is common to all.
-4. A ``room`` calls the file's functions, and ``crowd`` is a process with many rooms.
-5. Connections write a ``log`` of each channel, and ``judge`` compares the players with each other and with the outbox.
+4. A ``room`` calls the file's functions, and ``player_group`` is a process with many rooms.
+5. Connections write a ``log`` of each channel, and ``verifier`` compares the players with each other and the outbox.
 6. ``result`` says what the findings mean.
 7. ``private`` starts the game itself, so that faults can break it.
 """

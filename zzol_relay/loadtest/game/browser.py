@@ -20,7 +20,7 @@ from zzol_relay.loadtest.game.shared import ServerError
 _KEEP_ALIVE = 1.0
 """Servers close idle connections after as little as two seconds. A request that is sent just then would fail."""
 _SHOWN = 120
-"""Characters of a refusal."""
+"""How much of an error response's body is shown."""
 
 
 class _CookieJar(aiohttp.CookieJar):
@@ -39,7 +39,7 @@ def _is_this_machine(host: str) -> bool:
 
 
 class Browser:
-    """It has its own cookies and connections. It follows no redirect, and takes no proxy from the environment."""
+    """An HTTP client with its own cookies and connections. It ignores redirects and proxy variables."""
 
     def __init__(self, socket_url: str, timeout: float) -> None:
         parts = urlsplit(socket_url)
@@ -57,7 +57,7 @@ class Browser:
         return {cookie.key: cookie.value for cookie in self._session.cookie_jar}
 
     def cookie_header(self) -> dict[str, str]:
-        """For the handshake of the WebSocket."""
+        """The ``Cookie`` header for the WebSocket handshake."""
         cookies = self._session.cookie_jar.filter_cookies(URL(self._site + self._socket_path))
         text = "; ".join(f"{name}={cookie.coded_value}" for name, cookie in cookies.items())
         return {"Cookie": text} if text else {}
@@ -65,7 +65,10 @@ class Browser:
     async def request(
         self, method: str, path: str, headers: Mapping[str, str], json: Any, form: Mapping[str, str] | None
     ) -> Any:
-        """Raises ``RefusedError`` and ``ConnectionError``. Their texts leave out the path, which may hold a secret."""
+        """Send a request.
+
+        Raises ``RefusedError`` and ``ConnectionError``. Their texts leave out the path, which may hold a secret.
+        """
         url = urljoin(self._site, path)
         try:
             async with self._session.request(
@@ -100,7 +103,7 @@ class Browser:
 
 
 class HandshakeHeaders(Mapping[str, str]):
-    """The SDK reads them at each handshake. So a player that comes back sends its newest cookies, like a browser."""
+    """Headers that are computed at each handshake, so that a reconnect sends the newest cookies, like a browser."""
 
     def __init__(self, browser: Browser, others: Mapping[str, str]) -> None:
         self._browser = browser

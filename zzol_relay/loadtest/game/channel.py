@@ -17,16 +17,16 @@ _INBOX = 1000
 
 
 class Channel:
-    """It writes the player's ``stay`` for the judge, and keeps an ``inbox`` of types and data for ``wait_for``."""
+    """Logs what the player receives for the verifier, and buffers types and data in ``inbox`` for ``wait_for``."""
 
     def __init__(self, shared: Shared, player: str, name: str) -> None:
         self.name = name
         self.stay = Stay(player, before_load=not shared.load_has_begun)
         self.inbox: deque[tuple[str | None, Any]] = deque(maxlen=_INBOX)
         self.was_away = False
-        """Since the inbox was last emptied."""
+        """Whether the player was disconnected since the inbox was last cleared."""
         self.snapshot: Any = None
-        """The first one."""
+        """The snapshot of the first subscription."""
         self.reloads = 0
         """How often the player was told to load its state again."""
         self.is_the_servers = False

@@ -12,7 +12,7 @@ from zzol_relay.loadtest.game.script import Script
 
 
 class Checked(NamedTuple):
-    """Both are empty if it has passed."""
+    """The outcome of ``check()``. Both fields are empty if it has passed."""
 
     error: str = ""
     traceback: str = ""
@@ -29,7 +29,7 @@ async def run_check(script: Script, check: Callable[[], object], seconds: float)
     except asyncio.CancelledError:
         raise
     except BaseException as error:
-        # That of pytest.fail() is no Exception.
+        # pytest.fail() raises a BaseException.
         if limit.expired():
             return _failed(f"it was not over after {seconds:g} s")
         return Checked(_in_the_users_words(script, error), script.traceback(error))

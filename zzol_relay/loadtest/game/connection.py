@@ -22,7 +22,7 @@ _READ_THE_LOG = "The game has failed or is overloaded; read its log."
 
 
 class Connection:
-    """``entered`` is the channel for which it was made. It reconnects and recovers by itself.
+    """A connection whose main channel is ``channel``. It reconnects and recovers by itself.
 
     ``show`` gets the data of each snapshot, event and message.
     """
@@ -44,12 +44,12 @@ class Connection:
         self._target = target
         self._news = asyncio.Event()
         self._trouble: Trouble | None = None
-        """The last one of the connection, or of a subscription."""
+        """The last failure of the connection, or of a subscription."""
         self.sent_away = False
         """The server has ended the connection or the entered channel, and the SDK does not try again."""
         self._knocked_at = 0.0
         self.is_cut_off = False
-        """It is away, and not by its own choice."""
+        """The connection was lost unexpectedly."""
         self.is_closed = False
         self._client = new_client(
             target, _ServerEvents(self), token, protobuf=shared.protobuf, timeout=shared.patience, headers=headers
@@ -68,18 +68,18 @@ class Connection:
 
     @property
     def has_recovered(self) -> bool:
-        """Whether its last return has brought all that it had missed."""
+        """Whether the last reconnect recovered all missed events."""
         stays = [channel.stay for channel in self._channels.values() if channel.stay.state == "inside"]
         return all(stay.stretches[-1].began != "told" for stay in stays)
 
     async def open(self) -> Any:
-        """Returns the snapshot. Raises ``RefusedError`` and ``ConnectionError``."""
+        """Connect and subscribe. Returns the snapshot. Raises ``RefusedError`` and ``ConnectionError``."""
         await self._ask_for(self._entered, token="")
         await self.come_back()
         return self._snapshot_of(self._entered)
 
     async def subscribe(self, name: str, token: str) -> Any:
-        """The same for one more channel."""
+        """Subscribe to one more channel. Returns and raises like ``open``."""
         channel = self._channels.get(name)
         if channel is None or channel.stay.state == "left":
             channel = self._add(name)
@@ -95,7 +95,7 @@ class Connection:
         await self._client.disconnect()
 
     async def come_back(self) -> None:
-        """Connect, and wait until the player is in its channels, is sent away, or has lost its patience."""
+        """Connect, and wait until the player is in its channels, is rejected, or times out."""
         self._knocked_at = time.monotonic()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._shared.patience):
@@ -127,19 +127,22 @@ class Connection:
         return self._decoded(result.data)
 
     def begin_load(self) -> list[str]:
-        """Its room has joined in the ramp-up, so it is owed all later events. Returns the channels that it is in."""
+        """Expect all later events, after a join during the ramp-up. Returns the subscribed channels."""
         inside = [channel for channel in self._channels.values() if channel.stay.state == "inside"]
         for channel in inside:
             channel.stay.before_load = True
         return [channel.name for channel in inside]
 
     def forget(self) -> None:
-        """``wait_for`` will see only later events."""
+        """Clear the buffered events, so that ``wait_for`` sees only later ones."""
         for channel in self._channels.values():
             channel.forget()
 
     async def wait_for(self, type_: str | None, where: Callable[[Any], object] | None, name: str | None) -> Any:
-        """Raises ``UnansweredError``, or ``ConnectionError`` if the event may have come while the player was away."""
+        """Wait for a matching event.
+
+        Raises ``UnansweredError``, or ``ConnectionError`` if it may have come while the player was disconnected.
+        """
         name = self._entered.name if name is None else name
         what = "message" if type_ is None else repr(type_)
         reloads = self._reloads_in(name)
@@ -206,7 +209,7 @@ class Connection:
         raise self.explain_absence()
 
     async def _until(self, is_true: Callable[[], bool]) -> None:
-        """Or until the player has lost its patience."""
+        """Wait for the condition. Returns silently after the player timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._shared.patience):
                 while not is_true():
@@ -228,7 +231,7 @@ class Connection:
             raise ConnectionError(str(trouble_of(name, error))) from None
 
     def _encoded(self, data: Any) -> Any:
-        # Also with JSON, so that data which is none raises in the user's line.
+        # Also with JSON, so that unserializable data raises in the user's line.
         encoded = orjson.dumps(data)
         return encoded if self._shared.protobuf else orjson.loads(encoded)
 
@@ -297,7 +300,7 @@ class Connection:
         self.on_removed(channel.name)
 
     def on_removed(self, name: str) -> None:
-        """A game may take a player from a table. Only the channel that it has entered must stay."""
+        """Handle an unsubscribe by the server. That is normal, except for the player's main channel."""
         channel = self._channels[name]
         channel.went_away()
         if channel is not self._entered:
@@ -306,7 +309,7 @@ class Connection:
 
 
 class _SubscriptionEvents(centrifuge.SubscriptionEventHandler):
-    """Of a channel that the player has asked for."""
+    """SDK callbacks for a client-side subscription."""
 
     def __init__(self, connection: Connection, channel: Channel) -> None:
         self._connection = connection
@@ -329,7 +332,7 @@ class _SubscriptionEvents(centrifuge.SubscriptionEventHandler):
 
 
 class _ServerEvents(ConnectionEvents):
-    """Of the connection, and of the channels that the server subscribes it to."""
+    """SDK callbacks for the connection and its server-side subscriptions."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection.note)

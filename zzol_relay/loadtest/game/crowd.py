@@ -71,9 +71,9 @@ class Played(NamedTuple):
 
 
 class Compare(NamedTuple):
-    """``outbox`` is None if it is unknown. ``types`` and ``streams`` are those of all processes.
+    """The command to verify. ``outbox`` is None if it is unknown. ``types`` and ``streams`` are those of all processes.
 
-    ``in_doubt`` is for the ``Judge``.
+    ``in_doubt`` has the time spans in which Redis may have lost direct events.
     """
 
     outbox: Mapping[str, Sequence[PublishedRow]] | None
@@ -89,7 +89,7 @@ class Hidden(NamedTuple):
 
 
 def crowd(pipe: Pipe, number: int, plan: LoadPlan) -> None:
-    """The process. It ends when its parent closes the pipe."""
+    """The entry point of the child process. It ends when its parent closes the pipe."""
     if plan.environment is not None:
         os.environ.clear()
         os.environ.update(plan.environment)
@@ -150,7 +150,10 @@ class _GameCrowd(Crowd[Compare]):
         await asyncio.gather(*(device.close() for room in self._rooms for device in room.devices))
 
     def _on_objection(self, error: BaseException) -> None:
-        """One from the joins waits for the load, so that the run gets a verdict."""
+        """Report the first ``watch`` error.
+
+        One from the joins is deferred to the load, so that the run gets a verdict.
+        """
         assert self._script
         if self._objection:
             return
@@ -161,7 +164,10 @@ class _GameCrowd(Crowd[Compare]):
     def _show_warning(
         self, message: Warning | str, category: type[Warning], filename: str, lineno: int, *rest: Any, **more: Any
     ) -> None:
-        """Without its ``await``, an input is never sent. The run would pass with less load than was meant."""
+        """Fail the run if a player call is never awaited.
+
+        Without its ``await``, an input is never sent. The run would pass with less load than was meant.
+        """
         text = warnings.formatwarning(message, category, filename, lineno).rstrip()
         if re.match(r"coroutine 'Player\.\w+' was never awaited", str(message)):
             text += "\nPut 'await' before this call."
@@ -235,7 +241,10 @@ class _GameCrowd(Crowd[Compare]):
         turns.clear()
 
     def _connections(self) -> list[Connection]:
-        """The end of the load can cut ``enter`` off between two connections. Such a player is not stranded."""
+        """The connections that are not closed.
+
+        The end of the load can cut ``enter`` off between two connections. Such a player is not stranded.
+        """
         latest = (device.connection for room in self._rooms for device in room.devices)
         return [connection for connection in latest if connection and not connection.is_closed]
 
@@ -260,7 +269,7 @@ class _GameCrowd(Crowd[Compare]):
 
     async def _catch_up(self, order: Compare) -> Findings:
         """Wait until all are back and have everything, or nothing has come for ``patience``."""
-        # What the last inputs have caused may still be on its way, and so may a copy.
+        # What the last inputs have caused may still be in flight, and so may a duplicate.
         await asyncio.sleep(0.5)
         judges = list(self._judges(order))
         patience = self._plan.patience

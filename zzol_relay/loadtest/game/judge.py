@@ -1,10 +1,10 @@
-"""Finds the flaws in the log of a channel.
+"""Finds lost, duplicated and reordered events in the log of a channel.
 
 A *witness* is a list of events in their order: what the outbox has, or what another player has got. If a witness has
-A, B, C, and a player has got A and C in one stretch, it has lost B. If it subscribed again in between, the kind of
+A, B, C, and a player has got A and C in one subscription, it has lost B. If it subscribed again in between, the kind of
 that subscription decides.
 
-Recorded and direct events are judged apart, because a durable stream keeps no order between the two kinds.
+Recorded and direct events are verified separately, because a durable stream keeps no order between the two kinds.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ from zzol_relay.loadtest.game.log import ChannelLog, LoggedEvent, Stay, Stretch
 from zzol_relay.loadtest.sql.recorded import PublishedRow
 
 _OUTSIDE = -1
-"""The number of the stretch before a player's first one."""
+"""The number of the segment before a player's first one."""
 _FLAWS = {"lost": "did not get", "duplicated": "got a second time", "inverted": "got too late"}
 _EXAMPLES = 3
 
 
 @dataclasses.dataclass(slots=True)
 class Findings:
-    """``hidden`` counts by type the recorded events that a player was owed, if no player has ever got that type."""
+    """The verification counts.
+
+    ``hidden`` counts by type the expected recorded events, if no player has ever received that type.
+    """
 
     counts: Counter[str] = dataclasses.field(default_factory=Counter)
     hidden: Counter[str] = dataclasses.field(default_factory=Counter)
@@ -34,7 +37,7 @@ class Findings:
 
 
 class _Gap(NamedTuple):
-    """A player lacks the event. Its place is somewhere from the stretch ``first`` to the stretch ``last``."""
+    """An event that a player lacks. It belongs somewhere from the segment ``first`` to the segment ``last``."""
 
     event: LoggedEvent
     first: int
@@ -42,7 +45,7 @@ class _Gap(NamedTuple):
 
 
 class Judge:
-    """Players must get the events that are known when it is made. So a game that never rests gets a verdict too.
+    """Verifies one channel against the events known at construction, so a game that is never idle gets a verdict too.
 
     ``outbox`` has the channel's rows, or is None if they are unknown. ``shown`` has the types that any player has got.
     In the times ``in_doubt``, Redis may have lost direct events that only some of the hubs had read.
@@ -83,7 +86,7 @@ class Judge:
         self._direct = set(log.events.values()) - self._recorded
 
     def add_to(self, findings: Findings) -> None:
-        """Judge what the players have got by now."""
+        """Verify what the players have received so far."""
         stays = self._log.stays
         witnesses = sorted((_once(stay, self._direct) for stay in stays), key=len, reverse=True)
         inverted_before = findings.counts["inverted"]
@@ -130,7 +133,7 @@ class Judge:
 
     def _missed(self, stay: Stay, witnesses: Sequence[Sequence[LoggedEvent]]) -> Iterator[tuple[str, LoggedEvent]]:
         got = {event: number for number, stretch in enumerate(stay.stretches) for event in stretch.events}
-        # A player that is not in the channel at the end has one more stretch, in which it gets nothing.
+        # A player that is not in the channel at the end has one more segment, in which it gets nothing.
         end = len(stay.stretches) - (stay.state == "inside")
         lacking = (self._recorded | self._direct) - got.keys()
         for witness in (self._in_order, *witnesses):
@@ -172,7 +175,7 @@ class Judge:
         return "replaced" if any(event not in self._recorded for event in newer) else "lost"
 
     def _began_before(self, stretch: Stretch, event: LoggedEvent) -> bool:
-        """Whether the position at its start proves that."""
+        """Whether the segment's start offset proves that it began before the event."""
         if stretch.began == "recovered":
             return False
         if self._log.durable:
@@ -183,12 +186,12 @@ class Judge:
 
 
 def _once(stay: Stay, among: Collection[LoggedEvent]) -> list[LoggedEvent]:
-    """Those of these events that the player has got, in its order."""
+    """The events of ``among`` that the player has received, in arrival order and without duplicates."""
     return list(dict.fromkeys(event for stretch in stay.stretches for event in stretch.events if event in among))
 
 
 def _between_reloads(stay: Stay) -> Iterator[list[LoggedEvent]]:
-    """A player that is told to load its state again begins anew, and may get events that it has had."""
+    """Split the events at each state reload, after which a player may receive events again."""
     events: list[LoggedEvent] = []
     for stretch in stay.stretches:
         if stretch.began == "told":
@@ -210,7 +213,7 @@ def _overtaken(ranked: Iterable[tuple[LoggedEvent, int | None]]) -> list[LoggedE
 
 
 def _gaps(witness: Sequence[LoggedEvent], got: dict[LoggedEvent, int], end: int) -> Iterator[_Gap]:
-    """``got`` has the stretch in which the player has got each event."""
+    """The events of ``witness`` that the player lacks. ``got`` maps each received event to its segment."""
     before = _OUTSIDE
     lacking: list[LoggedEvent] = []
     for event in witness:

@@ -10,7 +10,7 @@ from typing import Literal
 
 @dataclasses.dataclass(slots=True, eq=False)
 class LoggedEvent:
-    """One object for all players. ``offset`` is 0 if it has none, or if nobody has got the event."""
+    """An event, shared by all players. ``offset`` is 0 if it has none, or if nobody has got the event."""
 
     id: str
     type: str
@@ -21,7 +21,10 @@ class LoggedEvent:
 
 @dataclasses.dataclass(slots=True)
 class Stretch:
-    """The events from one subscription to the next. ``offset`` is the position that the server named at its start."""
+    """A part of a membership.
+
+    It has The events from one subscription to the next. ``offset`` is the position that the server named at its start.
+    """
 
     began: Literal["entered", "recovered", "told"]
     offset: int = 0
@@ -31,7 +34,7 @@ class Stretch:
 
 @dataclasses.dataclass(slots=True)
 class Stay:
-    """One player's time in a channel."""
+    """One player's membership of a channel, across reconnects."""
 
     player: str
     before_load: bool
@@ -39,7 +42,7 @@ class Stay:
     stretches: list[Stretch] = dataclasses.field(default_factory=list)
     state: Literal["inside", "away", "left"] = "away"
     surely_inside_at: float = math.inf
-    """``patience`` after it has entered. A direct event that nobody had by then is not from before the player."""
+    """The join time plus the player timeout. A direct event first seen after that cannot predate the join."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -51,7 +54,7 @@ class ChannelLog:
     stays: list[Stay] = dataclasses.field(default_factory=list)
 
     def event(self, id_: str, type_: str, sequence: int | None) -> LoggedEvent:
-        """The one with this id. It is added if it is new."""
+        """Get or create the event with this id."""
         if id_ not in self.events:
             self.events[id_] = LoggedEvent(id_, type_, sequence)
         return self.events[id_]

@@ -1,4 +1,4 @@
-"""What the functions of the user's file get."""
+"""``Player``, which the functions of the user's file receive."""
 
 from __future__ import annotations
 
@@ -63,13 +63,13 @@ class Player:
     """
 
     name: str
-    """No other player has it, also not in another run."""
+    """A name that is unique among all players and runs."""
     seat: int
     """Its number in its room, from 0."""
     room: dict[str, Any]
-    """Yours. The players of a room share it."""
+    """A dict for your own data, shared by the players of a room."""
     headers: dict[str, str]
-    """They are sent with each request, and with the handshake of ``enter``."""
+    """HTTP headers that are sent with each request, and with the handshake of ``enter``."""
 
     def __init__(self, shared: Shared, device: Device, name: str, seat: int, room: dict[str, Any]) -> None:
         self.name = name
@@ -122,11 +122,11 @@ class Player:
         return await self._connection().subscribe(channel, token)
 
     async def disconnect(self) -> None:
-        """Close the WebSocket, and stay away until ``reconnect``. Requests still work."""
+        """Close the WebSocket, and stay disconnected until ``reconnect``. Requests still work."""
         await self._connection().drop()
 
     async def reconnect(self) -> bool:
-        """Come back to all channels. ``wait_for`` then gets the events that the player has missed.
+        """Reconnect to all channels. ``wait_for`` then gets the events that the player has missed.
 
         Returns False if the server could not recover them, so that a real client would load its state again.
         """
@@ -206,7 +206,7 @@ class Player:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            # That of pytest.fail() is no Exception.
+            # pytest.fail() raises a BaseException.
             self._shared.on_objection(error)
 
     def _connection(self) -> Connection:
@@ -248,7 +248,7 @@ class Player:
             self._device.counted_errors.append(error)
 
     def _count_input(self, outcome: str, *, broke: bool, is_move: bool) -> None:
-        """An input that the end of the load cuts off has no outcome, and does not count."""
+        """Count an input's outcome. An input that the end of the load cuts off has no outcome, and does not count."""
         self._shared.meter.counts["sent"] += 1
         self._shared.meter.counts[outcome] += 1
         self._device.is_in_doubt = outcome == "uncertain"

@@ -27,7 +27,7 @@ def mostly_broken(turns: Counter[Turn]) -> str:
 
 @dataclasses.dataclass
 class GameResult(Result):
-    """It fills while the test runs."""
+    """The result of a run with the user's players, updated while the test runs."""
 
     flaw_names: ClassVar[dict[str, str]] = {
         **{name: FLAWS[name] for name in ("lost", "duplicated", "out_of_order", "stuck", "stranded")},
@@ -38,9 +38,9 @@ class GameResult(Result):
     hidden: Counter[str] = dataclasses.field(default_factory=Counter)
     """Recorded events by their type, if no player has got any of that type."""
     outbox_unknown: str = "Set ZZOL_DATABASE_URL to compare with the outbox."
-    """Why the verdict had to do without it. Empty if it was read."""
+    """Why the outbox could not be used for verification. Empty if it was read."""
     without_stream: int = 0
-    """So many channels have no colon in the name that the players know."""
+    """The number of channels with no colon in the name that the players know."""
     turns: Counter[Turn] = dataclasses.field(default_factory=Counter)
 
     @property
@@ -54,7 +54,7 @@ class GameResult(Result):
 
     @property
     def steps(self) -> dict[str, Row]:
-        """In the order in which they first began."""
+        """The steps, in the order in which they first began."""
         counts = self.total.counts
         keys = {key.removeprefix(STEP): key for key in counts if key.startswith(STEP)}
         return {name: Row(name, self.figures(key), counts[f"failed {key}"]) for name, key in keys.items()}
@@ -115,12 +115,12 @@ class GameResult(Result):
 
     @property
     def calm_turns(self) -> Counter[Turn]:
-        """Those that no fault has touched."""
+        """The turns that no fault has affected."""
         return self.turns
 
     @property
     def breakdown(self) -> str:
-        """Says so if most turns broke without a fault. Otherwise it is empty."""
+        """A failure message if most turns broke without a fault. Otherwise it is empty."""
         return mostly_broken(self.calm_turns)
 
     @property
@@ -218,7 +218,7 @@ class GameResult(Result):
         return [("inputs", inputs), *self._summary_of_deliveries()]
 
     def _deliveries_a_second(self) -> float:
-        """Rooms may play on after the planned time. That is left out."""
+        """The delivery rate, without the overtime after the planned end."""
         seconds = math.ceil(self.seconds)
         return sum(meter.counts["delivered"] for second, meter in self.timeline.items() if second < seconds) / seconds
 

@@ -35,7 +35,7 @@ class Room:
         self._turns = shared.turns
         self._script = script
         self._turn_began: dict[int, float] = {}
-        """Of each seat that is in a turn."""
+        """The start time of each seat's current turn."""
         self.devices: list[Device] = []
         self._players: list[Player] = []
         common: dict[str, Any] = {}
@@ -46,7 +46,7 @@ class Room:
             self._players.append(Player(shared, device, plan.user(number, seat), seat, common))
 
     async def join(self) -> None:
-        """One player after the other. Raises ``PlanError``."""
+        """Let the players join serially. Raises ``PlanError``."""
         for player, device in zip(self._players, self.devices, strict=True):
             device.is_joining = True
             try:
@@ -84,7 +84,10 @@ class Room:
                 seat.cancel()
 
     async def _keep_playing(self, player: Player, device: Device, end: float) -> None:
-        """A player drops out only between two turns, so that it cuts off none of its own inputs."""
+        """Run a player's turns and disconnects.
+
+        A player drops out only between two turns, so that it cuts off none of its own inputs.
+        """
         pause = 1 / self._plan.rate
         turn_at = time.monotonic() + random.random() * pause if player.seat < self._plan.publishers else math.inf
         drop_at = self._next_drop(end)
@@ -177,7 +180,7 @@ def _kind_of_join_error(error: BaseException) -> type[PlanError]:
 
 
 def _first(error: BaseException) -> BaseException:
-    """The file may use a ``TaskGroup``."""
+    """Unwrap exception groups, because the file may use a ``TaskGroup``."""
     return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 

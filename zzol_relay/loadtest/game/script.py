@@ -52,7 +52,7 @@ class Script:
         return check
 
     def traceback(self, error: BaseException) -> str:
-        """As Python prints it, without the lines of the load test and of asyncio."""
+        """Format the traceback, without the lines of the load test and of asyncio."""
         frames = [frame for frame in traceback.extract_tb(error.__traceback__) if self._is_users(frame)]
         lines = [*traceback.format_list(frames), *traceback.format_exception_only(error)]
         if isinstance(error, BaseExceptionGroup):

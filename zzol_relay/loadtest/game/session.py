@@ -23,7 +23,10 @@ from zzol_relay.loadtest.sql.recorded import PublishedRow, RecordedEvents
 
 
 def run(plan: LoadPlan, watcher: Watcher) -> GameResult:
-    """Ctrl-C ends the load early, and a second one the run. Raises ``PlanError`` and the errors of the database."""
+    """Run the load test.
+
+    Ctrl-C ends the load early, and a second one the run. Raises ``PlanError`` and the errors of the database.
+    """
     assert plan.script
     # A wrong file is explained before any process starts.
     Script(plan.script)
@@ -45,12 +48,15 @@ def run(plan: LoadPlan, watcher: Watcher) -> GameResult:
 
 
 def gather_players(plan: LoadPlan, watcher: Watcher) -> contextlib.AbstractContextManager[Processes]:
-    """The players of a room join one after the other, and each may take its longest."""
+    """Start the player processes. The players of a room join serially, and each may use its whole timeout."""
     return gather(plan, crowd, watcher, patience=LONGEST_WAIT * plan.patience * plan.players)
 
 
 class Game(Scenario):
-    """The players play until their last turn is over. They are judged against the game's ``outbox``, if it is known."""
+    """The players play until their last turn is over.
+
+    Deliveries are verified against the ``outbox``, if it is known.
+    """
 
     def __init__(self, result: GameResult, outbox: RecordedEvents | None) -> None:
         plan = result.plan
@@ -60,7 +66,7 @@ class Game(Scenario):
         self._plan = plan
         self._outbox = outbox
         self._played: list[Played] = []
-        # The last turn may take its longest, and then a player may have to come back.
+        # The last turn may use its whole timeout, and then a player may have to reconnect.
         self._overtime = (LONGEST_WAIT + 1) * plan.patience
 
     def play(self, load: Load) -> None:

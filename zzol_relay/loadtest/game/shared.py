@@ -33,7 +33,7 @@ def is_error(error: BaseException) -> bool:
 
 
 class Turn(NamedTuple):
-    """``began`` and ``ended`` are whole seconds of the load.
+    """The outcome of one call of ``play``. ``began`` and ``ended`` are whole seconds of the load.
 
     It is ``broken`` if an internal error, a timeout or a lost connection has ended it, and ``unanswered`` if that was
     an ``UnansweredError``. It is ``refused`` if a ``RefusedError`` has ended it. It ``is_move`` if the player

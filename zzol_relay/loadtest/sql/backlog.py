@@ -9,7 +9,7 @@ from zzol_relay.base.database.row_status import Status
 
 
 def waiting_events(database: Database, prefix: str) -> dict[str, int]:
-    """Their number in each channel that begins with ``prefix``."""
+    """The number of unpublished events in each channel that begins with ``prefix``."""
     c = database.tables.outbox.c
     waits = c.status.in_((Status.PENDING.value, Status.IN_PROGRESS.value))
     query = select(c.channel, func.count()).where(waits, c.channel.startswith(prefix, autoescape=True))

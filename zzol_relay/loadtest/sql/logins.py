@@ -22,7 +22,7 @@ class Logins(NamedTuple):
 
 
 def add_user(database: Database, name: str) -> None:
-    """It has the password and the privileges of the user of ``database``."""
+    """Create a user with the password and the privileges of the user of ``database``."""
     values = {"name": name, "host": database.url.host, "password": database.url.password}
 
     def add(connection: Connection) -> None:

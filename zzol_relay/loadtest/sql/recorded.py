@@ -20,7 +20,7 @@ _CHANNELS = 500
 
 
 class PublishedRow(NamedTuple):
-    """``during_load``: it was recorded after the players of its channel had joined."""
+    """A published outbox row. ``during_load``: it was recorded after the players of its channel had joined."""
 
     id: str
     type: str
@@ -38,7 +38,10 @@ class Found:
 
 
 class RecordedEvents:
-    """Make it before the first player joins. It tells the phases apart by the ids of the rows, so it needs no clock."""
+    """Reads the outbox rows of one run.
+
+    Create it before the first player joins. It tells the phases apart by the ids of the rows, so it needs no clock.
+    """
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -11,6 +11,6 @@ from zzol_relay.base.database.dialect import seconds_since
 
 
 def seconds_since_last_timer(database: Database) -> float:
-    """Since one has fired or was cancelled. Infinite if none has."""
+    """Seconds since a scheduled event has fired or was cancelled. Infinite if none has."""
     ((seconds,),) = database.read("loadtest", select(seconds_since(func.max(database.tables.scheduled.c.ended_at))))
     return math.inf if seconds is None else float(seconds)

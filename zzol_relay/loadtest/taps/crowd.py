@@ -35,7 +35,7 @@ class LoadOver(NamedTuple):
 
 
 def crowd(pipe: Connection, number: int, plan: LoadPlan) -> None:
-    """The process. It ends when its parent closes the pipe."""
+    """The entry point of the child process. It ends when its parent closes the pipe."""
     run_process(lambda: _TapCrowd(pipe, number, plan))
 
 
@@ -48,7 +48,7 @@ class _TapCrowd(Crowd[LoadOver]):
             for room in range(number, plan.rooms, plan.processes)
         }
         self._rooms = {room: players for room, players in self._planned_rooms.items() if room < plan.initial_rooms}
-        """Those that are judged. The ramp-up adds each room that has joined."""
+        """The rooms to verify. The ramp-up adds each room that has joined."""
         self._players = [player for room in self._rooms.values() for player in room]
         self._playing: list[asyncio.Task[None]] = []
 
@@ -119,7 +119,10 @@ class _TapCrowd(Crowd[LoadOver]):
         )
 
     async def _wait_for_outbox(self, order: LoadOver, until: float) -> None:
-        """It publishes a room's events in order. So it may still have those after the last that any player has got."""
+        """Wait for an outbox that could not be read.
+
+        It publishes a room's events in order. So it may still have those after the last that any player has got.
+        """
         while time.monotonic() < until and not self._has_all(order):
             await asyncio.sleep(0.5)
         for room in self._rooms.values():
@@ -132,7 +135,7 @@ class _TapCrowd(Crowd[LoadOver]):
         began = moved_at = time.monotonic()
         patience, known = self._plan.patience, -1
         while (now := time.monotonic()) < min(moved_at + patience, began + LONGEST_WAIT * patience):
-            # Also at first, because a copy may still be on its way.
+            # Also at first, because a duplicate may still be in flight.
             await asyncio.sleep(0.5)
             if self._has_all(order):
                 return True

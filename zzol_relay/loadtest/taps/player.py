@@ -49,7 +49,7 @@ class Player(ChannelClient):
         )
         self.sent = Sent()
         self.heard = [Heard() for _ in range(plan.publishers + 1)]
-        """From each publisher, and then from the transactions."""
+        """What it has received from each publisher, and then from the transactions."""
         self.inside = asyncio.Event()
         self.durable = False
         self._seat = seat
@@ -74,7 +74,7 @@ class Player(ChannelClient):
         await self._client.disconnect()
 
     async def come_back(self) -> None:
-        """Connect again, if it has left by its own will."""
+        """Reconnect after a deliberate disconnect."""
         if self._has_left:
             self._has_left = False
             await self._connect()
@@ -117,7 +117,7 @@ class Player(ChannelClient):
                 await self.come_back()
 
     async def _tap_until(self, end: float) -> None:
-        """Each tap waits for the answer to the one before, so that their order is defined."""
+        """Tap at the planned rate. Each tap waits for the answer to the one before, so that their order is defined."""
         pause = 1 / self._plan.rate
         due = time.monotonic() + random.random() * pause
         while due < end:
@@ -183,7 +183,7 @@ class Player(ChannelClient):
         self._meter.took["return" if is_back else "join"].add(now - self._knocked_at)
         if is_back:
             self._meter.counts["recovered" if ctx.recovered else "not_recovered"] += 1
-            # A durable stream recovers no tap, and owes every recorded event whatever it says.
+            # A durable stream recovers no tap, and must deliver every recorded event, whatever ``recovered`` says.
             for heard in self.heard[:-1] if self.durable else () if ctx.recovered else self.heard:
                 heard.begin_again("live_only" if self.durable else "announced", now)
         self._came_at = now

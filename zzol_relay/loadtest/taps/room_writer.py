@@ -40,13 +40,16 @@ class _RollBackError(Exception):
 
 
 class RoomWriter:
-    """Each room has one thread, so the order of its events is defined. Raises the errors of the database."""
+    """Records events at the planned rate.
+
+    Each room has one thread, so the order of its events is defined. Raises the errors of the database.
+    """
 
     def __init__(self, plan: LoadPlan, settings: Settings) -> None:
         self.sent: Mapping[int, Sent] = {room: Sent() for room in range(plan.rooms)}
         self.plan = plan
         self.joined_rooms = set(range(plan.initial_rooms))
-        """Only these get events, because a player is not owed those from before its join."""
+        """Only these get events, because a player need not receive those from before its join."""
         self._settings = msgspec.structs.replace(settings, mode="polling", database_pool=_THREADS)
         self._database = Database(settings.database_url, self._settings)
         self._call = RecordCall(self._database)

@@ -17,7 +17,9 @@ from zzol_relay.loadtest.taps.room_writer import RoomWriter
 
 
 def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = True) -> Result:
-    """Without targets, it starts a private deployment. Ctrl-C ends the load early, and a second one the run.
+    """Run the load test.
+
+    Without targets, it starts a private deployment. Ctrl-C ends the load early, and a second one the run.
 
     Raises ``PlanError``, ``EmbeddedServiceError`` and the errors of the database.
     """
@@ -45,7 +47,7 @@ def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = Tru
 
 
 class Taps(Scenario):
-    """The ``writer`` makes transactions while the players tap. They are judged against what it has committed."""
+    """The tap scenario. ``writer`` commits events while the players tap, and deliveries are verified against both."""
 
     def __init__(self, result: Result, writer: RoomWriter | None) -> None:
         self._result = result
@@ -80,7 +82,9 @@ class Taps(Scenario):
             self._writer.stop()
 
     def _wait_for_outbox(self, load: Load, writer: RoomWriter) -> float | None:
-        """After a crash, a claim can hold events up for longer than the players would wait.
+        """Wait until the outbox has drained.
+
+        After a crash, a claim can hold events up for longer than the players would wait.
 
         If the outbox cannot be read, the players must wait in its place. Returns until when.
         """

@@ -28,12 +28,15 @@ _PATIENCE = 15.0
 _LEFT_AT_THE_KILL = 0.75
 _POLL = 0.005
 _INTO_NEXT_TRANSACTION = 0.05
-"""Seconds, at most. A small backlog must not be over by then."""
+"""The max delay before the kill. A small backlog must not have drained by then."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Leftovers:
-    """``unhandled`` counts by consumer. ``errors`` are those of dead letters, and of events that are tried again."""
+    """The remaining backlog.
+
+    ``unhandled`` counts by consumer. ``errors`` are those of dead letters, and of events that are tried again.
+    """
 
     unpublished: int
     unhandled: Counter[str]
@@ -54,7 +57,7 @@ class Leftovers:
 
 
 class GameBacklog:
-    """It only reads. Its methods raise the errors of the database and of Redis."""
+    """A read-only view of the backlog. Its methods raise the errors of the database and of Redis."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._database = database
@@ -76,7 +79,7 @@ class GameBacklog:
 
     @property
     def consumers(self) -> list[str]:
-        """The names of those that are watched."""
+        """The names of the monitored consumers."""
         return list(self._shards_of)
 
     def leftovers(self) -> Leftovers:
@@ -111,14 +114,14 @@ class GameBacklog:
         return self.count()
 
     def count(self) -> int:
-        """The events that consumers have not handled. It needs only Redis, and is 0 while that is away."""
+        """The events that consumers have not handled. It needs only Redis, and is 0 while that is unavailable."""
         with contextlib.suppress(BrokerUnavailableError):
             unhandled, _ = self._unhandled()
             return unhandled.total()
         return 0
 
     def consumers_have_worked(self) -> bool:
-        """Whether a handler has ever run. It is False while the database is away."""
+        """Whether a handler has ever run. It is False while the database is unavailable."""
         with contextlib.suppress(SQLAlchemyError, RelayError):
             return has_handled_an_event(self._database)
         return False
@@ -127,7 +130,7 @@ class GameBacklog:
         self._redis.close()
 
     def _unhandled(self) -> tuple[Counter[str], float]:
-        """Their number by consumer, and the seconds that the oldest has waited."""
+        """The number of unhandled events by consumer, and the seconds that the oldest has waited."""
         shards_of = self._shards_of
         keys: Sequence[str] = sorted({key for keys in shards_of.values() for key in keys})
         shards = {shard.key: shard for shard in self._redis.look(keys).streams}

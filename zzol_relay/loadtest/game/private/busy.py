@@ -28,7 +28,7 @@ def by_stopping_workers(workers: Sequence[Command], backlog: GameBacklog, wait: 
 
 
 def by_pausing_consumers(database: Database, backlog: GameBacklog, wait: Callable[[], object]) -> int:
-    """For consumers in the web server. If that hung as a whole, it would take no moves, and no backlog would grow."""
+    """Pause consumers that run in the web server. A frozen server would take no moves, so no backlog would grow."""
     pauses = PauseStore(database)
     with contextlib.ExitStack() as held:
         for name in backlog.consumers:

@@ -31,7 +31,7 @@ from zzol_relay.loadtest.temporary import temporary_database
 from zzol_relay.migrations import migrate
 
 _TIMES_PATIENCE = 3
-"""For the first heartbeat of a command, and for a consumer to get work."""
+"""The multiple of the player timeout to wait for a command's first heartbeat, and for a consumer to get work."""
 
 
 class PrivateGame(NamedTuple):
@@ -42,7 +42,10 @@ class PrivateGame(NamedTuple):
 
 @contextlib.contextmanager
 def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[PrivateGame]:
-    """Start it. Raises ``EmbeddedServiceError`` if a program is missing or does not start, and ``PlanError``."""
+    """Start the deployment.
+
+    Raises ``EmbeddedServiceError`` if a program is missing or does not start, and ``PlanError``.
+    """
     game = plan.private.game
     assert game
     assert plan.settings
@@ -129,7 +132,10 @@ def _start_database(plan: LoadPlan, settings: Settings) -> contextlib.AbstractCo
 
 
 def _add_user(database: Database, number: int) -> str | None:
-    """For a command that may turn out to be the backend. Returns its name. SQLite has no users."""
+    """Create a database user for a command that may turn out to be the backend.
+
+    Returns its name. SQLite has no users.
+    """
     if database.is_sqlite:
         return None
     name = f"{database.url.username}{number}"
@@ -138,7 +144,7 @@ def _add_user(database: Database, number: int) -> str | None:
 
 
 def _require_victims(plan: LoadPlan, workers: Sequence[Command], backends: Sequence[Command]) -> None:
-    """Only their start tells a worker from a backend."""
+    """Check that each kill fault has a target. Workers and backends can only be distinguished once they run."""
     kinds = {fault.kind for fault in plan.private.faults}
     if "kill-worker" in kinds and not workers:
         raise PlanError("there is no worker to kill, only a backend without a relay: use the fault kill-backend")
@@ -188,7 +194,10 @@ def _set_up(command: str, addresses: Addresses, database: Database) -> None:
 
 
 def _complete_tables(game: OwnGame, database: Database, settings: Settings) -> None:
-    """The relay's tables come last, because the user's migrations may make them."""
+    """Create the relay's tables if they are missing.
+
+    The relay's tables come last, because the user's migrations may make them.
+    """
     tables = set(inspect(database.engine).get_table_names())
     of_the_relay = {table.name for table in database.tables.outbox.metadata.tables.values()}
     of_the_relay.add(f"{settings.table_prefix}alembic_version")

@@ -24,7 +24,7 @@ _POLL = 0.1
 
 
 class Guard:
-    """Each command has ``seconds`` for its proof. The methods raise ``PlanError``."""
+    """Verifies within ``seconds`` that a command uses the private servers. The methods raise ``PlanError``."""
 
     def __init__(
         self, database: Database, backlog: GameBacklog, *, redis_port: int, backend_port: int, seconds: float
@@ -36,7 +36,7 @@ class Guard:
         self._seconds = seconds
 
     def start(self, command: Command, *, user: str | None = None) -> None:
-        """Return when it has given its proof. Only a command with a database ``user`` of its own can be the backend."""
+        """Start and verify the command. Only a command with a database ``user`` of its own can be the backend."""
         earlier = {(each.name, each.started_at) for each in self._backlog.instances()}
         may_be_backend = not command.is_web_server and not answers_as_backend(self._backend_port)
         command.start()
@@ -63,7 +63,10 @@ class Guard:
             time.sleep(_POLL)
 
     def check_relays_of(self, backend: Command) -> None:
-        """A backend in Python may have a relay after all, whose heartbeat has come after its first answer."""
+        """Check the Redis URL of late heartbeats.
+
+        A backend in Python may have a relay after all, whose heartbeat has come after its first answer.
+        """
         self._require_private_redis(backend, [each for each in self._backlog.instances() if _may_be_of(backend, each)])
 
     def _require_private_redis(self, command: Command, instances: Iterable[Instance]) -> None:
@@ -92,7 +95,7 @@ class Guard:
 
 
 def _may_be_of(command: Command, instance: Instance) -> bool:
-    """A relay is called HOST:PID, unless the user names it."""
+    """Whether the instance may belong to the command. A relay is called HOST:PID, unless the user names it."""
     host, _, pid = instance.name.rpartition(":")
     has_a_pid = host == socket.gethostname() and pid.isdigit()
     return command.has_process(int(pid)) if has_a_pid else True

@@ -16,9 +16,9 @@ from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.result import Disturbance, counted
 
 _AFTERMATH = 5.0
-"""Seconds after a fault that still belong to it. Relays and clients pause up to two between attempts to connect."""
+"""Seconds after a fault that still belong to it. Relays and clients have a reconnect backoff of up to 2 s."""
 _SEVERAL = 3
-"""So many broken turns are no accident. A finished game may have one late timeout among its refusals."""
+"""This many broken turns are no accident. A finished game may have one late timeout among its refusals."""
 _SIGNS_OF_TROUBLE = ("internal errors", "uncertain", "cut off", "away after a cut", "back after a cut")
 _TURN = f"{STEP}play"
 _SLOW_MS = 1000.0
@@ -31,7 +31,7 @@ def _moves_among(turns: Counter[Turn]) -> Counter[Turn]:
 
 @dataclasses.dataclass
 class PrivateGameResult(GameResult):
-    """It fills while the test runs."""
+    """The result of a run with a private deployment, updated while the test runs."""
 
     flaw_names: ClassVar[dict[str, str]] = {
         **GameResult.flaw_names,
@@ -69,7 +69,7 @@ class PrivateGameResult(GameResult):
 
     @property
     def calm_from(self) -> float:
-        """The second from which no fault excuses a broken turn."""
+        """The second from which no fault explains a broken turn."""
         return self._faults_over + _AFTERMATH
 
     @property
@@ -77,7 +77,7 @@ class PrivateGameResult(GameResult):
         return max((over for _, _, over in self.faults), default=0.0)
 
     def works_again(self, complete_until: float = math.inf) -> bool:
-        """Whether the players have shown that: a turn has succeeded in each room, and most turns do not break.
+        """Whether the game has recovered: a turn has succeeded in each room, and most turns do not break.
 
         Only turns from ``calm_from`` on count, because a stuck round may still take one move of each player.
         All turns that began before the second ``complete_until`` are over. Only they count, because a timeout comes
@@ -116,7 +116,7 @@ class PrivateGameResult(GameResult):
         return f"no turn succeeded{where}, and {broken:,} ended in an internal error, a timeout or a lost connection"
 
     def _broken_rooms(self) -> dict[int, int]:
-        """The number of broken turns of each room in which, since the calm, several broke and none succeeded."""
+        """The number of broken turns of each room in which, after the faults, several broke and none succeeded."""
         # If the players only ever read, no turn can succeed.
         if not _moves_among(self.turns):
             return {}
@@ -129,7 +129,10 @@ class PrivateGameResult(GameResult):
         return {room: count for room, count in broken.items() if count >= _SEVERAL}
 
     def _on_survival(self) -> str:
-        """A game that is not seen to work fails no run, because a game whose rounds are all over takes no move."""
+        """Describe the recovery.
+
+        A game that is not seen to work fails no run, because a game whose rounds are all over takes no move.
+        """
         if self.works_again():
             return f"It survived {len(self.faults)} fault{'s' * (len(self.faults) > 1)}."
         if not self._rooms_with_success(since=self._faults_over):
@@ -204,7 +207,10 @@ class PrivateGameResult(GameResult):
 
     @property
     def disturbances(self) -> list[Disturbance]:
-        """The seconds of a fault end when the next one begins, but not before it is over itself."""
+        """The impact of each fault.
+
+        The seconds of a fault end when the next one begins, but not before it is over itself.
+        """
         faults = sorted(self.faults, key=lambda fault: fault[1])
         firsts = [int(at) for _, at, _ in faults]
         usual_ms = self._sum(range(min(firsts, default=0))).percentile(_TURN, 1.0) or 0.0

@@ -30,14 +30,20 @@ _WARNING = (
 )
 _PLAYING_ON = "The players play on, until they have shown that the game works after the last fault."
 _TIMES_PATIENCE = 3
-"""For the players to show that. A turn that a fault has held up, and the next one, may each take one ``patience``."""
+"""The multiple of the player timeout to wait for recovery.
+
+A turn that a fault has delayed, and the next one, may each take one timeout.
+"""
 _PAUSE = 0.25
 _RECENT = 0.1
-"""This share of the wait for rest, at its end, is one ``patience``."""
+"""The last part of the wait for the backlog to drain. It equals one player timeout."""
 
 
 def run(plan: LoadPlan, watcher: Watcher) -> PrivateGameResult:
-    """Ctrl-C ends the load early, and a second one the run. Raises ``PlanError`` and ``EmbeddedServiceError``."""
+    """Run the load test.
+
+    Ctrl-C ends the load early, and a second one the run. Raises ``PlanError`` and ``EmbeddedServiceError``.
+    """
     assert plan.script
     # Only the players' processes load it. They have the private addresses, and the file may import the game.
     require_file(plan.script)
@@ -59,7 +65,7 @@ def run(plan: LoadPlan, watcher: Watcher) -> PrivateGameResult:
 
 
 class _GameWithFaults(Game):
-    """Nobody else uses this deployment. So it must come to rest, and then the game's invariants must hold."""
+    """The scenario for a private deployment. It has no other users, so it must drain, and its invariants must hold."""
 
     _result: PrivateGameResult
 
@@ -123,7 +129,10 @@ class _GameWithFaults(Game):
         """``_wait_for_rest`` has done that."""
 
     def _wait_for_rest(self, load: Load) -> None:
-        """An event may pass from the outbox to a consumer while we look. So two looks in a row must find no work."""
+        """Poll until the backlog has drained.
+
+        An event may pass from the outbox to a consumer during a poll, so two consecutive polls must find no work.
+        """
         seconds = LONGEST_WAIT * self._plan.patience
         deadline = time.monotonic() + seconds
         was_idle = False
@@ -142,7 +151,10 @@ class _GameWithFaults(Game):
             load.pause(_PAUSE)
 
     def _excuse_timers(self, within: float) -> None:
-        """A game that ticks several times a second always has an event on its way. That event is not left over."""
+        """Ignore a backlog of recent timer events.
+
+        A game that ticks several times per second always has one in flight.
+        """
         result = self._result
         leftovers = result.leftovers
         if leftovers and leftovers.is_only_from_timers(within):
@@ -150,7 +162,7 @@ class _GameWithFaults(Game):
             result.never_rested = True
 
     def _look(self) -> str:
-        """Returns why it could not. The faults have cut our own connections too."""
+        """Sample the backlog. Returns an error text on failure, because the faults cut our own connections too."""
         try:
             self._result.leftovers = self._backlog.leftovers()
         except (SQLAlchemyError, RelayError) as error:

@@ -13,7 +13,7 @@ RATE = 1.0
 """The load, unless the user chooses another. It is light, because an overload would hide what the faults do."""
 
 _AT = (0.25, 0.42, 0.59)
-"""As shares of the load. The rest of it shows whether the game has recovered."""
+"""Start times, as fractions of the load's duration. The rest shows whether the game has recovered."""
 _BACKEND_AT = 0.08
 _BUSY_AFTER_BACKEND_AT = 0.17
 _SHIFT = 0.03
@@ -28,9 +28,11 @@ def standard_faults(
     has_backend: bool = False,
     wait_for_work: float = 0.0,
 ) -> list[Fault]:
-    """The seed chooses their order, and shifts their times. The busy kill waits ``wait_for_work`` for a consumer.
+    """Plan the standard faults.
 
-    They never overlap, also on a slow machine: a sound web server may refuse to start while the database is away.
+    The seed chooses their order, and shifts their times. The busy kill waits ``wait_for_work`` for a consumer.
+
+    They never overlap, also on a slow machine: a sound web server may refuse to start while the database is down.
     """
     rng = random.Random(seed)
     kinds = [("redis-down", 3.0), ("kill-instance", 1.0)]

@@ -26,7 +26,7 @@ class Addresses:
     redis_url: str
     backend_port: int
     server_port: int | None = None
-    """Of the first web server. The web servers themselves have ``{port}`` instead."""
+    """The port of the first web server. The web servers themselves have ``{port}`` instead."""
 
     def with_server(self, port: int) -> Addresses:
         return dataclasses.replace(self, server_port=port)
@@ -35,10 +35,10 @@ class Addresses:
         return dataclasses.replace(self, database=self.database.set(username=name))
 
     def environment(self) -> dict[str, str]:
-        """The user's other settings stay, so that the test is about them."""
+        """The environment of a command. The user's other settings stay, so that the test is about them."""
         kept = {name: value for name, value in os.environ.items() if name.upper() not in _LEAD_ELSEWHERE}
         ours = {
-            # A command that is killed must have written its last words.
+            # A command that is killed must have flushed its output.
             "PYTHONUNBUFFERED": "1",
             f"{ENV_PREFIX}DATABASE_URL": self.database.render_as_string(hide_password=False),
             f"{ENV_PREFIX}REDIS_URL": self.redis_url,
