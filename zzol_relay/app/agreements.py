@@ -1,14 +1,14 @@
-"""Keeps a process in step with the values that its deployment has agreed on. ``base/agreement.py`` has the rules.
+"""Keeps a process in sync with the effective settings of its deployment. ``rules.py`` resolves them.
 
-The values get to their users in three ways:
+The values are distributed to three locations:
 
-- ``database.agreement`` is for the poller, the cleanup and the consumers of this process.
+- ``database.effective_settings`` is for the poller, the cleanup and the consumers of this process.
 - ``relay_stream`` has each stream's retention for the loss check, and for earlier releases.
-- A shard's hash in Redis has it for all who add entries. A new connection only raises that value, because its process
-  may know little of the deployment. Only ``Agreements`` lowers it, right after it has read the database.
+- A shard's hash in Redis has it for all publishers. A new connection only raises that value, because its process may
+  know little of the deployment. Only ``SettingsSync`` lowers it, right after it has read the database.
 
-Only a process that declares a stream makes its retention shorter, or ends its ``groups``. A longer retention in
-Redis than in ``relay_stream`` may be a raise that the database has lost in a restore, so it becomes pending.
+Only a process that declares a stream makes its retention shorter, or ends its ``groups``. A longer retention in Redis
+than in ``relay_stream`` may be an increase that the database has lost in a restore, so it becomes pending.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from zzol_relay.base.settings import Settings
 _log = get_logger("zzol_relay.settings")
 
 _HEARTBEATS_TO_REDIS = 6
-"""Redis is told after so many heartbeats even if nothing has changed: it may be an old copy, or have a new group."""
+"""Rewrite the retentions this often even if nothing has changed: Redis may be an old copy, or have a new group."""
 _RENEW_SECONDS = 4.0
-"""How often the deployment renews a pending value at most. That is once per default heartbeat."""
+"""The minimum interval between renewals of a pending value. That is once per default heartbeat."""
 _SLOW_RENEW_SECONDS = 60.0
 """The same after its first ten minutes, when gaps no longer matter."""
 _LATE_WRITE_SECONDS = 60.0
@@ -48,7 +48,7 @@ _LATE_WRITE_SECONDS = 60.0
 
 
 class Agreements(Part):
-    """Any thread may use it."""
+    """Reads the effective settings, stores those that are due, and writes retentions to Redis. Thread-safe."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Agreements(Part):
         self._own = (process_id, Claim(process_name, self._named))
         self._hubs: dict[object, Mapping[str, str]] = {}
         self._unchecked: deque[Mapping[str, str]] = deque(maxlen=100)
-        """The rules of new hubs. If the relay never starts, the oldest ones are dropped."""
+        """The ``per_user`` rules of new hubs. If the relay never starts, the oldest ones are dropped."""
         self._lock = threading.RLock()
         self._read_at = -math.inf
         self._told: object = None
@@ -79,7 +79,7 @@ class Agreements(Part):
         self._replaced: dict[str, tuple[int, float]] = {}
         """By stream: the ``trim_ms`` that this process last replaced in the database, and when."""
         self.undeclared_groups: Mapping[str, float] = {}
-        """The retention of each shard that has a consumer group, although no running process says ``groups``."""
+        """The retention of each shard that has a consumer group, although no running process sets ``groups``."""
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
         per_user: dict[str, list[str]] = {}
@@ -89,11 +89,11 @@ class Agreements(Part):
         return replace(heartbeat, named=self._named, per_user=per_user, interval=self._settings.heartbeat_interval)
 
     def add_hub(self, hub: object, per_user: Mapping[str, str]) -> bool:
-        """A hub has started, with this rule for each stream, or ''. It never waits: the next ``keep`` checks the rules.
+        """Register a hub with its ``per_user`` field for each stream, or ''. The next ``sync`` checks the fields.
 
-        Returns whether that is urgent, because this hub or the deployment has such a rule.
+        Never blocks. Returns whether the check is urgent, because this hub or the deployment has such a rule.
         """
-        # A hub without the rule names nothing, so it cannot erase the stored name.
+        # A hub without the rule reports no value, so it cannot erase the stored name.
         named = {key_of(stream, "per_user"): field for stream, field in per_user.items() if field}
         process_id, claim = self._own
         self._named = {**self._named, **named}
@@ -106,7 +106,7 @@ class Agreements(Part):
         self._hubs.pop(hub, None)
 
     def read(self) -> Reading:
-        """Bring ``database.agreement`` up to date. Raises the database's errors, and the last values hold then."""
+        """Refresh ``database.effective_settings``. Raises the database's errors, and keeps the last values then."""
         with self._lock:
             started = time.monotonic()
             reading = self._store.read(self._own)
@@ -116,12 +116,12 @@ class Agreements(Part):
             return reading
 
     def read_if_old(self) -> None:
-        """For a process whose heartbeat does not run, or has not reached the database yet."""
+        """Refresh stale settings, in a process whose heartbeat does not run or has not reached the database yet."""
         if time.monotonic() - self._read_at > 2 * self._settings.heartbeat_interval:
             self.read()
 
     def keep(self, *, with_redis: bool) -> None:
-        """Read, store what is due, and let the streams follow. Raises the errors of both servers."""
+        """Read the settings, store those that are due, and update the streams. Raises the errors of both servers."""
         with self._lock:
             reading = self._read_with_hubs()
             due = reading.agreement.to_store()
@@ -133,7 +133,7 @@ class Agreements(Part):
             self._tell_redis(reading, trimmings)
 
     def sign_off(self) -> None:
-        """Note that this process has named its raises until now. Errors are only logged."""
+        """Renew this process's pending increases one last time. Errors are only logged."""
         pending = self._database.agreement.renewed_pending()
         if not any(self._named.get(each.key) == each.value for each in pending):
             return
@@ -144,13 +144,19 @@ class Agreements(Part):
             log_failure(_log, "could not renew the pending settings", error)
 
     def _renew_pending(self, reading: Reading) -> None:
-        """If another process writes first, the next heartbeat adds what that one has missed."""
+        """Store the pending values if they are outdated.
+
+        If another process writes first, the next heartbeat adds what that one has missed.
+        """
         renewed = reading.agreement.renewed_pending()
         if _is_outdated(reading.agreement.pending, renewed):
             self._store.store_pending(reading, renewed)
 
     def _read_with_hubs(self) -> Reading:
-        """Another process may have started a hub since its heartbeat was read. So read it again where that matters."""
+        """Read the settings, and check new hubs.
+
+        Another process may have started a hub since its heartbeat was cached, so bypass the cache where that matters.
+        """
         new_hubs = len(self._unchecked)
         if new_hubs:
             self._store.forget()
@@ -163,14 +169,14 @@ class Agreements(Part):
         return reading
 
     def _write_layouts(self, reading: Reading) -> dict[str, Trimming]:
-        """Returns the streams whose rows have the values that hold."""
+        """Update ``relay_stream``. Returns the streams whose rows now have the effective values."""
         written = {}
         for name, layout in reading.layouts.items():
             trimming = reading.agreement.trimming_of(name)
             if trimming is None:
                 continue
             if name not in self._declared:
-                # The application may have raised a value a few minutes ago, and be away.
+                # The application may have raised a value a few minutes ago, and be down now.
                 retention = safest(key_of(name, "retention"), [trimming.retention, layout.retention_ms / 1000])
                 trimming = Trimming(retention, trimming.groups or layout.has_groups)
             wanted = StreamLayout(layout.shards, trimming.retention_ms, trimming.groups)
@@ -200,7 +206,10 @@ class Agreements(Part):
         self._tell_at = time.monotonic() + _HEARTBEATS_TO_REDIS * self._settings.heartbeat_interval
 
     def _shortens_up_to_ms(self, reading: Reading, stream: str) -> int:
-        """Only an explicit retention overrides a value that the database does not know."""
+        """The maximum retention in Redis that this process may shorten; 0 for any.
+
+        Only an explicit retention overrides a value that the database does not know.
+        """
         if stream in self._declared and reading.agreement.is_explicit(key_of(stream, "retention")):
             return 0
         known = [reading.layouts[stream].trim_ms]
@@ -210,7 +219,7 @@ class Agreements(Part):
         return 0 if 0 in known else max(known)
 
     def _adopt_retentions(self, longer: Sequence[ShardTrimming]) -> None:
-        """Make these retentions pending, so that they end after ten minutes unless a process names them."""
+        """Make these retentions pending, so that they end after ten minutes unless a process sets them."""
         found = {(logical_stream(each.key), each.trim_ms / 1000) for each in longer}
         for stream, seconds in sorted(found):
             if stream not in self._declared:
@@ -238,7 +247,7 @@ def _is_outdated(written: Sequence[Pending], renewed: Sequence[Pending]) -> bool
 
 
 def _per_user_in(agreement: Agreement, stream: str) -> set[str]:
-    """The stored name. Until there is one, the names of the running processes."""
+    """The stored ``per_user`` field. Until there is one, the fields of the running processes."""
     key = key_of(stream, "per_user")
     if key in agreement.stored:
         return {str(agreement.stored[key])}

@@ -1,15 +1,14 @@
-"""What all features stand on: events, settings and connections. It imports no feature.
+"""The foundation of all features: events, settings and connections. It imports no feature.
 
-Nearly every module needs ``settings``, ``errors``, ``telemetry``, ``log`` or ``batches``. Open a folder when you
-need it:
+Nearly every module needs ``config``, ``errors``, ``telemetry``, ``log`` or ``batches``. Open a folder when you need it:
 
 1. ``events``: ``Event``, its data, and its fields in a stream.
 2. ``database``: the tables, the states of a row, and the connections to MySQL.
 3. ``redis``: the keys, entries and epochs, and the connections to Redis.
-4. ``deployment``: what processes tell each other: heartbeats, pauses, and the shards of each stream.
-5. ``background``: how loops, tasks and threads run. ``part`` is what a process asks of each feature.
+4. ``deployment``: the state that processes share: heartbeats, pauses, and the shards of each stream.
+5. ``background``: how loops, tasks and threads run. ``part`` is a feature's interface, ``context`` its input.
 6. ``reporting``: observers, and what keeps passwords and data out of messages.
-7. ``spellings``: reading what people write. ``settings_file`` reads the file of ``--config``.
+7. ``config``: the settings of one process. ``effective_settings``: those of the whole deployment.
 8. ``requirements``: what MySQL and Redis must offer.
 9. ``early``: the names of early releases.
 

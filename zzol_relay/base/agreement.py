@@ -1,19 +1,19 @@
-"""Which value holds for the settings that protect events, when the processes of a deployment have different ones.
+"""Resolves the settings that protect events when the processes of a deployment are configured differently.
 
-A process *names* such a setting, or leaves it out. Its heartbeat has what it names. The database stores a value once
-its process has run for ten minutes. With ``retention``, whose default is a day:
+A process sets such a setting explicitly, or leaves it unset. Its heartbeat reports the explicit values. The database
+stores a value once its process has run for ten minutes. With ``retention``, whose default is a day:
 
-    this process    others that run    stored     holds in this process
+    this process    others that run    stored     effective in this process
     left out        30 days            -          30 days
     left out        -                  30 days    30 days
     left out        1 hour             1 hour     1 day
     1 hour          30 days            -          30 days
     1 hour          -                  30 days    1 hour
 
-A raise that is not stored yet is *pending*. It outlives its last process by ten minutes, unless a running process names
-another value. Processes that follow each other without a gap add up their time, so short-lived ones store it too.
+An increase that is not stored yet is *pending*. It outlives its last process by ten minutes, unless a running process
+sets another value. Processes that follow each other without a gap add up their time, so short-lived ones store it too.
 
-Nothing here does I/O. ``app/agreements.py`` keeps a process up to date.
+Nothing here does I/O. ``sync.py`` keeps a process up to date.
 """
 
 from __future__ import annotations
@@ -44,18 +44,24 @@ _LONGEST = 1000 * 365 * 24 * 3600.0
 
 
 class Claim(NamedTuple):
-    """What one process names. It started ``seconds`` ago, and its last heartbeat was ``age`` seconds ago."""
+    """The explicit settings of one process.
+
+    It started ``seconds`` ago, and its last heartbeat is ``age`` seconds old.
+    """
 
     process: str
     values: Values
     seconds: float = 0.0
     age: float = 0.0
     is_guess: bool = False
-    """The process does not report its values, so they never become pending."""
+    """The values are inferred, because the process does not report them. They never become pending."""
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """A raise that processes have named for ``seconds`` without a gap, until ``age`` seconds ago. A stored format."""
+    """An increase that is not stored yet. The fields are a stored format.
+
+    Processes have set the value for ``seconds`` without a gap, until ``age`` seconds ago.
+    """
 
     key: str
     value: Value
@@ -67,7 +73,7 @@ class Pending(msgspec.Struct, frozen=True):
         return self.age >= _PENDING_TTL_SECONDS
 
     def renewed_by(self, claim: Claim) -> Pending:
-        """Add the time of a process that names this value. After a gap, the count begins again."""
+        """Add the uptime of a process that sets this value. After a gap, the count begins again."""
         gap = self.age - claim.seconds
         began = claim.seconds
         if gap <= _MAX_GAP_SECONDS:
@@ -101,7 +107,7 @@ def is_left_out(key: str, value: object) -> bool:
 
 
 def named_by(settings: Settings, streams: Iterable[Stream]) -> dict[str, Value]:
-    """A stream always names ``groups``, so the others can tell who declares it."""
+    """The values that were set explicitly. ``groups`` is always included, to show which processes declare a stream."""
     named = {name: getattr(settings, name) for name in SETTINGS}
     for stream in streams:
         named[key_of(stream.name, "retention")] = stream.retention
@@ -111,14 +117,17 @@ def named_by(settings: Settings, streams: Iterable[Stream]) -> dict[str, Value]:
 
 
 def _for_json(value: Value) -> Value:
-    """NumPy and readers of YAML have their own subclasses of float, which cannot be encoded."""
+    """Convert to a built-in type.
+
+    NumPy and readers of YAML have their own subclasses of float, which cannot be encoded.
+    """
     if isinstance(value, bool | str):
         return value
     return _LONGEST if value == math.inf else float(value)
 
 
 def protection(key: str, value: object) -> float | None:
-    """Higher for a value that loses less. None if this release does not know the key, or such a value of it."""
+    """Rank a value: the less data it loses, the higher. None if this release does not know the key or the value."""
     of_stream = key.rpartition(".")[2] if key.startswith("streams.") else ""
     if key == "on_dead_letter":
         return {"skip": 0.0, "block": 1.0}.get(str(value))
@@ -132,23 +141,26 @@ def protection(key: str, value: object) -> float | None:
 
 
 def safest(key: str, values: Iterable[Any]) -> Any:
-    """The value that loses least, or None. Of equal ones, the first."""
+    """The value that loses the least data, or None. The first one wins a tie."""
     known = [value for value in values if protection(key, value) is not None]
     return max(known, key=lambda value: protection(key, value) or 0.0, default=None)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Agreement:
-    """What the deployment says at one moment. An empty one leaves each process to its own settings."""
+    """A snapshot of the deployment's settings. An empty one leaves each process with its own."""
 
     running: Sequence[Claim] = ()
     missed: Sequence[Claim] = ()
-    """Processes that were there a moment ago, and may be back in another. Their values can only protect more."""
+    """Processes that have just disappeared, and may be restarting. Their values can only increase the protection."""
     stored: Values = dataclasses.field(default_factory=dict)
     pending: Sequence[Pending] = ()
 
     def value(self, key: str, own: Any, *, cautious: bool = False) -> Any:
-        """What holds in a process that has ``own``. If it names less than is stored, ``cautious`` takes the stored."""
+        """The effective value in a process that is configured with ``own``.
+
+        With ``cautious``, a safer stored value also overrides an explicit ``own``.
+        """
         remembered = (self.stored.get(key), self.pending_value(key)) if cautious or is_left_out(key, own) else ()
         return safest(key, (own, *remembered, *_asked(key, self.running), *_asked(key, self.missed)))
 
@@ -157,7 +169,7 @@ class Agreement:
         return any(value is not False for value in _asked(key, self.running))
 
     def pending_value(self, key: str) -> Any:
-        """The pending raise that holds although its processes have stopped, or None."""
+        """The pending increase that applies although its processes have stopped, or None."""
         if not self.pending or self.is_explicit(key):
             return None
         return safest(key, (each.value for each in self.pending if each.key == key))
@@ -173,7 +185,7 @@ class Agreement:
         return bool(value != baseline and safest(key, [baseline, value]) == value)
 
     def renewed_pending(self) -> list[Pending]:
-        """The pending raises, brought up to date with the running processes."""
+        """The pending increases, brought up to date with the running processes."""
         pending = {(each.key, each.value): each for each in self.pending}
         reported = [claim for claim in self.running if not claim.is_guess]
         # Oldest first, because an older process may close the gap before a younger one.
@@ -187,18 +199,18 @@ class Agreement:
         return "block" if self.value("on_dead_letter", settings.on_dead_letter) == "block" else "skip"
 
     def applied(self, settings: Settings, *, cautious: bool = False) -> Settings:
-        """The settings with the values that hold."""
+        """``settings`` with the effective values."""
         holding = {name: self.value(name, getattr(settings, name), cautious=cautious) for name in SETTINGS}
         changed = {name: value for name, value in holding.items() if value != getattr(settings, name)}
         return msgspec.structs.replace(settings, **changed) if changed else settings
 
     def retention_of(self, stream: Stream) -> float:
-        """For what this process trims by itself."""
+        """The effective retention for the trimming that this process does by itself."""
         retention: float = self.value(key_of(stream.name, "retention"), stream.retention)
         return retention
 
     def trimming_of(self, stream: str) -> Trimming | None:
-        """For what all processes trim alike. None if the deployment knows nothing of the stream."""
+        """The trimming that all processes share. None if the deployment knows nothing of the stream."""
         retention_key = key_of(stream, "retention")
         groups_key = key_of(stream, "groups")
         declarers = [claim for claim in self.running if groups_key in claim.values]
@@ -208,7 +220,7 @@ class Agreement:
         named = safest(retention_key, _asked(retention_key, declarers))
         stored = safest(retention_key, [self.stored.get(retention_key)])
         retention = stored if named is None else named
-        # Less than another process's default holds only when it is stored. So a script cannot cut its events short.
+        # A retention below another process's default applies only once it is stored. So a script cannot shorten it.
         one_leaves_it_out = any(retention_key not in claim.values for claim in declarers)
         is_confirmed = named is not None and named == stored
         if retention is None or (one_leaves_it_out and not is_confirmed):

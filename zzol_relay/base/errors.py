@@ -20,7 +20,10 @@ class RelayError(Exception):
 
 
 def _reduce_without_constructor(error: BaseException) -> tuple[Any, ...]:
-    """For errors with fields. By default pickle calls the constructor with the message, which is not what it takes."""
+    """Pickle an error with fields.
+
+    By default pickle calls the constructor with the message, which is not what it takes.
+    """
     return copyreg.__newobj__, (type(error),), {**vars(error), "args": error.args}  # type: ignore[attr-defined]
 
 
@@ -138,7 +141,7 @@ class RequestError(RelayError):
 class RequestTimeoutError(RequestError, TimeoutError):
     """A request got no answer within ``timeout`` seconds. A later answer is ignored.
 
-    ``entry_id`` is the request's place in the stream. It is None if Redis did not acknowledge the request.
+    ``entry_id`` is the request's position in the stream. It is None if Redis did not acknowledge the request.
     """
 
     def __init__(self, event_id: str, type: str, timeout: float, entry_id: str | None) -> None:

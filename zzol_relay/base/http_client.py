@@ -28,20 +28,20 @@ if TYPE_CHECKING:
 _KEEP_ALIVE = 1.0
 """Servers close idle connections after as little as two seconds. A request that is sent just then would fail."""
 _MAX_HEADER = 64 * 1024
-"""Bytes of the status line, and of each header of an answer. Cookies and security policies reach 15 kB."""
+"""Bytes of the status line, and of each header of a response. Cookies and security policies reach 15 kB."""
 _MAX_HEADERS = 256
 _DNS_CACHE = 10
 """Seconds for which the addresses of a name are kept."""
 _BODY_WAIT = 1.0
 """How long ``notify`` waits for the rest of a body. It does not need the body, but wants to keep the connection."""
 _HEAD_OF_ANSWER = re.compile(
-    # Interim answers, such as "103 Early Hints", may come first.
+    # Interim responses, such as "103 Early Hints", may come first.
     rb"\s*(?:HTTP/1\.[01] 1\d\d\b[^\n]*\n(?:[^\r\n][^\n]*\n)*\r?\n)*HTTP/1\.[01] (?P<status>[2-9]\d\d)\s"
 )
 
 
 class NoAnswerError(Exception):
-    """A request got no complete answer. The message holds no secret.
+    """A request got no complete response. The message holds no secret.
 
     ``sent`` is false if no connection was made, so the server cannot have seen the request.
     """
@@ -54,7 +54,7 @@ class NoAnswerError(Exception):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Answer:
-    """An answer of any status. ``cut``: the body is longer than ``max_answer``, and this is only its start."""
+    """A response of any status. ``cut``: the body is longer than ``max_answer``, and this is only its start."""
 
     status: int
     headers: Mapping[str, str]
@@ -78,7 +78,7 @@ def checked_url(name: str, url: str) -> str:
 
 @dataclasses.dataclass(slots=True)
 class _Exchange:
-    """What is known of a request, also if it fails. ``start`` has the first bytes of the answer, up to its status."""
+    """What is known of a request, also if it fails. ``start`` has the first bytes of the response, up to its status."""
 
     transport: asyncio.Transport | None = None
     is_on_old_connection: bool = False
@@ -96,11 +96,11 @@ class _Exchange:
 
 
 _exchange: ContextVar[_Exchange] = ContextVar("exchange")
-"""That of the request which the current task is sending."""
+"""The exchange of the request which the current task is sending."""
 
 
 class _Tap(asyncio.Protocol):
-    """Stands between a connection and aiohttp, and shows the answer to the ``exchange`` first.
+    """Sits between a connection and aiohttp, and passes the response to the ``exchange`` first.
 
     If anything in the bytes that it has read is invalid, aiohttp raises without the status.
     """
@@ -156,7 +156,7 @@ class Endpoint:
         self._session: aiohttp.ClientSession | None = None
 
     async def get(self, headers: Mapping[str, str] | None = None) -> Answer:
-        """Raises ``NoAnswerError``."""
+        """Send a GET request. Raises ``NoAnswerError``."""
         return await self._request("GET", None, headers or {}, _Exchange())
 
     async def post(self, body: bytes, headers: Mapping[str, str] | None = None) -> Answer:
@@ -164,7 +164,7 @@ class Endpoint:
         return await self._request("POST", body, _for_json(headers or {}), _Exchange())
 
     async def notify(self, body: bytes, headers: Mapping[str, str]) -> Answer:
-        """Send JSON that may arrive twice. Of the answer, only the status must be valid; the rest may be missing.
+        """Send JSON that may arrive twice. Of the response, only the status must be valid; the rest may be missing.
 
         Raises ``NoAnswerError`` if there is no status.
         """
@@ -176,7 +176,7 @@ class Endpoint:
             except NoAnswerError as error:
                 if exchange.status is not None:
                     return Answer(exchange.status, exchange.headers, b"", cut=True)
-                # Some servers, such as uWSGI, close a connection after each answer and do not announce it.
+                # Some servers, such as uWSGI, close a connection after each response and do not announce it.
                 was_closed = exchange.is_on_old_connection and not error.timed_out
                 if not was_closed or not old_connections:
                     raise
@@ -205,7 +205,7 @@ class Endpoint:
             async with session.request(method, self._url, data=body, headers=headers, allow_redirects=False) as answer:
                 exchange.headers = answer.headers
                 if answer.status == 204 and exchange.transport is not None:
-                    # Django sends a body with it. If that came late, it would look like the start of the next answer.
+                    # Django sends a body with it. If that came late, it would look like the start of the next response.
                     exchange.transport.close()
                 async with asyncio.timeout(body_wait):
                     return await self._read(answer)
@@ -223,7 +223,7 @@ class Endpoint:
             )
             raise NoAnswerError(text, sent=True) from None
         except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError) as error:
-            # Their messages may hold the URL, a header, or a part of the answer.
+            # Their messages may hold the URL, a header, or a part of the response.
             raise NoAnswerError(f"the request to {self.host} failed: {type(error).__name__}", sent=True) from None
         finally:
             _exchange.reset(before)
@@ -254,7 +254,7 @@ class Endpoint:
             limits["max_headers"] = _MAX_HEADERS
         self._session = aiohttp.ClientSession(
             connector=Connector(limit=self._connections, keepalive_timeout=_KEEP_ALIVE, ttl_dns_cache=_DNS_CACHE),
-            # The time to connect ends a little earlier, so that the error tells that nothing was sent.
+            # The connect timeout expires a little earlier, so that the error shows that nothing was sent.
             timeout=aiohttp.ClientTimeout(self._timeout, connect=0.9 * self._timeout, ceil_threshold=float("inf")),
             headers=self._headers,
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -266,7 +266,7 @@ class Endpoint:
 
 
 def _listen(transport: asyncio.Transport, protocol: asyncio.Protocol, exchange: _Exchange) -> None:
-    """Show the next answer on this connection to ``exchange``."""
+    """Pass the next response on this connection to ``exchange``."""
     tap = transport.get_protocol()
     exchange.transport = transport
     exchange.is_on_old_connection = isinstance(tap, _Tap)
@@ -291,7 +291,7 @@ def _basic(user: str, password: str) -> str:
 
 
 def _reason(error: BaseException) -> str:
-    """asyncio writes "Connect call failed" in place of the reason."""
+    """Why connecting failed. asyncio writes "Connect call failed" in place of the reason."""
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno)
     return getattr(error, "strerror", None) or type(error).__name__

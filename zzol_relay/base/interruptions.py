@@ -1,4 +1,4 @@
-"""Exceptions that come from outside, at any line, to end what the application is doing."""
+"""Recognises asynchronous exceptions, which a signal or a time limit can raise at any line."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from __future__ import annotations
 def is_interruption(error: BaseException) -> bool:
     """Whether the application must get this exception, even where the relay swallows all others.
 
-    Most are no ``Exception``, such as ``KeyboardInterrupt``. Celery's soft time limit is one. We know it by its name,
-    because the relay does not depend on Celery.
+    Most are not an ``Exception``, such as ``KeyboardInterrupt``. Celery's soft time limit is one. We know it by its
+    name, because the relay does not depend on Celery.
     """
     if not isinstance(error, Exception):
         return True

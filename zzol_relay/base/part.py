@@ -1,4 +1,4 @@
-"""``Part``: what a process asks of each feature that it runs."""
+"""``Part``: the interface between a process and each feature that it runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 
 
 class Part:
-    """A feature in one process. It overrides only what it has.
+    """A feature in one process. It overrides only the methods that it needs.
 
     Starting and stopping are not here: their order matters, so ``Process`` writes it out.
     """
@@ -31,5 +31,5 @@ class Part:
         return ()
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
-        """The heartbeat, with the fields that this part knows. Any thread may ask."""
+        """Add this part's fields to the heartbeat. Must be thread-safe."""
         return heartbeat

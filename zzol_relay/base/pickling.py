@@ -10,7 +10,10 @@ T = TypeVar("T")
 
 
 def unpickle_with_defaults(cls: type[T]) -> type[T]:
-    """For a frozen dataclass with slots. Its pickle is a list of values, so a shorter one would leave fields unset."""
+    """Decorate a frozen dataclass with slots.
+
+    Its pickle is a list of values, so a shorter one would leave fields unset.
+    """
     # Some versions of Python replace a __setstate__ that the class defines itself.
     cls.__setstate__ = _set_state  # type: ignore[attr-defined]
     return cls

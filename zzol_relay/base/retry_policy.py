@@ -32,8 +32,8 @@ def batch_limit(attempts: int, batch_rows: int, max_attempts: int) -> int:
 
 
 def rest_after(worked: float, share: float, *, longest: float) -> float:
-    """Seconds to pause after ``worked`` seconds, so that the work takes only ``share`` (0 to 1) of the time.
+    """Seconds to sleep after ``worked`` seconds, so that the work takes only ``share`` (0 to 1) of the time.
 
-    A busy server needs longer for each batch, and so gets longer pauses.
+    A busy server needs longer for each batch, and so gets longer delays.
     """
     return min(longest, worked * (1 / share - 1))

@@ -32,7 +32,7 @@ _log = get_logger("zzol_relay.settings")
 ENV_PREFIX = "ZZOL_"
 
 DEFAULT_WAKE_INTERVAL = 0.025
-"""Settings have this very object unless ``wake_interval`` was set, even if it was set to the same value."""
+"""A sentinel, compared by identity: an explicit ``wake_interval`` is another object, even with the same value."""
 
 LEFT_OUT: Mapping[str, Any] = {
     "retention": float(24 * 3600),
@@ -41,9 +41,12 @@ LEFT_OUT: Mapping[str, Any] = {
     "checkpoint_retention": float(90 * 24 * 3600),
     "on_dead_letter": "SKIP".lower(),
 }
-"""The same for the settings that the deployment remembers. Each is computed, so that no literal is the same object."""
+"""Such sentinels for the settings that the deployment stores.
+
+Each is computed, so that no literal is the same object.
+"""
 DEFAULT_STREAM_RETENTION = float(10 * 60)
-"""The same for the ``retention`` of a stream."""
+"""The sentinel for the ``retention`` of a stream."""
 
 _OF_THE_SERVER = frozenset({"host", "port", "probe_port", "origins", "presence"})
 """Variables with these names are for ``zzol-relay serve``. Other processes may share its environment."""

@@ -29,7 +29,7 @@ OF_THE_SERVER = (
     "backend",
     "limits",
 )
-"""What the file may have beside settings. ``server.config`` reads these."""
+"""The keys that the file may have beside settings. ``server.config`` reads these."""
 _FROM_FILES = {f"{name}_file": name for name in (*SECRETS, "database_url", "redis_url")}
 _OF_THE_TOP = frozenset((*OF_THE_SERVER, *Settings.__struct_fields__, *_FROM_FILES))
 """The names that belong above the first table."""

@@ -207,7 +207,7 @@ class SubscriptionRead(TelemetryEvent):
 
 
 class EntriesMissed(TelemetryEvent):
-    """A subscription was away for too long: ``count`` entries had already been trimmed."""
+    """A subscription was disconnected for too long: ``count`` entries had already been trimmed."""
 
     stream_key: str
     count: int
@@ -382,14 +382,14 @@ class GroupRestored(TelemetryEvent):
 
 
 class LoopSucceeded(TelemetryEvent):
-    """A background loop finished a round in ``seconds``."""
+    """A background loop finished an iteration in ``seconds``."""
 
     loop: str
     seconds: float
 
 
 class LoopFailed(TelemetryEvent):
-    """A round of a background loop raised. The loop goes on after ``retry_in`` seconds."""
+    """An iteration of a background loop raised. The loop goes on after ``retry_in`` seconds."""
 
     loop: str
     error: str

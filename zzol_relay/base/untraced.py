@@ -38,7 +38,10 @@ def _suppress_opentelemetry() -> AbstractContextManager[object]:
 
 @contextmanager
 def _unsampled_context(suppress: Any) -> Iterator[None]:
-    """Older instrumentations ignore ``suppress``. The default sampler drops their spans under an unsampled parent."""
+    """Suppress OpenTelemetry's spans.
+
+    Older instrumentations ignore ``suppress``. The default sampler drops their spans under an unsampled parent.
+    """
     trace = sys.modules["opentelemetry.trace"]
     # Keep the ids of a request, which its log lines carry.
     current = trace.get_current_span().get_span_context()
@@ -54,7 +57,10 @@ def _suppress_sentry() -> AbstractContextManager[object]:
 
 @contextmanager
 def _unsampled_scope(new_scope: Any) -> Iterator[None]:
-    """The parent is a no-op span. An unsampled incoming trace is not enough: a ``traces_sampler`` overrides that."""
+    """Suppress Sentry's spans with a no-op parent.
+
+    An unsampled incoming trace is not enough: a ``traces_sampler`` overrides that.
+    """
     # The second name is that of sentry-sdk 2. Versions with neither send no span that lacks a parent.
     no_op_span = _imported("sentry_sdk.traces", "NoOpSpan") or _imported("sentry_sdk.traces", "NoOpStreamedSpan")
     with new_scope() as scope:
@@ -63,5 +69,8 @@ def _unsampled_scope(new_scope: Any) -> Iterator[None]:
 
 
 def _imported(module: str, name: str) -> Any:
-    """None if the module lacks the name, or is not imported. Not cached: tracing may start after the relay."""
+    """An attribute of a module.
+
+    None if the module lacks the name, or is not imported. Not cached: tracing may start after the relay.
+    """
     return getattr(sys.modules.get(module), name, None)

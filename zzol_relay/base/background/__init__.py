@@ -1,10 +1,10 @@
 """Runs what goes on in the background: jobs on threads, and asyncio tasks. It knows neither the database nor Redis.
 
-1. ``loops``: how every loop pauses, logs and reports when it fails.
+1. ``loops``: how every loop backs off, logs and reports when it fails.
 2. ``jobs``: runs functions at intervals or once a day, on threads.
 3. ``tasks``: keeps asyncio tasks, and ends them.
 4. ``threads``: runs one call that may hang on a thread of its own.
-5. ``own_threads``: runs blocking calls for asyncio code, outside the application's executor.
+5. ``thread_pool``: runs blocking calls for asyncio code, outside the application's executor.
 6. ``liveness``: knows when each loop last made progress.
 
 These are all loops, with their default periods. Their names are those in logs, metrics and ``health()``.

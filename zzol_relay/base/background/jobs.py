@@ -56,7 +56,10 @@ class DailyJob:
 
 
 class _Calendar(BlockingScheduler):  # type: ignore[misc]
-    """Not ``BackgroundScheduler``: if gevent patches after the import, its shutdown waits for its thread for ever."""
+    """Wakes the daily jobs.
+
+    Not ``BackgroundScheduler``: if gevent patches after the import, its shutdown waits for its thread for ever.
+    """
 
     def _main_loop(self) -> None:
         self.thread = threading.Thread(target=super()._main_loop, name="zzol-relay-calendar", daemon=True)
@@ -74,7 +77,7 @@ class _JobTimer:
 
 
 class Scheduler:
-    """Runs each job on a thread of its own until ``stop()``. If a job raises, it runs again after a while."""
+    """Runs each job on a thread of its own until ``stop()``. If a job raises, it runs again after a backoff."""
 
     def __init__(
         self, jobs: Sequence[Job | DailyJob], observe: Observer, explain: Explain = lambda error: None
@@ -150,7 +153,7 @@ class Scheduler:
                 if retry_in is None:
                     timer.due_at = min(timer.due_at, time.monotonic() + timer.interval)
                 else:
-                    # A wake-up during a run that failed must not cancel the pause.
+                    # A wake-up during a run that failed must not cancel the backoff.
                     timer.due_at = time.monotonic() + retry_in
 
     def _wait_until_due(self, timer: _JobTimer) -> bool:

@@ -14,8 +14,8 @@ from zzol_relay.base import telemetry
 class LivenessTracker:
     """An observer that remembers when each loop last made progress.
 
-    A finished round is progress, even if it failed, and so is a step of a long round. ``allowances`` maps each loop to
-    the seconds that it may take for that. ``clock`` is monotonic, in seconds.
+    A finished iteration is progress, even if it failed, and so is a step of a long one. ``allowances`` maps each loop
+    to its maximum seconds without progress. ``clock`` is monotonic, in seconds.
     """
 
     def __init__(self, allowances: Mapping[str, float], clock: Callable[[], float] = time.monotonic) -> None:
@@ -46,7 +46,7 @@ class LivenessTracker:
 
     @contextmanager
     def watching(self, loop: str, allowance: float) -> Iterator[None]:
-        """Supervise ``loop`` only within this block, because it rests for hours between its rounds."""
+        """Supervise ``loop`` only within this block, because it sleeps for hours between its runs."""
         with self._lock:
             self._runs[loop] = self._runs.get(loop, 0) + 1
             self._progress[loop] = self._clock()
@@ -77,14 +77,14 @@ def _loop(event: Any) -> tuple[str, ...]:
 
 
 def _poller(event: Any) -> tuple[str, ...]:
-    # The after-commit path reports its own beats.
+    # The after-commit path reports its own progress.
     return ("poller",) if getattr(event, "path", "poller") == "poller" else ()
 
 
 _PROGRESS: dict[type, Callable[[Any], tuple[str, ...]]] = {
     telemetry.LoopSucceeded: _loop,
     telemetry.LoopFailed: _loop,
-    # A round of the poller that drains a backlog lasts as long as there is work.
+    # An iteration of the poller that drains a backlog lasts as long as there is work.
     **dict.fromkeys(
         (telemetry.Claimed, telemetry.PublishFailed, telemetry.Settled, telemetry.Deferred, telemetry.ClaimLost),
         _poller,

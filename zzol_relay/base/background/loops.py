@@ -1,6 +1,6 @@
-"""How every background loop pauses after a failure, what it logs, and what it reports to observers.
+"""How every background loop backs off after a failure, what it logs, and what it reports to observers.
 
-The pause doubles with each failure in a row. The first failure is logged, then each new kind of error, and a reminder
+The delay doubles with each failure in a row. The first failure is logged, then each new kind of error, and a reminder
 every minute. An outage is a warning of one line. Any other error may be a bug, so it gets a traceback.
 """
 
@@ -23,10 +23,10 @@ _REMINDER = 60.0
 
 
 class LoopHealth:
-    """Counts the ``failures`` in a row of the loop ``name``. For one thread, or one event loop.
+    """Counts the consecutive ``failures`` of the loop ``name``, and computes its backoff. Not thread-safe.
 
-    ``pauses`` are the first and the longest pause. ``explain`` need not know ``BrokerError``, which is always an
-    outage. In the methods, ``about`` are further fields for the log.
+    ``retry_delays`` are the initial and the maximum delay. ``explain`` need not know ``BrokerError``, which is always
+    an outage. In the methods, ``about`` are further fields for the log.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class LoopHealth:
     def failed(self, error: BaseException | str, *, retry_in: float | None = None, **about: object) -> float:
         """Log and report a failure, and return the seconds until the next try. A text stands for an outage.
 
-        A loop that keeps its own pace passes ``retry_in``.
+        A loop with its own retry schedule passes ``retry_in``.
         """
         self.failures += 1
         if retry_in is None:
@@ -82,13 +82,13 @@ class LoopHealth:
         return retry_in
 
     def succeeded(self, seconds: float) -> None:
-        """Report a round that took ``seconds``."""
+        """Report an iteration that took ``seconds``."""
         if self.failures:
             self.recovered()
         self._observe(LoopSucceeded(self.name, seconds))
 
     def recovered(self, **about: object) -> None:
-        """End a series of failures, if there is one. For a loop that does not report its rounds."""
+        """End a series of failures, if there is one. For a loop that does not report its iterations."""
         if self.failures:
             failures = self.failures
             self.failures = 0
@@ -118,7 +118,7 @@ async def repeat(step: Callable[[], Awaitable[None]], interval: float, health: L
 async def restart(run: Callable[[], Awaitable[None]], health: LoopHealth) -> None:
     """Keep ``run``, which has a loop of its own, running until cancelled.
 
-    It does not say when it works. So a failure counts as the first if ``run`` has lasted longer than the longest pause.
+    ``run`` reports no successes. So the backoff is reset if it has run for longer than the maximum delay.
     """
     while True:
         started = time.monotonic()

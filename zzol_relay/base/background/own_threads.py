@@ -23,10 +23,10 @@ _IDLE = 0.2
 
 
 class OwnThreads:
-    """Up to ``most`` daemon threads. They start and end by themselves, so there is nothing to close.
+    """Up to ``max_threads`` daemon threads. They start and end by themselves, so there is nothing to close.
 
-    Further calls wait for their turn. One that is cancelled leaves the queue, so that is never longer than the number
-    of tasks that wait. Any event loop may use it, also in a forked child.
+    Further calls are queued. A cancelled call leaves the queue, so the number of waiting tasks bounds its length. Any
+    event loop may use the pool, also in a forked child.
     """
 
     def __init__(self, name: str, most: int = 1) -> None:
@@ -87,7 +87,7 @@ def _call(work: Callable[[], T], outcome: Future[T]) -> None:
 
 
 async def run_to_its_end(name: str, work: Callable[[], T]) -> T:
-    """For starting and stopping. Python waits for the call before it exits, even if the task was cancelled."""
+    """Run a start or a stop on a new thread. Python waits for it before it exits, even if the task was cancelled."""
     thread = ThreadPoolExecutor(1, f"zzol-relay-{name}")
     outcome = thread.submit(contextvars.copy_context().run, work)
     thread.shutdown(wait=False)

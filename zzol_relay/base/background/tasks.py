@@ -1,4 +1,4 @@
-"""Keeps asyncio tasks, lets them wait, and ends them for sure."""
+"""Helpers to track asyncio tasks, wait with a timeout, and cancel reliably."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ _COLUMNS_IN_SQLITE = text("SELECT name FROM pragma_table_info(:table, COALESCE(:
 
 
 def has_early_tables(connection: Connection, prefix: str, schema: str | None) -> bool:
-    """Also true while they are half converted."""
+    """Whether the tables are those of 676a3a6, or are half converted."""
     query = _COLUMNS_IN_SQLITE if connection.dialect.name == "sqlite" else _COLUMNS
     for table in (f"{prefix}outbox_event", f"{prefix}outbox_event_{EARLY}"):
         columns = set(connection.execute(query, {"table": table, "schema": schema}).scalars())

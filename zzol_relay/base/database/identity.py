@@ -1,4 +1,4 @@
-"""What tells the tables of one deployment from those of another."""
+"""The deployment id, which distinguishes the tables of one deployment from those of another."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEPLOYMENT = "deployment"
 
 
 def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
-    """A random id that the tables keep for good ('' if they have none yet), and where the tables are.
+    """The permanent random id of the tables ('' if they have none yet), and their location.
 
     The id is a row of ``relay_duty``, because applications and workers may insert there, and all roles may read it.
     """
@@ -38,9 +38,9 @@ def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
 
 
 def name_new_tables(connection: Connection, tables: Tables) -> None:
-    """Give them their id now. A backup without it would look like tables that were made anew.
+    """Give new tables their deployment id. A backup without it would look like tables that were made anew.
 
-    A user that may only migrate cannot. Then the first process does it.
+    A user with only migration privileges cannot insert it. Then the first process does.
     """
     with suppress(DBAPIError):
         connection.execute(tables.lease.insert().values(name=DEPLOYMENT, holder=secrets.token_bytes(16)))

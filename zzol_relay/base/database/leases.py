@@ -69,7 +69,7 @@ class LeaseStore:
         return self._change("renew_duty", name, holder, lease_until=from_now(seconds))
 
     def release(self, name: str, holder: bytes) -> None:
-        """Release a lease and note when it ended."""
+        """Release a lease and record when it ended."""
         self._change("finish_duty", name, holder, holder=None, lease_until=None, last_run_at=utc_now())
 
     def _build_take(self, name: str, holder: bytes, seconds: float, not_within: float | None) -> tuple[Any, Any]:

@@ -148,7 +148,7 @@ def _run_alembic(settings: Settings, to: str, *, output: io.StringIO | None = No
     config = Config(output_buffer=output)
     config.set_main_option("script_location", str(_scripts()).replace("%", "%%"))
     config.attributes.update(prefix=settings.table_prefix, schema=settings.schema, **attributes)
-    # ``op`` and ``context`` are global, so threads take turns. A run clears them when it ends. If we run within a
+    # ``op`` and ``context`` are global, so runs are serialised. A run clears them when it ends. If we run within a
     # migration of the application, it still needs them.
     with _IN_ALEMBIC:
         proxies = [getattr(module, "_proxy", None) for module in (context, op)]

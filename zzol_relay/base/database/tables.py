@@ -264,7 +264,7 @@ class Tables:
             PrimaryKeyConstraint("consumer", "event_id"),
             self._index("inbox_event", "processed", "processed_at"),
         )
-        # How far each consumer is in each lane.
+        # The position of each consumer in each lane (a channel's queue).
         self.checkpoint = self._table(
             "inbox_checkpoint",
             Column("consumer", ascii_name(MAX_NAME), nullable=False),
@@ -313,7 +313,7 @@ class Tables:
             # RETRYING or ENDED.
             Column("status", ascii_name(16), nullable=False),
             Column("attempts", Integer, nullable=False),
-            # Of the latest attempts, with spaces between them.
+            # The times of the latest attempts, with spaces between them.
             Column("attempt_times", ascii_name(600), nullable=False),
             Column("last_error", unicode_name(MAX_ERROR), nullable=False),
             Column("location", unicode_name(MAX_LOCATION), nullable=False),

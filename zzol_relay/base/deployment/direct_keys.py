@@ -1,4 +1,4 @@
-"""Chooses the shards of direct events, also in a process that cannot ask the database."""
+"""Chooses the shards of direct events, also in a process that cannot query the database."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ _log = get_logger("zzol_relay.direct")
 
 
 class DirectKeys:
-    """``by_stream`` has the keys of each stream. It is replaced when they change.
+    """Caches the shard keys for direct events.
+
+    ``by_stream`` has the keys of each stream. It is replaced when they change.
 
     They get stale if the database was not read for a while: the relay is not started, the database is down, or the
     process was frozen. A publisher then calls ``check``. Recorded events never rely on that: Redis may be an old copy.
@@ -29,20 +31,20 @@ class DirectKeys:
         self._fresh_until = math.inf
 
     def expire(self, after: float, guess: Callable[[], Mapping[str, int]]) -> None:
-        """Trust the keys only for so many seconds after a reading. ``guess`` asks Redis for the numbers."""
+        """Let the keys go stale ``after`` seconds from each read. ``guess`` reads the shard counts from Redis."""
         self._guess = guess
         self._fresh_for = after
         self._fresh_until = -math.inf
 
     def confirm(self, read_at: float) -> None:
-        """The keys were right at this ``time.monotonic()``."""
+        """Record that the keys were current at this ``time.monotonic()``."""
         self._fresh_until = read_at + self._fresh_for
 
     def is_stale(self) -> bool:
         return time.monotonic() > self._fresh_until
 
     def check(self) -> None:
-        """Take the numbers that Redis has. Raises ``RedisError`` if it does not answer."""
+        """Adopt the shard counts that are cached in Redis. Raises ``RedisError`` if it does not respond."""
         started = time.monotonic()
         for name, shards in self._guess().items():
             if shards != len(self.by_stream[name]):

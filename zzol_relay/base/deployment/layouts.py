@@ -1,4 +1,4 @@
-"""The number of shards that the deployment has for each stream, as this process knows it."""
+"""This process's view of each stream's layout: its current number of shards, and their keys."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class KnownLayouts(Mapping[str, Stream]):
     def __init__(self, key_prefix: str, declared: Mapping[str, Stream]) -> None:
         self.declared = declared
         self.durable: frozenset[str] = frozenset()
-        """The streams that were durable when the database was last asked."""
+        """The streams that were durable when the database was last read."""
         self.has_read_settings = False
         """Whether this process has ever read the deployment's retentions from the database."""
         self._prefix = key_prefix
@@ -54,7 +54,7 @@ class KnownLayouts(Mapping[str, Stream]):
         return self._keys.get(name, ())
 
     def is_durable(self, name: str) -> bool:
-        """Whether this process or the database says so."""
+        """Whether this process or the database declares the stream durable."""
         return name in self.durable or (name in self.declared and bool(self.declared[name].durable))
 
     def key_of(self, event: Event) -> str | None:
@@ -77,7 +77,7 @@ class KnownLayouts(Mapping[str, Stream]):
         self._watchers.append(callback)
 
     def follow(self, shards: Mapping[str, int]) -> None:
-        """Use these numbers from now on. One thread at a time may call this."""
+        """Use these shard counts from now on. Not thread-safe."""
         changed = {name: count for name, count in shards.items() if count != len(self.keys_of(name))}
         if changed:
             self._keys = self._keys | {name: stream_keys(self._prefix, name, n) for name, n in changed.items()}

@@ -66,7 +66,7 @@ class KnownPauses:
         self.were_read = False
 
     def replace(self, pauses: Sequence[Pause]) -> None:
-        """Take what the database has just said. For one thread at a time."""
+        """Replace the pauses with those just read from the database. Not thread-safe."""
         before = set(self.current)
         now = set(pauses)
         self.current = pauses

@@ -1,6 +1,6 @@
 """Attaches adapters of ``zzol_relay.compat`` to today's modules, classes and functions, without importing them.
 
-``zzol_relay.old_names`` is the list of what is attached. An adapter is named by its place in ``compat``, such as
+``zzol_relay.old_names`` is the list of what is attached. An adapter is named by its path in ``compat``, such as
 ``"events.OldEvent"``, and is imported on its first use. Type checkers and the API pages see none of this.
 """
 
@@ -84,7 +84,10 @@ def add_members(owner: type, adapter: str, /, **advice: str) -> None:
 
 
 def _todays_names(self: object) -> list[str]:
-    """``Mock(spec=hub)`` and debuggers read all that ``dir()`` lists. That must neither warn nor start an adapter."""
+    """``dir()`` without the old names.
+
+    ``Mock(spec=hub)`` and debuggers read all that ``dir()`` lists. That must neither warn nor start an adapter.
+    """
     return [name for name in object.__dir__(self) if not isinstance(getattr(type(self), name, None), OldMember)]
 
 

@@ -1,4 +1,4 @@
-"""What an event holds, on its way into a stream and out of it.
+"""Events, and their encoding in stream entries.
 
 Begin with ``event``. ``data`` is its JSON, with ``pydantic_models``. ``event_defaults`` gives it an id and a time.
 Direct events also have ``direct_fields``, such as the ``client_info`` of their sender. Readers get an

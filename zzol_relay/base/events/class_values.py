@@ -53,7 +53,10 @@ def _finish_subclass(event: object, owner: Any, arguments: Mapping[str, Any]) ->
 
 
 def _set_state(event: Any, state: Sequence[object]) -> None:
-    """For ``copy`` and ``pickle``. The method of a dataclass fails for a field that cannot be set."""
+    """Restore the fields for ``copy`` and ``pickle``.
+
+    The method of a dataclass fails for a field that cannot be set.
+    """
     for field, value in zip(dataclasses.fields(event), state, strict=False):
         _store(event, field.name, value)
 

@@ -1,6 +1,6 @@
 """The data of events as JSON. Everything that takes data in, or hands it to Python code, goes through here.
 
-Data travels as text and is never rewritten on its way. What is accepted, every reader can decode: valid UTF-8, no half
+Data travels as text and is never rewritten in transit. What is accepted, every reader can decode: valid UTF-8, no half
 surrogate pairs, and at most 512 levels. ``procedures.sql`` accepts no more than that.
 
 A backend's text may have any number. What clients send must also be data that Python can write again: its numbers are
@@ -122,7 +122,10 @@ def check_json(text: bytes) -> None:
 
 
 def is_deeper_than(text: bytes, levels: int) -> bool:
-    """For valid JSON. The text is measured, and not its value, which lacks all but the last of a repeated key."""
+    """Whether valid JSON is nested more than ``levels`` deep.
+
+    The text is measured, and not its value, which lacks all but the last of a repeated key.
+    """
     marks = text.translate(_AS_STEPS, _NOT_STRUCTURE)
     if marks.count(_DOWN) <= levels:
         return False
@@ -172,7 +175,7 @@ def encode_data(data: object, limit: int) -> bytes:
 def _check_readable(text: bytes) -> None:
     """Raises ``InvalidEventError`` unless every reader can decode the text."""
     with suppress(InvalidEventError):
-        # This is the quick way, and almost all data passes it.
+        # This is the fast path, and almost all data passes it.
         check_json(text)
         return
     try:
@@ -203,7 +206,10 @@ def _encode_other(value: object) -> object:
 
 
 def _encode_converted(data: object, error: BaseException) -> bytes:
-    """The second try, after orjson has raised ``error``. It writes only string keys, and integers up to 64 bits."""
+    """Encode on the slow path, after orjson has raised ``error``.
+
+    It writes only string keys, and integers up to 64 bits.
+    """
     if "64-bit" in str(error) or "Dict key" in str(error):
         try:
             return orjson.dumps(_converted(data), _encode_other, _OPTIONS)

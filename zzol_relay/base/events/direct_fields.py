@@ -51,7 +51,7 @@ def bytes_of(data: bytes, get: _Get) -> bytes:
 
 
 def sender_fields(sender: ClientInfo) -> Fields:
-    """Raises ``InvalidEventError``."""
+    """Encode the sender as entry fields. Raises ``InvalidEventError``."""
     if not (isinstance(sender, ClientInfo) and isinstance(sender.client, str) and isinstance(sender.user, str)):
         raise InvalidEventError("sender", f"a {type(sender).__name__} is not a sender; pass member.sender")
     try:
@@ -76,7 +76,7 @@ def sender_of(get: _Get) -> ClientInfo | None:
 
 
 def tag_fields(tags: Mapping[str, str]) -> Fields:
-    """Raises ``InvalidEventError``."""
+    """Encode the tags as entry fields. Raises ``InvalidEventError``."""
     if not isinstance(tags, Mapping) or not all(isinstance(each, str) for pair in tags.items() for each in pair):
         raise InvalidEventError("tags", "names and values must be strings")
     if own := next((name for name in _OWN_TAGS if name in tags), None):

@@ -46,7 +46,7 @@ def id_and_time() -> tuple[str, str]:
 
 
 def _random_digits() -> str:
-    """A system call for each event would cost more than all the rest of its id."""
+    """20 random hex digits from a buffer. A system call for each event would cost more than all the rest of its id."""
     while True:
         try:
             return _unused_digits.pop()

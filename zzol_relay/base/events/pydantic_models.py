@@ -82,7 +82,9 @@ def _check(original: Any, written: object) -> None:
 
 
 def _check_loaded(value: Any) -> None:
-    """Pydantic leaves out the columns that SQLAlchemy has expired. After a commit, a row of SQLModel would be ``{}``.
+    """Refuse a model with expired columns.
+
+    Pydantic leaves out the columns that SQLAlchemy has expired. After a commit, a row of SQLModel would be ``{}``.
 
     They are not loaded here, because that would block an event loop.
     """

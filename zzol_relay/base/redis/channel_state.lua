@@ -1,4 +1,5 @@
--- Functions for other scripts: what Redis knows of a channel when the database has gone back, or may have.
+-- Functions for other scripts: a channel's state after a real or suspected lossy failover of the database. Stored names
+-- call such a failover a "setback".
 --
 -- The field "setback" of the shard's hash is the time of the last setback. Last sequences from before it mean nothing.
 -- The channel's key "back" has three words:
@@ -8,7 +9,7 @@
 
 -- Readers that skip old sequences remember them for long. So does this key.
 local REUSED_MS = 30 * 24 * 3600 * 1000
--- A shard learns of a setback a moment after its time.
+-- A shard learns of a lossy failover a moment after its time.
 local MARGIN_MS = 60000
 
 local function read_back(key)
@@ -22,7 +23,8 @@ local function write_back(key, back, ms)
   redis.call('SET', key, words, 'PX', string.format('%.0f', kept))
 end
 
--- The shard's setback, unless all last sequences from before it have expired. They last for sequence_ms.
+-- The time of the shard's last lossy failover, unless all last sequences from before it have expired. They last for
+-- sequence_ms.
 local function recent_setback(setback, sequence_ms)
   if not setback then
     return nil

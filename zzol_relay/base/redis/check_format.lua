@@ -5,7 +5,7 @@
 --       2 hash of the shard (format)
 -- ARGV  1 id of the entry, or '' for the newest
 --
--- Replies with the error FORMAT, or with 1. Keys of another type are not its business.
+-- Replies with the error FORMAT, or with 1. Keys of another type are ignored.
 
 -- include formats.lua
 

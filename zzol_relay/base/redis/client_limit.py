@@ -13,5 +13,8 @@ HINT = (
 
 
 def is_client_limit(error: object) -> bool:
-    """Takes an error or its text. A node of a cluster says "max number of clients + cluster connections reached"."""
+    """Whether an error, or its text, reports ``maxclients``.
+
+    A node of a cluster says "max number of clients + cluster connections reached".
+    """
     return "max number of clients" in str(error)

@@ -109,7 +109,7 @@ class Entry:
 
     @property
     def mark(self) -> object:
-        """Differs for two entries that were given the same id: the event's id, or else a hash of all fields."""
+        """A value that distinguishes entries with the same id: the event's id, or else a hash of all fields."""
         return self._by_name.get(b"id") or hash(tuple(self._by_name.items()))
 
     # old_names.attach() wraps reply(): old calls go to compat.events.reply.
@@ -170,7 +170,7 @@ def former_ids(entry: Entry) -> list[str]:
 
 
 def has_tags_or_bytes(entry: Entry) -> bool:
-    """Much quicker than reading them."""
+    """Whether the entry has tags or binary data. Much faster than decoding them."""
     fields = entry._by_name
     return b"publicationtags" in fields or b"dataencoding" in fields
 

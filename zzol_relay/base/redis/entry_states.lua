@@ -2,7 +2,8 @@
 
 -- include entry_ids.lua
 
--- The end of the id of an entry's event. A Redis that has lost an entry may give its id to another event.
+-- An entry's "mark", or fingerprint: the end of its event id. A Redis that has lost an entry may give its id to another
+-- event.
 local function mark_of(entry)
   local fields = entry[2]
   for i = 1, #fields, 2 do

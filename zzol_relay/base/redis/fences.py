@@ -25,7 +25,7 @@ return before
 
 
 class Fences:
-    """Raises ``BrokerUnavailableError`` while Redis is away, and ``BrokerError`` if it refuses a command."""
+    """Fences shards. Raises ``BrokerUnavailableError`` in an outage, and ``BrokerError`` if Redis refuses a command."""
 
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
@@ -65,7 +65,7 @@ class Fences:
 
 @contextlib.contextmanager
 def broker_errors(servers: Servers) -> Iterator[None]:
-    """Raise ``BrokerUnavailableError`` for the errors of Redis that pass, and ``BrokerError`` for the others."""
+    """Raise ``BrokerUnavailableError`` for transient errors of Redis, and ``BrokerError`` for the others."""
     try:
         yield
     except (RedisError, OSError) as error:

@@ -36,7 +36,7 @@ class MemberInfo(NamedTuple):
 
 
 def stream_info(reply: Sequence[Any] | None) -> StreamInfo:
-    """For ``XINFO STREAM``. The reply must not be decoded: it has two entries, which need not be text."""
+    """Parse ``XINFO STREAM``. The reply must not be decoded: it has two entries, which need not be text."""
     if reply is None:
         return StreamInfo("0-0", 0, 0, "")
     fields = dict(zip(reply[::2], reply[1::2], strict=True))
@@ -47,13 +47,13 @@ def stream_info(reply: Sequence[Any] | None) -> StreamInfo:
 
 
 def group_infos(reply: Sequence[Any] | None) -> dict[str, GroupInfo]:
-    """For ``XINFO GROUPS``, by name."""
+    """Parse ``XINFO GROUPS``, by name."""
     groups = map(_by_name, reply or ())
     return {_text(each["name"]): GroupInfo(_text(each["last-delivered-id"]), each["pending"]) for each in groups}
 
 
 def member_infos(reply: Sequence[Any] | None) -> dict[str, MemberInfo]:
-    """For ``XINFO CONSUMERS``, by name."""
+    """Parse ``XINFO CONSUMERS``, by name."""
     return {_text(each["name"]): MemberInfo(each["pending"], each["idle"]) for each in map(_by_name, reply or ())}
 
 

@@ -21,11 +21,11 @@ T = TypeVar("T")
 
 _STREAM_KEY = re.compile(r"(?P<prefix>[^{}]+):\{(?P<stream>[^{}]+):(?P<shard>\d+)(\.\d+)?\}\Z")
 _CELLS = 64
-"""A shard's slot is within this fraction of all slots from the best place."""
+"""A shard's slot is within this fraction of all slots from the ideal position."""
 
 
 def key_among(keys: Sequence[T], partition: str) -> T:
-    """Of the ``keys`` of a stream's shards, that of a channel. It is the same in every process, version and machine.
+    """Pick a channel's shard from ``keys``. The result is the same in every process, version and machine.
 
     ``partition`` is the channel, or the id of an event that has no order. ``procedures.sql`` computes the same.
     """
@@ -109,5 +109,5 @@ class ShardKeys:
         return f"{self.stream}:group:{group}:skipped"
 
     def back(self, channel: str) -> str:
-        """What is known of a channel when the database has gone back. See ``channel_state.lua``."""
+        """The state of a channel after the database has lost commits. See ``channel_state.lua``."""
         return f"{self.stream}:back:" + channel

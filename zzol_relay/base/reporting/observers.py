@@ -80,7 +80,7 @@ class Counters:
     def direct_totals(self) -> list[tuple[int, int]]:
         """The count of direct events over the last hour, as pairs of seconds ago and count, the oldest first.
 
-        A call notes the count at most once a minute, so call it regularly. Empty if there has been no direct event.
+        A call samples the count at most once a minute, so call it regularly. Empty if there has been no direct event.
         """
         with self._lock:
             now, total, noted = time.monotonic(), self._counts.get("direct_published", 0), self._direct_totals

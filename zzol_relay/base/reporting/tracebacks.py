@@ -14,13 +14,16 @@ from types import TracebackType
 from zzol_relay.base.reporting.error_report import message_of
 
 _MOST_ERRORS = 20
-"""In one traceback. A group may have thousands."""
+"""Per traceback. An exception group may have thousands."""
 _CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
 _CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
 
 
 class _ExcInfo(tuple[type[BaseException], BaseException, TracebackType | None]):
-    """Other formatters and error trackers see an ordinary tuple. In a field of the record, they would show the data."""
+    """An ``exc_info`` that carries the data to redact.
+
+    Other formatters and error trackers see an ordinary tuple. In a field of the record, they would show the data.
+    """
 
     data: Sequence[object] = ()
 
@@ -66,7 +69,7 @@ def _decoded(data: object) -> object:
 
 def _parts(error: BaseException, data: Sequence[object], shown: set[int]) -> Iterator[str]:
     def may_show(other: BaseException) -> bool:
-        # An error may stand behind itself.
+        # A chain of errors may have a cycle.
         return id(other) not in shown and len(shown) < _MOST_ERRORS
 
     shown.add(id(error))

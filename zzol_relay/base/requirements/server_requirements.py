@@ -20,7 +20,7 @@ _CLOCK_TOLERANCE = 1.0
 # Escaping may double the size of a payload.
 _PACKET_HEADROOM = 2
 _LONGEST_SILENCE = 300
-"""Seconds. A server that ends silent transactions by then needs no advice."""
+"""Seconds. A server that ends idle transactions by then needs no advice."""
 
 _OF_SQLITE = ("database version", "schema")
 _OF_MYSQL = (
@@ -67,7 +67,10 @@ class Caution(Check):
 
 
 def not_checked(names: Iterable[str], why: str, fix: str = "remove the cause, and check again") -> list[Check]:
-    """A report never leaves a line out, because its reader would think that all is well."""
+    """Lines for checks that could not run.
+
+    A report never leaves a line out, because its reader would think that all is well.
+    """
     return [NotChecked(name, "warn", f"not checked: {why}", fix) for name in names]
 
 
@@ -77,8 +80,8 @@ class DatabaseFacts:
 
     ``clock_ahead``: seconds that the server's clock is ahead of this host's. ``denied``: statements that the relay may
     not run. ``consumed``: streams that consumers have read. ``declared``: the streams of running processes, with their
-    shards. ``silent_transaction``: seconds until the server ends one, unless its session says otherwise. None means
-    that a value could not be read.
+    shards. ``silent_transaction``: seconds until the server ends an idle transaction, unless its session says
+    otherwise. None means that a value could not be read.
     """
 
     error: str = ""
@@ -167,7 +170,7 @@ def judge_redis(nodes: Mapping[str, RedisFacts]) -> list[Check]:
 
 
 def _severity(check: Check) -> tuple[int, bool]:
-    """A warning about one server says more than that another was not checked."""
+    """The sort key of a check. A warning about one server outranks "not checked" for another."""
     return _SEVERITY[check.verdict], not isinstance(check, NotChecked)
 
 

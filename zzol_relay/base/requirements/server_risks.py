@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class RiskFacts:
-    """What the server does not show keeps its default, which gives no warning."""
+    """The server's variables and status. What the server does not show keeps its default, which gives no warning."""
 
     database: str = ""
-    """The one with the relay's tables."""
+    """The database with the relay's tables."""
     logged_databases: tuple[str, ...] = ()
     """``binlog-do-db``."""
     unlogged_databases: tuple[str, ...] = ()
@@ -23,7 +23,7 @@ class RiskFacts:
     semi_sync_gave_up: bool = False
     max_connections: int = 0
     most_connections: int = 0
-    """Since the start of the server."""
+    """The peak since the start of the server."""
 
 
 class Risk(NamedTuple):

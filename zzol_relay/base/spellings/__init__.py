@@ -1,5 +1,5 @@
-"""Reads what people write: ``values``, ``urls``, ``key_forms`` and ``placeholders``.
+"""Parses configuration input: ``values``, ``urls``, ``key_forms`` and ``placeholders``.
 
-``doubts`` warns of numbers that probably mean something else.
+``field_names`` detects typos. ``ambiguous_numbers`` warns of numbers that probably mean something else.
 ``foreign_files`` recognises the configurations of other tools.
 """

@@ -36,7 +36,10 @@ def toml_float(text: str) -> float:
 
 
 def warn_if_doubtful(setting: str, value: object, number: float, unit: str) -> None:
-    """``value`` has been read as ``number``, so it is no secret. ``unit`` is ``s``, ``bytes`` or empty."""
+    """Warn if the number is ambiguous.
+
+    ``value`` has been read as ``number``, so it is no secret. ``unit`` is ``s``, ``bytes`` or empty.
+    """
     written = value.written if isinstance(value, DottedNumber) else value
     if not isinstance(written, str):
         return
@@ -54,7 +57,7 @@ def _advice(written: str, unit: str) -> str | None:
     if found := _THOUSANDS.search(written):
         before = written[: found.start()]
         after = written[found.end() :]
-        # Any number of decimals but three leaves no doubt.
+        # Any number of decimals but three is unambiguous.
         decimal = found[0].rstrip("0").rstrip(".") if found[0].endswith("0") else f"{found[0]}0"
         return f"{before}{found[1]}{found[2]}{after} if the dot separates thousands, or {before}{decimal}{after}"
     if unit == "bytes" and (found := _ONE_LETTER.fullmatch(written)):

@@ -1,4 +1,4 @@
-"""Tells whether the name of a field in a rule is a slip for another name."""
+"""Detects whether the name of a field in a rule is a typo for another name."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _PLAIN_NAME = re.compile(r"[$@]?[\w-]+")
 
 
 class Likeness(enum.IntEnum):
-    """How near a key is to the name ``secrets``. A greater one is nearer."""
+    """How similar a key is to a name, in ascending order. The examples are for the name ``secrets``."""
 
     NONE = 0
     MAYBE_OTHER_WORD = 1
@@ -27,7 +27,10 @@ class Likeness(enum.IntEnum):
 
 
 def likeness(name: str, key: str) -> Likeness:
-    """``name`` may be a path or a list by mistake, such as ``data.hands``. Then each of its words counts."""
+    """Compare a configured name with a key of the data.
+
+    ``name`` may be a path or a list by mistake, such as ``data.hands``. Then each of its words counts.
+    """
     letters = _letters(key)
     return max(_likeness(_letters(each), letters) for each in (name, *_WORD.findall(name)))
 

@@ -1,6 +1,6 @@
 """Recognises the files of other tools that people pass as ``--config``.
 
-It looks only at the names in a file, and never repeats a value. Ask it only about a file that was refused.
+It looks only at the names in a file, and never repeats a value. Use it only for a file that was refused.
 """
 
 from __future__ import annotations

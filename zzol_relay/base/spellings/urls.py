@@ -1,4 +1,4 @@
-"""What the readers of database URLs and of Redis URLs share. No message holds a URL, because of its password."""
+"""What the parsers of database URLs and of Redis URLs share. No message holds a URL, because of its password."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _log = get_logger("zzol_relay.settings")
 
 
 def unescaped(text: str) -> str:
-    """Without its percent-encoding. A text that does not decode to UTF-8 is meant as it is: ``50%Dec``."""
+    """Decode percent-encoding. A text that does not decode to UTF-8 is meant as it is: ``50%Dec``."""
     try:
         return unquote(text, errors="strict")
     except UnicodeDecodeError:
@@ -21,7 +21,7 @@ def unescaped(text: str) -> str:
 
 
 def plain_name(option: str) -> str:
-    """The same for ``ssl-mode``, ``ssl_mode`` and ``sslMode``."""
+    """Normalise an option's name: the result is the same for ``ssl-mode``, ``ssl_mode`` and ``sslMode``."""
     return option.lower().replace("-", "").replace("_", "")
 
 
@@ -49,7 +49,7 @@ def options_in(
 
 
 def check_file(setting: str, option: str, path: str) -> None:
-    """Drivers would not say which file is missing, and only when they connect."""
+    """Raise if the file is unreadable. Drivers would not say which file is missing, and only when they connect."""
     try:
         with open(path, "rb"):
             pass

@@ -1,6 +1,6 @@
-"""Reads values as people write them, in arguments, variables and files alike.
+"""Parses values as people write them, in arguments, variables and files alike.
 
-Every function raises ``ConfigurationError`` with the right spelling.
+Every function raises ``ConfigurationError`` with the right syntax.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def size(value: object) -> int:
 
 
 def integer(value: object) -> int:
-    """``10000``, ``10_000`` or ``10,000``."""
+    """Parse ``10000``, ``10_000`` or ``10,000``."""
     if isinstance(value, int) and not isinstance(value, bool):
         return value
     if re.fullmatch(r"[+-]?(\d+|[1-9]\d{0,2}(,\d{3})+)", word := _word(value)):
@@ -99,7 +99,7 @@ def integer(value: object) -> int:
 
 
 def boolean(value: object) -> bool:
-    """``true``, ``yes``, ``on``, ``1`` and their opposites, in any case."""
+    """Parse ``true``, ``yes``, ``on``, ``1`` and their opposites, in any case."""
     found = _BOOLEANS.get(_word(str(value)))
     if found is None:
         raise ConfigurationError(f"{_shown(value)} is neither true nor false; write true or false")

@@ -19,9 +19,9 @@ from sqlalchemy.pool import ConnectionPoolEntry, QueuePool
 from sqlalchemy.util.queue import Queue
 
 _AUTOCOMMIT = "zzol_autocommit"
-"""In ``record_info``, the mode of a place in the pool. In ``info``, the mode of the connection that is there now.
+"""In ``record_info``, the mode of a slot in the pool. In ``info``, the mode of the connection that is there now.
 
-The drivers know the mode from the server's last answer, but some proxies report it wrongly. A COMMIT could get lost.
+The drivers know the mode from the server's last response, but some proxies report it wrongly. A COMMIT could get lost.
 """
 
 _prefers_autocommit: ContextVar[bool] = ContextVar("zzol_prefers_autocommit", default=False)
@@ -29,7 +29,7 @@ _prefers_autocommit: ContextVar[bool] = ContextVar("zzol_prefers_autocommit", de
 
 @contextmanager
 def preferring(*, autocommit: bool) -> Iterator[None]:
-    """For the connections that you take in this block. Outside of one, you always get a connection for transactions."""
+    """Prefer this mode for connections checked out in this block. Outside of it, you always get transactional ones."""
     token = _prefers_autocommit.set(autocommit)
     try:
         yield
@@ -39,7 +39,7 @@ def preferring(*, autocommit: bool) -> Iterator[None]:
 
 class _IdleConnections(Queue[ConnectionPoolEntry]):
     def _get(self) -> ConnectionPoolEntry:
-        """The one that has waited longest, of those in the right mode. The caller holds the queue's lock."""
+        """Take the oldest idle connection in the preferred mode. The caller holds the queue's lock."""
         wanted = _prefers_autocommit.get()
         for entry in self.queue:
             if _has_autocommit(entry) == wanted:
@@ -53,7 +53,7 @@ class _IdleConnections(Queue[ConnectionPoolEntry]):
 
 
 class TwoModePool(QueuePool):
-    """Call ``follow_modes`` with its engine."""
+    """A pool of autocommit and transactional connections. Call ``follow_modes`` with its engine."""
 
     _queue_class = _IdleConnections
     # Otherwise it would log below ``zzol_relay``, whose level is often lower.
@@ -61,7 +61,7 @@ class TwoModePool(QueuePool):
 
 
 def follow_modes(engine: Engine) -> None:
-    """Put each connection into the mode of its place, and send no COMMIT in autocommit."""
+    """Put each connection into the mode of its slot, and send no COMMIT in autocommit."""
     event.listen(engine, "checkout", _switch_mode)
     engine.dialect.do_commit = _commit_if_needed  # type: ignore[method-assign, assignment]
 

@@ -48,7 +48,7 @@ def _about_server(version: str) -> dict[str, Any]:
 
 @functools.cache
 def _engine(drivername: str) -> Engine:
-    """It never connects. It only gives the dialect."""
+    """An engine that only provides the dialect. It never connects."""
     engine = create_engine(f"{drivername}://", poolclass=NullPool, hide_parameters=True)
     event.listen(engine, "handle_error", _leave_to_owner)
     return engine

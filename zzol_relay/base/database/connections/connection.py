@@ -89,7 +89,7 @@ class Database:
         self._timeout = settings.database_timeout
         self.silence = Silence()
         self.agreement = Agreement()
-        """What the deployment has agreed on, as this process has last read it here."""
+        """The deployment's effective settings, as this process last read them from this database."""
         self._dedicated: set[Any] = set()
         url = read_url(self.source) if isinstance(self.source, str) else self.source.url
         self.is_sqlite = url.get_backend_name() == "sqlite"
@@ -284,7 +284,7 @@ def database_identity(source: Engine | str) -> tuple[object, ...]:
 
 
 class _Socket(socket.socket):
-    """PyMySQL sets the same timeout again before it reads each row, and each time another thread may take its turn."""
+    """Skips redundant ``settimeout`` calls. PyMySQL makes one for each row, and each releases the GIL."""
 
     __slots__ = ()
 
@@ -401,7 +401,10 @@ def _sqlite_engine(url: URL) -> Engine:
 
 
 def _roll_back_unless_committed(connection: Any, entry: ConnectionPoolEntry | None, state: PoolResetState) -> None:
-    """By itself, the pool also rolls back after a commit. That is a third of the round trips of a short transaction."""
+    """Reset a connection that returns to the pool.
+
+    By itself, the pool also rolls back after a commit. That is a third of the round trips of a short transaction.
+    """
     # A detached connection has no entry.
     has_committed = entry is not None and entry.info.pop(_COMMITTED, False)
     if not has_committed and not state.transaction_was_reset:

@@ -101,7 +101,7 @@ def is_outage(error: BaseException) -> bool:
 
 
 def outage_text(error: BaseException) -> str | None:
-    """One line for the log if the database is away or not migrated; None for any other error.
+    """One line for the log if the database is unavailable or not migrated; None for any other error.
 
     Every background loop meets such an error again and again, and a traceback would say nothing more.
     """

@@ -1,4 +1,4 @@
-"""The application's session is not ours to change. These keep our statements independent of its state."""
+"""Keeps our statements independent of the state of the application's session, which we must not change."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _tables = functools.cache(Tables)
 
 
 def on_latest(connection: Connection) -> str:
-    """What to put before a statement that locks a row, which may be newer than the transaction's snapshot.
+    """The SQL prefix for a statement that locks a row, which may be newer than the transaction's snapshot.
 
     With ``innodb_snapshot_isolation``, MariaDB would roll back the whole transaction (error 1020). The application's
     own statements keep that protection. MySQL and older releases of MariaDB lack the variable.
@@ -65,7 +65,7 @@ def switch_level(connection: Connection, level: str) -> None:
 
 
 def _connects_in_autocommit(engine: Engine) -> bool:
-    """By its connect arguments. The server's word alone will not do, because some proxies report the mode wrongly."""
+    """Whether the connect arguments enable autocommit. The server's status flag is wrong behind some proxies."""
     creator = engine.pool._creator
     if getattr(creator, "__module__", None) != "sqlalchemy.engine.create":
         return False

@@ -35,7 +35,7 @@ class OutOfStepError(ConnectionLostError):
 
 @contextmanager
 def discarding_if_interrupted(discard: Callable[[], object]) -> Iterator[None]:
-    """For our statements. Calls ``discard`` unless the block ends well, or with an error of the database or the relay.
+    """Guard our statements: call ``discard`` if the block raises anything but an error of the database or the relay.
 
     That ends the transaction too, so nobody can commit a sequence without its event.
     """
@@ -53,7 +53,10 @@ def discarding_if_interrupted(discard: Callable[[], object]) -> Iterator[None]:
 
 
 def discard_interrupted_connections(engine: Engine) -> None:
-    """For the application's statements and commits. By itself, SQLAlchemy does this only for what is no Exception."""
+    """Also discard connections that are interrupted in the application's own statements and commits.
+
+    By itself, SQLAlchemy does this only for errors that are not an ``Exception``.
+    """
     if engine.dialect not in _listening:
         _listening.add(engine.dialect)
         listen_in_use(engine.dialect, "handle_error", _discard_if_interrupted)

@@ -1,7 +1,8 @@
-"""Tells whether anything was sent over the application's connection since our last INSERT, without asking the server.
+"""Detects whether anything was sent over the application's connection since our last INSERT, without querying the
+server.
 
-If nothing was, the transaction still has the row. The driver has to tell, because the application can use its cursors
-past SQLAlchemy and Django.
+If nothing was, the transaction still has the row. We check at the driver, because the application can bypass SQLAlchemy
+and Django with raw cursors.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ def last_command(connection: Connection) -> object | None:
 
 @functools.cache
 def _is_mysqlclient(kind: type) -> bool:
-    """A wrapper does not count, even if it passes for its connection: its cursors would go past the tripwire."""
+    """Whether this is a real mysqlclient connection. The cursors of a wrapper would bypass the send hook."""
     return any(base.__module__ == "MySQLdb.connections" for base in kind.__mro__)
 
 
 def _tripwire_of(driver: Any) -> _Tripwire | None:
-    # COMMIT, ROLLBACK and a new login do not pass the tripwire. But their reply has no row id.
+    # COMMIT, ROLLBACK and a new login bypass the hook. But their reply has no row id.
     follows_an_insert = driver.open and driver.insert_id() != 0
     if not follows_an_insert:
         return None
@@ -48,7 +49,7 @@ def _tripwire_of(driver: Any) -> _Tripwire | None:
 
 
 class _Tripwire:
-    """Stands in for the methods that send SQL, and removes itself at their first call.
+    """Intercepts the methods that send SQL, and removes itself at their first call.
 
     mysqlclient keeps nothing of a command but the numbers in its reply, and those are no proof. Our row may get the id
     7 and be rolled back, and then a row in a table of the application may get the id 7 too.

@@ -1,4 +1,4 @@
-"""What ends a wait on the server's side, in sessions that the relay has opened itself.
+"""Server-side timeouts for the sessions that the relay opens itself.
 
 A timeout of ours only closes a socket. The server goes on with the statement, and keeps its connection and its locks.
 Under the locks of a ``mysqldump``, each new try would leave one more behind, by default for a day or a year.
@@ -21,9 +21,9 @@ _LONGEST = 30 * 24 * 3600
 
 
 def limits_of_relay(timeout: float) -> str:
-    """Assignments for ``SET SESSION``, for a session whose answers we await for ``timeout`` seconds.
+    """Assignments for ``SET SESSION``, for a session with a client-side timeout of ``timeout`` seconds.
 
-    The server gives up a lock before we give up the server, so that the connection stays in use.
+    A lock wait times out before the client does, so that the connection stays usable.
     """
     lock_wait = max(1, min(_LOCK_WAIT, math.floor(timeout / 2)))
     return (
@@ -35,7 +35,7 @@ def limits_of_relay(timeout: float) -> str:
 
 
 def limit_handlers(engine: Engine, timeout: float) -> None:
-    """For the engine that the relay makes for handlers. The server ends only what we have given up already."""
+    """Limit lock waits on the engine that the relay makes for handlers. The client-side timeout expires first."""
     seconds = min(math.ceil(timeout), _LONGEST)
     # Without the cast, MySQL takes the result for a decimal, and refuses it.
     lowered = (f"{name} = CAST(LEAST(@@{name}, {seconds}) AS UNSIGNED)" for name in _LOCK_WAITS)
@@ -49,6 +49,9 @@ def limit_handlers(engine: Engine, timeout: float) -> None:
 
 
 def _statement_limit(timeout: float) -> str:
-    """A second after our own timeout. Each server skips the other's comment. MySQL limits only SELECT."""
+    """A statement timeout that is one second longer than the client's.
+
+    Each server skips the other's comment. MySQL limits only SELECT.
+    """
     seconds = min(math.ceil(timeout) + 1, _LONGEST)
     return f"/*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {seconds * 1000} */"

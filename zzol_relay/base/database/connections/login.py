@@ -98,7 +98,7 @@ def with_mysqlclient(connect: Callable[..., Any], keywords: dict[str, Any]) -> A
 
 
 def _mend(keywords: dict[str, Any]) -> None:
-    """The arguments of an application's engine that PyMySQL would misread."""
+    """Correct the arguments of an application's engine that PyMySQL would misread."""
     with suppress(ConfigurationError):
         if isinstance(keywords.get("ssl_disabled"), str) and not boolean(keywords["ssl_disabled"] or False):
             del keywords["ssl_disabled"]
@@ -109,7 +109,10 @@ def _mend(keywords: dict[str, Any]) -> None:
 
 
 def _with_password(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
-    """PyMySQL sends a password as Latin-1. Most accounts were made with UTF-8."""
+    """Connect, trying both encodings of a non-ASCII password.
+
+    PyMySQL sends a password as Latin-1. Most accounts were made with UTF-8.
+    """
     password = keywords.get("password")
     if not isinstance(password, str) or password.isascii():
         return connect(**keywords)

@@ -1,6 +1,6 @@
-"""Transactions that lock rows which the application needs. They go to the server whole, with their commit.
+"""Sends a transaction with its commit in one round trip. Use it to lock rows that the application needs.
 
-So the server never waits for us while it holds these locks, and a process that freezes holds up nobody.
+So the server never waits for us while it holds these locks, and a process that freezes blocks nobody.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def in_one_trip(connection: Connection, statements: Sequence[Sql]) -> list[tuple
             connection.invalidate()
         raise DBAPIError.instance(None, None, error, error_type, connection_invalidated=lost) from error
     except BaseException:
-        # Answers may be left unread.
+        # Responses may be left unread.
         connection.invalidate()
         raise
     return results[1:-2]

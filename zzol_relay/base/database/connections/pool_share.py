@@ -22,7 +22,10 @@ _has_place: ContextVar[bool] = ContextVar("zzol_relay_has_place", default=False)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Places(Generic[S]):
-    """A consumer needs ``of_consumers`` and then ``of_all``. A snapshot needs ``of_all``, or else ``overflow``."""
+    """The semaphores.
+
+    A consumer needs ``of_consumers`` and then ``of_all``. A snapshot needs ``of_all``, or else ``overflow``.
+    """
 
     of_consumers: S
     of_all: S
@@ -30,7 +33,7 @@ class _Places(Generic[S]):
     consumers: list[None] = dataclasses.field(default_factory=list)
     """One item for each holder of ``of_consumers``. A list, because ``append`` and ``pop`` are thread-safe."""
     given_up: threading.Lock = dataclasses.field(default_factory=threading.Lock)
-    """Locked for good once ``of_consumers`` has lost the place that is kept for snapshots."""
+    """Locked permanently once ``of_consumers`` has lost the slot that is reserved for snapshots."""
 
     def count(self, acquired: S, taken: ExitStack) -> None:
         if acquired is self.of_consumers:
@@ -41,14 +44,14 @@ class _Places(Generic[S]):
 class PoolShare:
     """Leaves the application a fifth of ``pool``, and at least one connection: we use 12 of 15, and 1 of 2.
 
-    After ``expect_snapshots``, one of at least two places is only for snapshots, so that slow handlers keep no client
-    from joining. Then consumers use 11 of the 12, and snapshots use any that are free. If consumers already hold
-    all 12 at that call, snapshots use a 13th connection until the first handler ends.
+    After ``expect_snapshots``, one of at least two slots is only for snapshots, so that slow handlers keep no client
+    from joining. Then consumers use 11 of the 12, and snapshots use any that are free. If consumers already hold all 12
+    at that call, snapshots use a 13th connection until the first handler ends.
 
-    Take a place before you connect. The wait ends as that for the pool does: after ``pool_timeout``, with SQLAlchemy's
-    ``TimeoutError``. Without a pool, or with one that has no limit, nobody waits.
+    Acquire a slot before you connect. The wait ends as that for the pool does: after ``pool_timeout``, with
+    SQLAlchemy's ``TimeoutError``. Without a pool, or with one that has no limit, nobody waits.
 
-    Whoever has a place needs no second one. Otherwise handlers that take a snapshot would wait for each other.
+    Slots are reentrant. Otherwise handlers that take a snapshot would deadlock.
     """
 
     def __init__(self, pool: Pool | None = None) -> None:
@@ -65,12 +68,12 @@ class PoolShare:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def expect_snapshots(self) -> None:
-        """Keep a place for snapshots from now on. If consumers have all places, it is the next that they give back."""
+        """Reserve a slot for snapshots from now on. If consumers hold all slots, it is the next that they release."""
         self._keeps_one = self.most > 1
 
     @contextmanager
     def place(self, *, for_snapshot: bool = False) -> Iterator[None]:
-        """For a connection of an ``Engine``."""
+        """Hold a slot for a connection of an ``Engine``."""
         if _has_place.get():
             yield
             return
@@ -96,7 +99,7 @@ class PoolShare:
 
     @asynccontextmanager
     async def async_place(self, *, for_snapshot: bool = False) -> AsyncIterator[None]:
-        """For a connection of an ``AsyncEngine``."""
+        """Hold a slot for a connection of an ``AsyncEngine``."""
         if _has_place.get():
             yield
             return
@@ -128,12 +131,18 @@ class PoolShare:
         return (places.overflow,) if self._keeps_one and consumers_hold_all else (places.of_all,)
 
     def _must_give_up(self, acquired: S, places: _Places[S]) -> bool:
-        """True only once. A semaphore cannot shrink, so one consumer never releases it, and acquires it again."""
+        """Whether this permit becomes the one reserved for snapshots.
+
+        True only once. A semaphore cannot shrink, so one consumer never releases it, and acquires it again.
+        """
         is_too_large = self._keeps_one and acquired is places.of_consumers
         return is_too_large and places.given_up.acquire(blocking=False)
 
     def _of_running_loop(self) -> _Places[asyncio.Semaphore]:
-        """After ``dispose()``, an engine may go on with another event loop. A semaphore cannot."""
+        """The semaphores of the running event loop.
+
+        After ``dispose()``, an engine may go on with another event loop. A semaphore cannot.
+        """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._loop = loop

@@ -1,6 +1,6 @@
 """Keeps a pool from shrinking when a connection with its own isolation level dies.
 
-SQLAlchemy sets the level back when the connection returns. If that statement fails, the pool never gets its place back,
+SQLAlchemy sets the level back when the connection returns. If that statement fails, the pool never gets its slot back,
 and after a few restarts of the database it has none left.
 """
 
@@ -17,7 +17,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
 
 def protect_pool(engine: Engine | AsyncEngine) -> None:
-    """Call it before you change the isolation level of this engine's connections. You may call it again."""
+    """Install the guard. Call it before you change the isolation level of this engine's connections. Idempotent."""
     if not event.contains(engine.pool, "reset", _guard_finalizers):
         listen_in_use(engine.pool, "reset", _guard_finalizers)
 

@@ -17,7 +17,7 @@ def is_routed(session: Session) -> bool:
 
 
 def bind_in_flush(session: Session, **question: Any) -> Bind | None:
-    """What ``get_bind(**question)`` of the session's class says during a flush. None if it has no answer.
+    """What ``get_bind(**arguments)`` of the session's class returns during a flush. None if it raises.
 
     Sessions tell a write from a read by ``_flushing``, as SQLAlchemy's manual shows it.
     """
@@ -28,7 +28,7 @@ def bind_in_flush(session: Session, **question: Any) -> Bind | None:
     except Exception as error:
         if is_interruption(error):
             raise
-        # The application has not written it for this question.
+        # The application's override does not support these arguments.
         return None
     finally:
         session._flushing = was_flushing

@@ -1,4 +1,4 @@
-"""Knows for how long the database has not answered, without asking it."""
+"""Measures how long the database has been unresponsive, without queries of its own."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from contextlib import contextmanager
 from zzol_relay.base.database.connections.errors import outage_text
 
 _NOTABLE = 10.0
-"""Seconds. A restart or a failover of the database is usually over by then."""
+"""Shorter outages are not reported. A restart or a failover of the database is usually over by then."""
 
 
 class Silence:
-    """It begins with a question, and ends with the answer to any. So one slow statement beside others is none."""
+    """Times from the first unanswered query to the next response to any query.
+
+    So one slow statement among successful ones is not an outage.
+    """
 
     def __init__(self) -> None:
         self._since: float | None = None
@@ -21,7 +24,7 @@ class Silence:
 
     @contextmanager
     def asking(self) -> Iterator[None]:
-        """Use the database in this block. Any thread may."""
+        """Track the queries in this block. Thread-safe."""
         if self._since is None:
             self._since = time.monotonic()
         outage = None
@@ -36,7 +39,7 @@ class Silence:
                 self._since = None
 
     def problem(self) -> str | None:
-        """A sentence for operators, if it has lasted."""
+        """A message for operators, or None unless the outage is long enough to report."""
         since = self._since
         if since is None:
             return None

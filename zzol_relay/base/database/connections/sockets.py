@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 _CAN_FORK = hasattr(os, "register_at_fork")
-"""Windows cannot. Its sockets are no file descriptors either."""
+"""Windows cannot fork, and its sockets are not file descriptors."""
 _LOGINS = 5
 """How often to log in if the process forks each time. The last connection is used even so."""
 
@@ -26,7 +26,10 @@ class _Socket:
     connection: weakref.ref[Any]
 
     def still_has(self, number: int) -> bool:
-        """The driver closes a socket without telling us, and the next file that is opened gets its number."""
+        """Whether the file descriptor still belongs to this socket.
+
+        The driver closes a socket without telling us, and the next file that is opened gets its number.
+        """
         connection = self.connection()
         if connection is None or not connection.open:
             return False
@@ -87,7 +90,8 @@ def close_inherited() -> None:
     for number, each in inherited.items():
         del _sockets[number]
         if each.still_has(number):
-            # The number stays taken: when Python collects the connection, the driver says goodbye there, and closes it.
+            # The descriptor stays in use: when Python collects the connection, the driver sends COM_QUIT to it, and
+            # closes it.
             with open(os.devnull) as nowhere:
                 os.dup2(nowhere.fileno(), number, inheritable=False)
 

@@ -1,8 +1,8 @@
 """TCP's own timeouts for a connection of the application, for as long as we hold it.
 
-A NAT that forgets a connection, or a host that vanishes, says nothing. By default, TCP notices that after a quarter of
-an hour, or after two hours if we wait for an answer. A read timeout will not do, because a handler's statement may be
-slow. These limits end only a connection whose other end does not even answer TCP's probes.
+A NAT that forgets a connection, or a host that vanishes, sends no reset. By default, TCP notices that after a quarter
+of an hour, or after two hours if we wait for a response. A read timeout will not do, because a handler's statement may
+be slow. These limits end only a connection whose other end does not even answer TCP's probes.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ _Options = Mapping[tuple[int, int], int]
 _BEFORE = "zzol_relay.tcp_options"
 """In the ``info`` of a connection that we hold: the application's own options."""
 _MOST_SECONDS = 32_000
-"""Linux refuses longer pauses between probes."""
+"""Linux refuses longer intervals between probes."""
 
 _timeout: ContextVar[float | None] = ContextVar("zzol_relay_checkout", default=None)
 
 
 def prepare_pool(engine: Engine) -> None:
-    """Call it before ``checking_out``. You may call it again."""
+    """Install the listeners that ``checking_out`` needs. Idempotent."""
     if engine.dialect.name == "sqlite" or "do_ping" in vars(engine.dialect):
         return
     # No event of the pool comes before the ping of pool_pre_ping.
@@ -44,7 +44,7 @@ def prepare_pool(engine: Engine) -> None:
 
 @contextmanager
 def checking_out(timeout: float) -> Iterator[None]:
-    """A connection that is taken from a prepared pool in this block has the limits until it is back there."""
+    """Apply the timeouts to connections checked out from a prepared pool in this block, until they are returned."""
     token = _timeout.set(timeout)
     try:
         yield
@@ -53,7 +53,7 @@ def checking_out(timeout: float) -> Iterator[None]:
 
 
 def limit_for_good(connection: Any, timeout: float) -> None:
-    """For a connection of the driver that only one of our threads uses."""
+    """Apply the timeouts permanently to a driver connection that only one of our threads uses."""
     _tighten(connection, timeout)
 
 
@@ -81,7 +81,10 @@ def _on_checkin(connection: Any, entry: ConnectionPoolEntry) -> None:
 
 
 def _tighten(connection: Any, timeout: float) -> _Options:
-    """Returns the former values of the options that it has changed. Stricter ones stay; 0 means no limit."""
+    """Lower the socket's timeouts.
+
+    Returns the former values of the options that it has changed. Stricter ones stay; 0 means no limit.
+    """
     before = {}
     # A Unix socket refuses the options of TCP.
     with suppress(OSError), _socket_of(connection) as found:
@@ -101,7 +104,10 @@ def _restore(connection: Any, before: _Options) -> None:
 
 @functools.cache
 def _limits(timeout: float) -> _Options:
-    """With 30 seconds: a probe after 10 seconds of silence, and three more at intervals of 5."""
+    """The socket options for a timeout.
+
+    With 30 seconds: a probe after 10 seconds of silence, and three more at intervals of 5.
+    """
     seconds = min(timeout, _MOST_SECONDS)
     idle = max(1, round(seconds / 3))
     wanted = {
@@ -119,11 +125,11 @@ def _limits(timeout: float) -> _Options:
 
 @contextmanager
 def _socket_of(connection: Any) -> Iterator[Any]:
-    """Raises ``OSError`` if the connection is closed, or does not show its socket."""
+    """The driver's socket. Raises ``OSError`` if the connection is closed, or does not show its socket."""
     driver = getattr(connection, "driver_connection", connection)
-    # Of aiomysql, and of asyncmy.
+    # aiomysql has _writer, and asyncmy has _transport.
     transport = getattr(driver, "_writer", None) or getattr(driver, "_transport", None)
-    # The other one is of PyMySQL.
+    # PyMySQL has _sock.
     found = transport.get_extra_info("socket") if transport else getattr(driver, "_sock", None)
     # A closed socket of uvloop would raise ValueError.
     if found is not None and found.fileno() >= 0:
@@ -138,7 +144,7 @@ def _socket_of(connection: Any) -> Iterator[Any]:
 
 @contextmanager
 def _around(number: int) -> Iterator[socket.SocketType]:
-    """For mysqlclient, which has only the number of its socket."""
+    """Wrap a file descriptor in a socket object. mysqlclient exposes only the descriptor."""
     was_blocking = os.get_blocking(number)
     found = socket.SocketType(fileno=number)
     try:

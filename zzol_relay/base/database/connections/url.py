@@ -1,4 +1,4 @@
-"""Reads a database URL, also one that was written for another tool, and spells it for SQLAlchemy and ``login``."""
+"""Parses a database URL, also one that was written for another tool, and normalises it for SQLAlchemy and ``login``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """What every process does in Redis in the background.
 
-1. ``layout_notes`` and ``layout_notes.lua``: note the numbers of shards, for processes that cannot ask the database.
+1. ``layout_cache`` and ``layout_cache.lua``: cache the shard counts, for processes that cannot query the database.
 2. ``deployments``: who else uses this key prefix.
-3. ``trim_when_full``: makes room.
+3. ``trimming`` and ``trimming.lua``: set the retention of shards. ``trim_when_full`` frees memory.
 """

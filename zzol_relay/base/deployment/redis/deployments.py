@@ -17,8 +17,11 @@ _MOST = 32
 
 
 class Deployment(msgspec.Struct, frozen=True):
-    """``id`` is stored in its database, and ``database`` says where that is. ``process`` wrote the entry ``at`` this
-    second of Redis's clock. Other releases read this too, so only add to it."""
+    """One entry of the list.
+
+    ``id`` is stored in its database, and ``database`` says where that is. ``process`` wrote the entry ``at`` this
+    second of Redis's clock. Other releases read this too, so only add to it.
+    """
 
     id: str
     database: str

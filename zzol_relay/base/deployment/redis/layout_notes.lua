@@ -1,5 +1,5 @@
 #!lua flags=allow-oom
--- Keep the newest word on a stream's number of shards, and the numbers that direct events are sent with on trust.
+-- Cache the newest known shard count of a stream, and record the unverified counts used for direct events.
 --
 -- KEYS  1 hash of the stream's first shard
 --         layout     the number of shards
@@ -7,12 +7,12 @@
 --         guesses    JSON: for each number that a process has used without the database, until when
 -- ARGV  1 the caller's number
 --       2 milliseconds since it has read that number from the database, or ''
---       3 for so many milliseconds it will send direct events with the noted number, or else its own; or ''
+--       3 for so many milliseconds it will send direct events with the cached number, or else its own; or ''
 --       4 a number that it has sent direct events with, or ''
 --       5 until so many milliseconds from now
---       6 readers were told of the wrong guesses that ended up to this time, or ''
+--       6 readers were notified of the wrong guesses that ended up to this time, or ''
 --
--- Replies {the noted number or 0, when the last wrong guess ends or 0, now}.
+-- Replies {the cached number or 0, when the last wrong guess ends or 0, now}.
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local layout, noted_at, noted_guesses = unpack(redis.call('HMGET', KEYS[1], 'layout', 'layout_at', 'guesses'))

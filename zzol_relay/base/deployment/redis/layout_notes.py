@@ -1,8 +1,8 @@
 """A copy of each stream's number of shards in Redis, for processes that send direct events without a database.
 
-Redis may lose the note, or come back with an older one. So it keeps whatever was read from the database last, and a
-process that relies on it says so there before it sends. If that was a wrong guess, others find it, also after the
-death of that process.
+Redis may lose the cached count, or be restored with an older one. So the latest read from the database wins, and a
+process that relies on the cache records that "guess" in Redis before it sends. Other processes can then detect a wrong
+guess, even after that process has died.
 """
 
 from __future__ import annotations
@@ -23,14 +23,16 @@ _LAYOUT_NOTES = read_script(__package__, "layout_notes.lua")
 
 
 class Reading(NamedTuple):
-    """The database had these numbers of ``shards`` at this ``time.monotonic()``, and none of them was being changed."""
+    """The shard counts in the database at this ``time.monotonic()``. None of them was being changed."""
 
     shards: Mapping[str, int]
     at: float
 
 
 class Note(NamedTuple):
-    """``shards`` is 0 if there is no note. Direct events may go to wrong shards until ``wrong_until``, if that is not
+    """The cached shard count of a stream; ``shards`` is 0 if there is none.
+
+    Direct events may go to wrong shards until ``wrong_until``, if that is not
     0. Both times are Unix milliseconds by the clock of Redis."""
 
     shards: int
@@ -39,7 +41,7 @@ class Note(NamedTuple):
 
 
 class LayoutNotes:
-    """Any thread may call it. A process relies on a note for ``trust`` seconds."""
+    """Reads and corrects the cache. A process relies on a cached count for ``trust`` seconds. Thread-safe."""
 
     def __init__(self, servers: Servers, key_prefix: str, trust: float) -> None:
         self.reading = Reading({}, 0.0)
@@ -50,7 +52,7 @@ class LayoutNotes:
         self._guesses: dict[str, tuple[int, float]] = {}
 
     def guess(self, own: Mapping[str, int]) -> dict[str, int]:
-        """The numbers for direct events from now on: the noted ones, or else ``own``.
+        """The shard counts for direct events from now on: the cached ones, or else ``own``.
 
         Raises ``RedisError`` if a single Redis does not answer, or cannot read its data yet.
         """
@@ -65,13 +67,13 @@ class LayoutNotes:
         return numbers
 
     def has_guessed(self) -> bool:
-        """Whether this process has just relied on the notes."""
+        """Whether this process has just relied on the cache."""
         return any(time.monotonic() < until + self._trust for _, until in self._guesses.values())
 
     def compare(self, own: Mapping[str, int], *, told_until: int = 0) -> dict[str, Note]:
-        """Correct the notes that are older than ``reading``. Leaves out the streams for which Redis fails.
+        """Correct the cached counts that are older than ``reading``. Leaves out the streams for which Redis fails.
 
-        Wrong guesses that ended up to ``told_until`` are forgotten.
+        Wrong guesses that ended up to ``notified_until`` are forgotten.
         """
         return _notes(self._ask(own, told_until=told_until))
 
@@ -90,7 +92,7 @@ class LayoutNotes:
             if name in reading.shards:
                 read_ms_ago = round((now - reading.at) * 1000)
                 number = (reading.shards[name], read_ms_ago)
-            # Said again, because Redis may have lost it while this process was sending.
+            # Send the guess again, because Redis may have lost it while this process was sending.
             guessed, until = guesses.get(name, (0, 0.0))
             recent: tuple[int | str, int | str] = ("", "")
             if guessed and now < until + self._trust:
@@ -109,7 +111,7 @@ class LayoutNotes:
 
 
 def _will_pass(error: Exception) -> bool:
-    """Redis may have a note then, and would soon take events that we send to the wrong shards."""
+    """Whether the error is transient. Redis may have a cached count then, and would soon accept misrouted events."""
     return error_code(error) in ("", "LOADING", "BUSY", "MASTERDOWN")
 
 

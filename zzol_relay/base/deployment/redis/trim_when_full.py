@@ -1,4 +1,4 @@
-"""Makes room in a Redis that is almost full.
+"""Frees memory in a Redis that is almost full.
 
 A stream is trimmed by the command that adds an entry. But a quiet stream gets none, and a full Redis refuses it.
 """

@@ -1,4 +1,4 @@
-"""Tells the shards in Redis after how long publishers trim them."""
+"""Sets the retention of shards in Redis, which publishers apply when they add entries."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class TrimChange(NamedTuple):
 
 
 class ShardTrimming(NamedTuple):
-    """``trim_ms`` holds while the shard has no consumer group."""
+    """The trimming of one shard. ``trim_ms`` applies while it has no consumer group."""
 
     key: str
     has_groups: bool
@@ -32,7 +32,7 @@ class ShardTrimming(NamedTuple):
 
 
 def set_trimming(servers: Servers, changes: Mapping[str, TrimChange]) -> list[ShardTrimming]:
-    """``changes`` is by shard. Returns what the shards have now. Raises ``BrokerUnavailableError``."""
+    """Apply ``changes``, by shard key. Returns the resulting values. Raises ``BrokerUnavailableError``."""
     keys = sorted(changes)
     commands = [("EVAL", _TRIMMING, "2", key, ShardKeys(key).shard, *map(str, changes[key])) for key in keys]
     try:

@@ -1,4 +1,4 @@
-"""What the processes of a deployment tell each other in the database.
+"""The state that the processes of a deployment share in the database.
 
 1. ``instances``: their heartbeats. ``heartbeat`` has the fields of one.
 2. ``layouts``: the shards and the retention of each stream.

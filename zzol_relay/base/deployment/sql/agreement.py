@@ -1,4 +1,4 @@
-"""Reads what the processes name, from their heartbeats. Reads and writes the stored and the pending values.
+"""Reads the explicit settings of all processes from their heartbeats. Reads and writes stored and pending values.
 
 Each kind has a row of ``relay_duty``. The ages of the pending values count from the ``last_run_at`` of their row.
 """
@@ -36,7 +36,10 @@ _COLUMNS = ("id", "age", "run", "name", *StreamLayout._fields, "progress")
 
 
 class Reading(NamedTuple):
-    """``version`` is that of the stored values, and None if there are none. ``processes`` are the running ones."""
+    """The result of one read.
+
+    ``version`` is that of the stored values, and None if there are none. ``processes`` are the running ones.
+    """
 
     agreement: Agreement
     version: bytes | None
@@ -46,20 +49,20 @@ class Reading(NamedTuple):
 
 
 class _Known(NamedTuple):
-    """Its heartbeat is read only once. Only a hub that starts later adds to it: see ``forget``."""
+    """The cached settings of a process. They change only if it starts a hub later: see ``forget``."""
 
     name: str
     values: Values
     interval: float
     is_guess: bool = False
-    """It runs an earlier release. Another process may have written the values, so they are never stored."""
+    """The process runs an earlier release. Another process may have written the values, so they are never stored."""
 
     def claim(self, age: float, seconds: float) -> Claim:
         return Claim(self.name, self.values, 0.0 if self.is_guess else seconds, age, self.is_guess)
 
 
 class AgreementStore:
-    """One thread at a time may use it."""
+    """Reads and writes the deployment's settings. Not thread-safe."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
@@ -67,11 +70,11 @@ class AgreementStore:
         self._known: dict[bytes, _Known] = {}
         self._running: dict[bytes, _Known] = {}
         self._missed: dict[bytes, tuple[_Known, float]] = {}
-        """Each with the ``time.monotonic()`` until which it still counts."""
+        """Processes that have disappeared, each with the ``time.monotonic()`` until which it still counts."""
         self._all = _all(database.tables)
 
     def read(self, own: tuple[bytes, Claim] | None = None) -> Reading:
-        """``own`` is the id and the claim of this process, whose heartbeat may not be written yet."""
+        """Read the settings. ``own`` has this process's id and values, because its heartbeat may not be written yet."""
         return self._db.run_singly("settings", lambda connection: self.read_on(connection, own))
 
     def read_on(self, connection: Connection, own: tuple[bytes, Claim] | None = None) -> Reading:
@@ -101,7 +104,7 @@ class AgreementStore:
         return Reading(agreement, version, layouts, frozenset(running), None if pending is None else pending.id)
 
     def forget(self) -> None:
-        """Let the next reading look at all heartbeats again."""
+        """Clear the cache, so that the next read decodes all heartbeats again."""
         self._known = {}
 
     def store(self, reading: Reading, values: Values) -> bool:
@@ -137,7 +140,7 @@ class AgreementStore:
         return self._db.run("settings", work)
 
     def _replacement(self, name: str, version: bytes | None, content: object) -> Executable:
-        """Writes the row only if it still has this version."""
+        """A statement that writes the row only if it still has this version."""
         t = self._db.tables.lease
         row = {"holder": secrets.token_bytes(16), "progress": orjson.dumps(content), "last_run_at": utc_now()}
         if version is None:
@@ -165,7 +168,10 @@ class AgreementStore:
             )
 
     def _note_missed(self, running: dict[bytes, _Known]) -> None:
-        """A failover may have lost the row of a process. After an outage of the database, all of them look silent."""
+        """Give processes that have disappeared a grace period.
+
+        A failover may have lost the row of a process. After an outage of the database, all of them look silent.
+        """
         now = time.monotonic()
         for id_ in self._running.keys() - running.keys():
             process = self._running[id_]
@@ -177,12 +183,12 @@ class AgreementStore:
 
 
 def read_agreement(database: Database, settings: Settings) -> Agreement:
-    """For tools that run once. A started relay keeps ``database.agreement`` up to date."""
+    """Read the settings once, for tools. A started relay keeps ``database.effective_settings`` up to date."""
     return AgreementStore(database, settings).read().agreement
 
 
 def read_stored(database: Database, settings: Settings) -> Values:
-    """The stored values and the pending ones that hold, for a report that has read the heartbeats itself."""
+    """The stored values and the pending ones in effect, for a report that has read the heartbeats itself."""
     agreement = read_agreement(database, settings)
     values = dict(agreement.stored)
     for each in agreement.pending:
@@ -192,12 +198,12 @@ def read_stored(database: Database, settings: Settings) -> Values:
 
 
 def on_dead_letter_in(connection: Connection, database: Database, settings: Settings) -> Literal["skip", "block"]:
-    """What holds now, for a tool that is in a transaction."""
+    """Read the effective ``on_dead_letter`` in the caller's transaction."""
     return AgreementStore(database, settings).read_on(connection).agreement.on_dead_letter(settings)
 
 
 def _all(tables: Tables) -> CompoundSelect[Any]:
-    """The processes, the streams and the stored values. It is one statement, because each heartbeat asks it."""
+    """The processes, the streams and the stored values. It is one statement, because each heartbeat runs it."""
     process = tables.instance.c
     layout = tables.layout.c
     duty = tables.lease.c
@@ -215,7 +221,10 @@ def _all(tables: Tables) -> CompoundSelect[Any]:
 
 
 def _of_earlier_release(heartbeat: Heartbeat, layouts: Mapping[str, StreamLayout]) -> Values:
-    """It has written its streams' values into ``relay_stream`` at its start. A default counts as left out."""
+    """Infer the values of a process that does not report them.
+
+    It has written its streams' values into ``relay_stream`` at its start. A default counts as unset.
+    """
     values: dict[str, Value] = {}
     if heartbeat.declared.on_dead_letter == "block":
         values["on_dead_letter"] = "block"
@@ -228,14 +237,14 @@ def _of_earlier_release(heartbeat: Heartbeat, layouts: Mapping[str, StreamLayout
 
 
 def _decoded(progress: bytes | None) -> dict[str, Any]:
-    """A row that cannot be read counts as empty, and is written anew."""
+    """Decode the stored values. A row that cannot be read counts as empty, and is written anew."""
     with suppress(msgspec.MsgspecError):
         return msgspec.json.decode(bytes(progress or b""), type=_Stored).values
     return {}
 
 
 def _decoded_pending(progress: bytes | None, row_age: float) -> tuple[Pending, ...]:
-    """Those that have not expired, with their present ages. A row that cannot be read counts as empty."""
+    """The unexpired pending values, with their present ages. A row that cannot be read counts as empty."""
     with suppress(msgspec.MsgspecError):
         written = msgspec.json.decode(bytes(progress or b""), type=_PendingRow).pending
         aged = (msgspec.structs.replace(each, age=each.age + row_age) for each in written)
@@ -248,6 +257,6 @@ class _PendingRow(msgspec.Struct):
 
 
 class _Stored(msgspec.Struct):
-    """Other releases read this too, so keys that this one does not know are kept."""
+    """The row of stored values. Other releases read this too, so keys that this one does not know are kept."""
 
     values: dict[str, Any] = {}

@@ -1,6 +1,6 @@
-"""What a process says about itself in the column ``counters`` of ``relay_instance``, beside its counts.
+"""What a process reports about itself in the column ``counters`` of ``relay_instance``, beside its counts.
 
-Other releases read and write this too, so only add to it. Each default is what holds for a release without that field.
+Other releases read and write this too, so only add to it. Each default applies to a release without that field.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 
 class Standing(StrEnum):
-    """What a process's Redis is to the deployment."""
+    """The role of a process's Redis in the deployment. Stored and public names call it "standing"."""
 
     CURRENT = "current"
     NEXT = "next"
@@ -81,7 +81,7 @@ class DeclaredConsumer(msgspec.Struct, frozen=True):
 
 
 class Declared(msgspec.Struct, frozen=True):
-    """What the process's code asks for. ``streams`` has the number of each one's shards."""
+    """What the process's code declares. ``streams`` has the number of each one's shards."""
 
     streams: Mapping[str, int] = {}
     on_dead_letter: str = ""
@@ -89,7 +89,7 @@ class Declared(msgspec.Struct, frozen=True):
 
 
 class ReportedMisfits(msgspec.Struct, frozen=True):
-    """See ``Misfits`` of projections."""
+    """The validation errors of a projection's state. The stored name for them is "misfits"."""
 
     set_aside: int = 0
     refused: int = 0
@@ -113,7 +113,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """See ``Counters.direct_totals``."""
     declared: Declared = Declared()
     named: Mapping[str, float | bool | str] | None = None
-    """See ``base/agreement.py``. None for a release that does not follow the deployment's values."""
+    """The explicit settings: see ``base/effective_settings``. None for a release that does not report them."""
     settings: Mapping[str, float | bool | str] = {}
     """See ``operations/compared_settings.py``."""
     per_user: Mapping[str, Sequence[str]] = {}
@@ -147,13 +147,13 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """The id of the process's Redis. '' while it has none."""
     redis_standing: Standing = Standing.CURRENT
     setback_waits: str = ""
-    """Why the worker cannot handle a setback yet."""
+    """Why the worker cannot handle a lossy failover of the database (a "setback") yet."""
     redis_url: str = ""
     """For operators, without the password."""
 
     @classmethod
     def read(cls, stored: Mapping[str, Any]) -> Heartbeat:
-        """A field that another release has written in another form gets its default."""
+        """Decode a stored heartbeat. A field that another release has written in another form gets its default."""
         with suppress(msgspec.ValidationError):
             return msgspec.convert(stored, cls)
         readable = {}
@@ -168,5 +168,5 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _as_builtin(value: object) -> float | str:
-    """A setting or a rule may have a subclass of these, such as a number from NumPy or a text from tomlkit."""
+    """Convert a subclass of ``float`` or ``str``, such as a number from NumPy or a text from tomlkit."""
     return float(value) if isinstance(value, int | float) else str(value)

@@ -40,7 +40,7 @@ class LayoutStore:
         self._all = select(c.name, c.shards, c.retention_ms, c.has_groups)
 
     def all(self) -> dict[str, StreamLayout]:
-        """By the name of the stream."""
+        """The layout of each stream, by its name."""
         return self._db.run_singly("layouts", self._read)
 
     def declare(self, streams: Iterable[Stream], in_use: Mapping[str, int] | None = None) -> None:

@@ -31,7 +31,7 @@ from zzol_relay.base.redis.connections.url import Address, read_url
 from zzol_relay.base.redis.formats import REFUSED, UnknownFormatError
 
 Command = tuple[Any, ...]
-"""The words of a Redis command: str, bytes or int."""
+"""The name and arguments of a Redis command: str, bytes or int."""
 LAST_CHANCE = 0.01
 """Seconds between a timeout and giving up. If the event loop was blocked, the reply may be waiting in the socket, and
 uvloop runs timers before it reads."""
@@ -213,7 +213,7 @@ class Connection(asyncio.Protocol):
             else:
                 self._finish(TimeoutError(f"no answer for {silence:g} s"))
 
-        # One timer that looks now and then costs less than one for each reply.
+        # One timer that checks periodically costs less than one for each reply.
         timer = loop.call_later(silence, check_silence)
         try:
             await self._run(on_reply, pack(commands))
@@ -363,7 +363,10 @@ class AsyncClient:
 
 
 def _raise_at_client_limit(replies: list[Any]) -> None:
-    """The refusal may arrive before our first command, or look like the reply to it."""
+    """Raise if Redis is at ``maxclients``.
+
+    The refusal may arrive before our first command, or look like the reply to it.
+    """
     if replies and isinstance(replies[0], ResponseError) and is_client_limit(replies[0]):
         raise RedisConnectionError(describe(replies[0]))
 

@@ -52,7 +52,7 @@ class SlotMap:
 
 
 class _State(enum.Enum):
-    """What a node says about its cluster."""
+    """What a node reports about its cluster."""
 
     UP = enum.auto()
     DOWN = enum.auto()
@@ -90,11 +90,11 @@ class ClusterNodes:
         return address
 
     def refresh(self) -> None:
-        """Ask the cluster again before the next answer."""
+        """Reload the slot map before the next lookup."""
         self._stale = True
 
     def _ask(self) -> SlotMap:
-        """The map of the first node that takes the cluster for up. If none does, the first map.
+        """The map of the first node that reports the cluster as up. If none does, the first map.
 
         A node that is cut off from the others still answers, with the map from before their failover. But it knows
         that it is alone, and says that the cluster is down. So does a node that was taken out and reset.
@@ -131,11 +131,11 @@ class ClusterNodes:
         return found, _State.UP if "cluster_state:ok" in info else _State.DOWN
 
     def _note_answer(self, address: Address, found: SlotMap, state: _State) -> None:
-        """Choose whom to ask next time."""
+        """Order the nodes for the next query."""
         if state is _State.UP:
             self._known = tuple(dict.fromkeys((address, *found.primaries, *self._url.seeds)))
             return
-        # This node may be cut off. So the nodes take turns, and a wrong map lasts only until a command fails.
+        # This node may be cut off. So query the nodes round-robin, and a wrong map lasts only until a command fails.
         current = (*found.primaries, *self._url.seeds)
         in_turn = dict.fromkeys((*self._known, *current))
         others = [each for each in in_turn if each in current and each != address]

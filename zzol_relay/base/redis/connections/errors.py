@@ -37,7 +37,7 @@ def error_code(error: object) -> str:
 def is_moved(error: object) -> bool:
     """Whether another server may be responsible now: after a failover, or because a cluster moved the slot.
 
-    A node that is cut off from its cluster does not hear of the failover. It only says CLUSTERDOWN.
+    A node that is cut off from its cluster does not learn of the failover. It only replies CLUSTERDOWN.
     """
     return error_code(error) in ("MOVED", "ASK", "READONLY", "UNBLOCKED", "CLUSTERDOWN")
 

@@ -22,7 +22,7 @@ from zzol_relay.base.redis.connections.errors import describe, error_code, is_mo
 
 @dataclasses.dataclass(slots=True)
 class _Failovers:
-    """How many were seen at one URL. It holds no lock, so it survives a fork."""
+    """Counts the failovers at one URL. It holds no lock, so it survives a fork."""
 
     count: int = 0
 
@@ -38,7 +38,7 @@ def is_from_replica(error: object) -> bool:
 
 
 class FailoverWatch:
-    """Belongs to one connection. Make it before you connect."""
+    """Detects failovers for one connection. Create it before you connect."""
 
     def __init__(self, url: str) -> None:
         self._failovers = _failovers_at(url)
@@ -49,13 +49,13 @@ class FailoverWatch:
         return self._failovers.count != self._known
 
     def note(self, error: object) -> None:
-        """Take an error reply that the connection got."""
+        """Record an error reply of the connection."""
         # The refusal of a retired connection says nothing about those that were opened since.
         if is_from_replica(error) and not self.replaced():
             self._failovers.count = self._known + 1
 
     def error_reply(self, message: str) -> ResponseError:
-        """For hiredis's ``replyError``: makes the error, and takes note of it."""
+        """For hiredis's ``replyError``: makes the error, and records it."""
         error = ResponseError(message)
         self.note(error)
         return error
@@ -73,7 +73,10 @@ def follow_failovers(pool: Any, url: str, on_lost: Callable[[], None]) -> None:
 
 @functools.cache
 def _following(base: Any) -> type:
-    """redis-py has one class for TCP, one for TLS and one for Unix sockets."""
+    """A subclass of ``base`` that follows failovers.
+
+    redis-py has one class for TCP, one for TLS and one for Unix sockets.
+    """
 
     class Following(base):  # type: ignore[misc]
         def __init__(self, watched_url: str, on_lost: Callable[[], None], **options: Any) -> None:

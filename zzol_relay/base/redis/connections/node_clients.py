@@ -1,4 +1,4 @@
-"""asyncio connections for work on many keys: one to each server, so a node that hangs holds up only its own keys."""
+"""asyncio connections for work on many keys: one to each server, so a node that hangs blocks only its own keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class NodeClients:
-    """A server is named by its address. None is the only server, or in a cluster the place of slots without a node.
+    """One client per server, by address. None is the only server, or in a cluster stands for slots without a node.
 
     The methods raise ``BrokerError``.
     """

@@ -1,7 +1,7 @@
 """Follows the primary that Sentinel names.
 
 After a failover, the old primary may accept writes for ten more seconds, or for as long as the Sentinels cannot reach
-it. All of them are lost. The Sentinel client of redis-py 8.1 stays there until it is thrown out: after SENTINEL
+it. All of them are lost. The Sentinel client of redis-py 8.1 stays there until it is disconnected: after SENTINEL
 FAILOVER, it loses 10 s of acknowledged writes. We ask the Sentinels twice a second instead.
 
 So a busy process leaves the old primary within about half a second. An idle one notices the change with its next
@@ -35,7 +35,7 @@ _ASK_INTERVAL = 0.5
 
 
 class Primary:
-    """Where the primary is. Any thread may use it. It holds no lock and no connection, so it survives a fork."""
+    """Tracks the primary's address. Thread-safe. It holds no lock and no connection, so it survives a fork."""
 
     def __init__(self, url: RedisUrl, timeout: float) -> None:
         self._service = url.name

@@ -135,7 +135,7 @@ class OpenConnections:
             is_open = False
             try:
                 with suppress(RedisError, OSError):
-                    # What can be read now is the connection's end.
+                    # An idle connection is readable only if the server has closed it.
                     is_open = bool(connection._sock) and not connection.replaced and not connection.can_read()
             finally:
                 # Also if the handler of a signal has raised. Otherwise we would have one connection less for ever.
@@ -172,14 +172,17 @@ def _talk(connection: Any, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
         replies += [error] * (sent - len(replies))
         replies += [error for _ in rest]
     except BaseException:
-        # Replies are still on their way, and the next user of the connection would take them for its own.
+        # Replies are still in flight, and the next user of the connection would take them for its own.
         connection.disconnect()
         raise
     return replies
 
 
 def _talk_until(sock: Any, commands: Sequence[tuple[Any, ...]], deadline: float) -> list[Any]:
-    """Use the socket itself, because the timeout of redis-py begins again with each part of a reply."""
+    """Send commands, and read their replies before the deadline.
+
+    Use the socket itself, because the timeout of redis-py begins again with each part of a reply.
+    """
     reader = Reader(protocolError=InvalidResponse, replyError=ResponseError, encoding="utf-8")
     replies: list[Any] = []
     sock.settimeout(max(0.0, deadline - time.monotonic()))

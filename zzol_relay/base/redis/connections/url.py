@@ -1,4 +1,4 @@
-"""Reads a Redis URL, also one that was written for another tool. redis-py only gets URLs that are spelled here."""
+"""Parses a Redis URL, also one that was written for another tool. redis-py only gets URLs that are normalised here."""
 
 from __future__ import annotations
 
@@ -95,7 +95,10 @@ class Login:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RedisUrl:
-    """``seeds`` are the addresses in the URL. ``name`` is the service of Sentinel, or the path of the Unix socket."""
+    """A parsed URL.
+
+    ``seeds`` are the addresses in the URL. ``name`` is the service of Sentinel, or the path of the Unix socket.
+    """
 
     kind: Kind
     seeds: tuple[Address, ...]
@@ -111,7 +114,10 @@ class RedisUrl:
 
 
 def read_url(text: str) -> RedisUrl:
-    """Raises ``ConfigurationError``, also for an option that is unknown. Warns of those that have no effect."""
+    """Parse a Redis URL.
+
+    Raises ``ConfigurationError``, also for an option that is unknown. Warns of those that have no effect.
+    """
     scheme, _, rest = unwrapped(text).partition("://")
     if scheme.lower() not in _SCHEMES:
         raise _wrong(f"use {', '.join(_FORMS.values())}, or rediss:// for TLS")
