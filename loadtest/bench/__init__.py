@@ -1,4 +1,4 @@
-"""Benchmarks of the relay. Each runs on a private database and Redis, and compares variants that take turns."""
+"""Benchmarks of the relay. Each runs on a private database and Redis, and compares interleaved variants."""
 
 from __future__ import annotations
 

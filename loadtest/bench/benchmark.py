@@ -20,7 +20,10 @@ _MOST_COLUMNS = 8
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Options:
-    """How much to measure. With ``quick`` a benchmark only shows that it runs. 0 stands for its own default."""
+    """The size of a benchmark run.
+
+    With ``quick`` a benchmark only shows that it runs. 0 selects the benchmark's default.
+    """
 
     quick: bool = False
     rounds: int = 0
@@ -36,7 +39,7 @@ class Options:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Aim:
-    """A figure that is a regression unless it is at most, or at least, ``bound``.
+    """A regression threshold: the figure must be at most, or at least, ``bound``.
 
     Today's code must keep the bound with room to spare. Prefer a ratio to a baseline of the same run, and allow it a
     third more than it needs. An absolute time or rate depends on the machine, so allow it two or three times as much.
@@ -53,7 +56,7 @@ class Aim:
         return self.value <= self.bound if self.kind == "at most" else self.value >= self.bound
 
     def verdict(self, quick: bool) -> str:
-        """A word for people. A quick run is too short to judge anything but promises."""
+        """The label for the table. A quick run is too short to evaluate anything but correctness guarantees."""
         if quick and self.bound:
             return "not judged"
         return "ok" if self.met else "REGRESSION"
@@ -61,9 +64,9 @@ class Aim:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Findings:
-    """What a benchmark has measured. ``variants`` has the figures of each variant.
+    """The results of a benchmark. ``variants`` has the figures of each variant.
 
-    ``aims`` and ``figures`` are about the whole benchmark, and so are ``names``, the results that are no numbers.
+    ``aims`` and ``figures`` are about the whole benchmark, and so are ``names``, the non-numeric results.
     ``settings`` says how it was measured.
     """
 
@@ -96,7 +99,7 @@ class Benchmark:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Report:
-    """The findings of a benchmark, with all that you must know to judge them."""
+    """The results of a benchmark, with the context that is needed to interpret them."""
 
     benchmark: Benchmark
     quick: bool

@@ -1,4 +1,4 @@
-"""What ``zzol-relay serve`` adds to the time of the backend when it passes a client's command on."""
+"""The latency that ``zzol-relay serve`` adds when it proxies a client's command to the backend."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _POST = f"POST / HTTP/1.1\r\nHost:b\r\nX-Zzol-Secret: {_SECRET}\r\nContent-Lengt
 _ANSWER = b'{"result":{"data":{"ok":true}}}'
 _PATIENCE = 30.0
 _PAUSE = 0.002
-"""Between two calls, so that each finds the processes idle."""
+"""The gap between two calls, so that each finds the processes idle."""
 
 
 def _backend(pipe: Connection, number: int) -> None:

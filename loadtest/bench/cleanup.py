@@ -1,4 +1,4 @@
-"""What cleanup costs those who commit at the same time."""
+"""How much cleanup slows down concurrent commits."""
 
 from __future__ import annotations
 

@@ -23,21 +23,21 @@ def bench(
     listing: Annotated[bool, typer.Option("--list", help="List the benchmarks.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print only the JSON object.")] = False,
     db: Annotated[Database, typer.Option(help="The database server to start.")] = Database.MARIADB,
-    quick: Annotated[bool, typer.Option(help="Only show that it runs. The figures mean nothing.")] = False,
+    quick: Annotated[bool, typer.Option(help="Run a smoke test. Its figures are not meaningful.")] = False,
     rounds: Annotated[int, typer.Option(min=0, help="The number of rounds. 0: the benchmark's default.")] = 0,
     seconds: Annotated[
         float,
-        typer.Option(min=0, help="How long dashboard, fanout, game, slow, taps, whole_way, writers run. 0: default."),
+        typer.Option(min=0, help="Duration of dashboard, fanout, game, slow, taps, whole_way and writers. 0: default."),
     ] = 0,
     events: Annotated[
-        int, typer.Option(min=0, help="The events of cleanup, consume, dashboard, idle and memory. 0: the default.")
+        int, typer.Option(min=0, help="Event count for cleanup, consume, dashboard, idle and memory. 0: default.")
     ] = 0,
     baseline: Annotated[str, typer.Option(help="A commit of this clone that game compares with.")] = "",
     delay_ms: Annotated[
-        float, typer.Option(min=0, max=100, help="Milliseconds that the network to the servers takes, each way.")
+        float, typer.Option(min=0, max=100, help="One-way network latency to the servers, in milliseconds.")
     ] = 0,
 ) -> None:
-    """Run a benchmark, or all of them, on a private database and Redis.
+    """Run one or all benchmarks on a private database and Redis.
 
     The last line of a benchmark's output is one JSON object. If all run, a table with their bounds comes at the end.
     The exit code is 2 if the options are wrong or a server cannot be started.

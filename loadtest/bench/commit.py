@@ -1,4 +1,4 @@
-"""What an event costs the transaction that records it, beside doing it by hand."""
+"""The cost of recording an event in a transaction, compared with a hand-written outbox."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class _BusinessRow:
             session.add(result_row(*self._events.next_round()))
 
     def wait(self, transactions: int) -> None:
-        """Wait for what so many transactions have left to do."""
+        """Wait for the background work of this many transactions."""
 
     def end_thread(self) -> None:
         """Close what this thread has opened."""
@@ -191,7 +191,7 @@ def _latencies(variant: _BusinessRow, count: int) -> list[float]:
 
 
 def _throughput(variant: _BusinessRow, count: int) -> float:
-    """Transactions a second of several threads."""
+    """Transactions per second of several threads."""
     barrier = threading.Barrier(_THREADS + 1)
     errors: list[BaseException] = []
 

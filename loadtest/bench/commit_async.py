@@ -59,7 +59,7 @@ class _RoundTrips:
         await self._client.xadd(row["stream_key"], entry_of(row))
 
     def wait(self, transactions: int) -> None:
-        """They leave nothing to do."""
+        """Do nothing: this variant has no background work."""
 
 
 class _WithRelay:
@@ -77,7 +77,7 @@ class _WithRelay:
 
 
 class _Round(NamedTuple):
-    """``alone_ms`` has each transaction of one task. The others are those of many tasks."""
+    """The results of one round. ``alone_ms`` has the latencies of a single task; the rest is for concurrent tasks."""
 
     alone_ms: list[float]
     per_s: float
@@ -108,7 +108,10 @@ async def _play_round(variant: _RoundTrips | _WithRelay, count: int) -> _Round:
 
 
 def measure(services: Services, outbox: Table, streams: list[Stream], *, rounds: int, count: int) -> Findings:
-    """``outbox`` is for the plain rows. A round has ``count`` transactions of one task, and more of many."""
+    """Measure the async variants.
+
+    ``outbox`` is for the plain rows. A round has ``count`` transactions of one task, and more of many.
+    """
     drivers = [each for each in _DRIVERS if importlib.util.find_spec(each)]
     with ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner(loop_factory=_fastest_loop()))
@@ -130,7 +133,7 @@ def measure(services: Services, outbox: Table, streams: list[Stream], *, rounds:
 
 
 def _fastest_loop() -> Callable[[], asyncio.AbstractEventLoop]:
-    """The one that uvicorn would take."""
+    """The event loop that uvicorn would choose."""
     module = importlib.import_module("uvloop" if importlib.util.find_spec("uvloop") else "asyncio")
     new_loop: Callable[[], asyncio.AbstractEventLoop] = module.new_event_loop
     return new_loop

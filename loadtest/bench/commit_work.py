@@ -89,7 +89,7 @@ class MarkedRows:
         relay.observe(self._observe)
 
     def wait(self, transactions: int) -> None:
-        """Wait until so many more rows are marked as published, so that no other variant pays for it."""
+        """Wait until this many more rows are marked as published, so that no other variant pays for it."""
         with self._changed:
             self._recorded += transactions
             if not self._changed.wait_for(lambda: self._settled >= self._recorded, 30.0):

@@ -1,4 +1,4 @@
-"""How many events a consumer with an inbox handles in a second, beside a plain loop with the same guarantees.
+"""The throughput of a consumer with an inbox, compared with a plain loop with the same guarantees.
 
 ``consume_cpu`` adds what an event costs under several loads.
 """
@@ -37,7 +37,7 @@ _CHANNELS = 100
 
 
 class _Backlog:
-    """A stream with ``events`` of some rooms, which take turns."""
+    """A stream with ``events`` entries, spread round-robin over some rooms."""
 
     def __init__(self, engine: Engine, tables: Tables, redis_url: str, events: int) -> None:
         self.events = events
@@ -88,7 +88,7 @@ class _Backlog:
                 for statement in (
                     "SELECT COUNT(*) FROM bench_result",
                     f"SELECT COUNT(*) FROM {self._tables.inbox.name} WHERE outcome = 'applied'",
-                    # The table also has the consumer's bookmark.
+                    # The table also has the consumer's committed offset (its bookmark row).
                     f"SELECT SUM(last_sequence) FROM {self._tables.checkpoint.name} WHERE channel LIKE 'results:%'",
                 )
             ]
@@ -115,7 +115,7 @@ def _handle(session: Session, event: InboundEvent) -> None:
 
 
 class _BareConsumer:
-    """The least that a consumer can do for the same guarantees."""
+    """The minimal consumer with the same guarantees."""
 
     def __init__(self, engine: Engine, tables: Tables, redis_url: str) -> None:
         self._engine = engine.execution_options(isolation_level="READ COMMITTED")
@@ -138,7 +138,7 @@ class _BareConsumer:
         )
 
     def run(self, events: int) -> None:
-        """Handle so many events."""
+        """Handle this many events."""
         handled = 0
         self._client.xgroup_create(_KEY, _GROUP, "0")
         while handled < events:

@@ -1,4 +1,4 @@
-"""The CPU time that an event costs a consumer, beside the floor: the simplest consumer that has an inbox."""
+"""A consumer's CPU time per event, compared with the floor (the baseline): the simplest consumer with an inbox."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ VARIANTS = {f"{kind}_{name}": case.what for kind in KINDS for name, case in _CAS
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Sizes:
-    """``warmup`` events come after each start of a consumer, and are not measured."""
+    """The event counts of a run. ``warmup`` events follow each start of a consumer, and are not measured."""
 
     rounds: int
     channels: int
@@ -99,7 +99,7 @@ class _Turn(NamedTuple):
 
 
 class _SampleEntries(NamedTuple):
-    """Entries of recorded events. Those of ``usual`` channels take turns, and each ``single`` one has its own."""
+    """Entries of recorded events. ``usual`` ones rotate over shared channels; each ``single`` one has its own."""
 
     usual: list[_Fields]
     single: list[_Fields]
@@ -174,7 +174,7 @@ class _Contender:
         self._process.wait_for_line(answer, TIMEOUT, count=earlier + 1)
 
     def _send(self, entries: Iterator[_Fields], count: int) -> None:
-        """In one transaction, so that all of them wait when the consumer reads."""
+        """Add the entries in one transaction, so that all are pending when the consumer reads."""
         pipeline = self._client.pipeline(transaction=count > 1)
         for fields in itertools.islice(entries, count):
             room = fields[b"subject"].decode().partition(":")[2]
@@ -185,7 +185,7 @@ class _Contender:
         self._last_id = pipeline.execute()[-1]
 
     def _wait(self) -> None:
-        """While the handlers run, it asks only Redis, where a question costs much less than in the database."""
+        """Wait for the consumer. While handlers run, poll only Redis, which is much cheaper than the database."""
 
         def is_done() -> bool:
             if not self._process.running:
@@ -237,7 +237,7 @@ def measure(services: Services, sizes: Sizes) -> dict[str, dict[str, float]]:
 
 
 def _loads() -> dict[str, list[str]]:
-    """By role."""
+    """The loads to run, by role."""
     loads: dict[str, list[str]] = defaultdict(list)
     for case in _CASES.values():
         if case.load_of_floor not in loads[case.floor]:

@@ -30,7 +30,7 @@ __all__ = ["KINDS", "LINGER", "key_of", "timers_key_of"]
 KINDS = ("def", "async", "django")
 LINGER = 0.025
 _ROLES = ("relay", "linger", "alone", "recording")
-"""Of the relay's consumers. The simplest consumer has the roles ``floor`` and ``recording_floor``."""
+"""The roles of the relay's consumers. The simplest consumer has the roles ``floor`` and ``recording_floor``."""
 _READ: dict[str, Any] = {"count": 200, "block": 200}
 
 _SAVE = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (:consumer, :room, :n, :sent, :handled)"
@@ -89,7 +89,7 @@ def _wait_for_stop() -> None:
 
 @contextmanager
 def _floor_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields], None]) -> Iterator[None]:
-    """The floor: read some entries, handle each in a transaction that notes it in an inbox, and acknowledge them."""
+    """The floor: read some entries, handle each in a transaction that records it in an inbox, and acknowledge them."""
     stop = threading.Event()
     key = key_of(name)
 

@@ -45,9 +45,9 @@ _SEED = 20_260_101
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Size:
-    """``timeout`` is for the producers, and then again for the workers, in seconds.
+    """The size of a run. ``timeout`` is for the producers, and then again for the workers, in seconds.
 
-    There are so many ``processes`` of producers, and as many of workers.
+    ``processes`` is the number of producers, and also of workers.
     """
 
     events: int
@@ -58,7 +58,7 @@ class _Size:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Steady:
-    """One round of ``steady``. ``found`` counts the faults by kind, and ``cpu`` has seconds by kind of process."""
+    """One round of ``steady``. ``found`` counts the violations by kind, and ``cpu`` has seconds by kind of process."""
 
     per_s: float
     committed: int
@@ -123,7 +123,7 @@ def _run(services: Services, options: Options) -> Findings:
 
 
 class _Contention:
-    """Each measurement begins with empty tables and an empty Redis."""
+    """Runs the measurements. Each begins with empty tables and an empty Redis."""
 
     def __init__(self, services: Services, size: _Size) -> None:
         self._services = services
@@ -167,7 +167,7 @@ class _Contention:
         )
 
     def drain(self, workers: int, channels: int) -> float:
-        """Rows a second that so many workers publish from a backlog."""
+        """Rows per second that this many workers publish from a backlog."""
         count = self._size.backlog
         self._reset()
         rows = Rows(count, Status.PENDING, channels=min(channels, 100), each=count // channels, shards=_SHARDS)
@@ -187,7 +187,7 @@ class _Contention:
         return published / self._seconds("due_at", started)
 
     def record_only(self) -> float:
-        """Rows a second that the producers commit if nobody publishes. ``steady`` cannot be faster."""
+        """Rows per second that the producers commit if nobody publishes. ``steady`` cannot be faster."""
         self._reset()
         with Processes() as producers:
             self._start_producers(producers, "polling")

@@ -31,7 +31,7 @@ _PLAYERS = 4
 _HANDS = b',"hands":{"p0":[7,9,11],"p1":[2,3,4],"p2":[5,6,8],"p3":[1,10,12]}}'
 _RATE = 100
 _BIG_EVERY = 50
-"""One of so many events is for the big room: two a second."""
+"""One in this many events goes to the big room: two per second."""
 
 
 def with_hidden_hands(services: Services, admin: redis.Redis, options: Options) -> Rounds:
@@ -57,7 +57,7 @@ def with_hidden_hands(services: Services, admin: redis.Redis, options: Options) 
 
 
 def beside_a_big_room(services: Services, admin: redis.Redis, options: Options) -> Rounds:
-    """How long the events of a small room take, while the same hub serves a crowd."""
+    """Measure the latency in a small room while the same hub serves a big one."""
     spectators, big_events, rounds = options.choose((250, 1, 1), (5000, 4, 3))
     small_events = big_events * (_BIG_EVERY - 1)
     deliveries = big_events * spectators + small_events * _PLAYERS

@@ -1,4 +1,4 @@
-"""How long the dashboard's requests take beside a million rows, and what an open dashboard costs."""
+"""The dashboard's request latency with a million rows, and the overhead of an open dashboard."""
 
 from __future__ import annotations
 
@@ -38,8 +38,11 @@ _ROWS_READ = """SHOW GLOBAL STATUS WHERE Variable_name IN ('Handler_read_first',
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Size:
-    """``dead`` of the ``rows`` are dead letters. In a round, commits take ``commit_seconds``, and a backlog of
-    ``drained`` rows is published. At the end, both lists grow to ``incident`` dead letters."""
+    """The size of a run.
+
+    ``dead`` of the ``rows`` are dead letters. In a round, commits take ``commit_seconds``, and a backlog of ``drained``
+    rows is published. At the end, both lists grow to ``incident`` dead letters.
+    """
 
     rows: int
     dead: int
@@ -101,7 +104,7 @@ class _Dashboard:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
-        """Somebody has the overview open, which is updated all the time."""
+        """Simulate an open overview page, which refreshes continuously."""
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=60)
         connection.request("GET", "/live", headers={"Authorization": f"Bearer {_TOKEN}"})
         response = connection.getresponse()
@@ -125,7 +128,7 @@ class _Dashboard:
 
 
 class _Work:
-    """What an open dashboard must not slow down."""
+    """The workload that an open dashboard must not slow down."""
 
     def __init__(self, services: Services, tables: Tables, size: _Size) -> None:
         self._engine, self._tables, self._size = services.engine, tables, size
@@ -182,7 +185,7 @@ def _fill(engine: Engine, tables: Tables, size: _Size) -> None:
 
 
 def _add_incident(engine: Engine, tables: Tables, number: int) -> None:
-    """Add so many dead letters to both lists. Each error has a text of its own, which names the event's key."""
+    """Add this many dead letters to both lists. Each error has a text of its own, which names the event's key."""
     add_rows(engine, tables, Rows(number, Status.DEAD_LETTER, channels=1000, name="I"))
     outbox = tables.outbox.name
     added = "WHERE status = 'DEAD_LETTER' AND channel LIKE 'room:I%'"

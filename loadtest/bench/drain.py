@@ -1,4 +1,4 @@
-"""How fast one worker publishes a backlog, beside a plain poller without any guarantees."""
+"""How fast one worker publishes a backlog, compared with a plain poller without any guarantees."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _SHARDS = 4
 
 
 class _BarePoller:
-    """The least that a poller can do: claim, publish and mark in batches."""
+    """The minimal poller: claim, publish and mark in batches."""
 
     def __init__(self, database_url: str, redis_url: str, outbox: str) -> None:
         # SQLAlchemy reads the URL and opens the connection. Everything else is plain PyMySQL.
@@ -96,7 +96,7 @@ def _run(services: Services, options: Options) -> Findings:
     def prepare() -> None:
         replace_rows(engine, tables, rows)
         with engine.begin() as connection:
-            # Else the empty Redis would be a loss.
+            # Otherwise the relay would treat the empty Redis as data loss.
             for table in (tables.shard, tables.check):
                 connection.execute(table.delete())
         admin.flushdb()

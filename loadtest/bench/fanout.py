@@ -35,7 +35,7 @@ __all__ = ["BENCHMARK", "measure"]
 
 _SIZE = 130
 _PACED = 5000
-"""Deliveries a second in the second half. The first half is as fast as possible."""
+"""Deliveries per second in the second half. The first half is as fast as possible."""
 _SERVERS: dict[str, tuple[Callable[..., None], Dialect]] = {
     "hub": (hub_server, JSON),
     "protobuf": (hub_server, PROTOBUF),
@@ -71,7 +71,7 @@ def _run(services: Services, options: Options) -> Findings:
         return ratio(key, "hub", "broadcast")
 
     def http_to_websocket(key: str) -> float:
-        """Of the transport that costs most."""
+        """The ratio to WebSockets of the most expensive HTTP transport."""
         return max(ratio(key, name, "hub") for name in _OVER_HTTP)
 
     return Findings(

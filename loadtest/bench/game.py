@@ -1,7 +1,7 @@
-"""How much CPU all processes of the example game need, beside those of another commit.
+"""How much CPU all processes of the example game need, compared with those of another commit.
 
-Both versions run at the same time, each with its own database, Redis and players. So they meet the same machine,
-however its speed varies. The players and the tables are those of this checkout.
+Both versions run at the same time, each with its own database, Redis and players. So they are equally affected when the
+machine's speed varies. The players and the tables are those of this checkout.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _PROGRAMS = {"game-1": "server", "results": "results", "worker": "worker"}
 _SERVERS = {"Redis": "redis", "database": "database"}
 """The parts that a load test watches, with their names in the figures."""
 _SHORTEST_TURN = 5.0
-"""Seconds. The CPU is read once a second."""
+"""CPU usage is sampled once per second."""
 
 
 def _export(commit: str, directory: str) -> None:
@@ -39,7 +39,7 @@ def _export(commit: str, directory: str) -> None:
     if archive.returncode != 0:
         raise PlanError(f"--baseline {commit!r} is no commit of this clone; a shallow one needs git fetch --unshallow")
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    # Otherwise the first turn would pay for compiling what is imported late.
+    # Otherwise the first round would pay for compiling what is imported late.
     subprocess.run([sys.executable, "-m", "compileall", "-q", directory], check=True)
 
 
@@ -68,7 +68,7 @@ def _figures(result: Result, percent: Mapping[str, Sequence[float]]) -> dict[str
 
 
 def _run(services: Services, options: Options) -> Findings:
-    """The players go on from one turn to the next. A room takes about half a minute, and so does a turn."""
+    """Players keep playing across rounds. A room lasts about half a minute, and so does a round."""
     turns = options.rounds or options.choose(1, 5)
     seconds = max(_SHORTEST_TURN, options.seconds or options.choose(0, 30))
     plan = Plan(

@@ -40,7 +40,7 @@ class GameEvents:
 
 
 def repeat_in_threads(threads: int, work: Callable[[], None], until: Callable[[], object]) -> None:
-    """Call ``work`` again and again in so many threads, until ``until()`` has returned. Raises what they raise."""
+    """Call ``work`` repeatedly in this many threads, until ``until()`` has returned. Raises what they raise."""
     stopping = threading.Event()
     errors: list[BaseException] = []
 

@@ -1,4 +1,4 @@
-"""What a poll costs that finds nothing, beside a large table and a small one."""
+"""The cost of an empty poll, on a large table and on a small one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much a worker's memory grows while it publishes a long backlog, and how much room an event takes."""
+"""How much a worker's memory grows while it publishes a long backlog, and how much storage an event takes."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def _worker(pipe: Connection, number: int, database_url: str, redis_url: str) ->
         "rss_growth_mib": (max(resident) - resident[0]) / _MIB,
         "rss_first_mib": resident[0] / _MIB,
         "rss_peak_mib": max(resident) / _MIB,
-        # The highest that the system has seen, even within a batch and at the start.
+        # The peak according to the OS, which includes startup and the middle of a batch.
         "rss_highest_mib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024,
         "seconds": seconds,
     })  # fmt: skip

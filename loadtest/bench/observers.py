@@ -1,4 +1,4 @@
-"""What metrics and observers cost those who commit, and the worker: ``python -m loadtest bench metrics``."""
+"""The overhead of metrics and observers for producers and the worker: ``python -m loadtest bench metrics``."""
 
 from __future__ import annotations
 

@@ -22,8 +22,8 @@ _DIGITS = "(SELECT 0 AS d UNION ALL " + " UNION ALL ".join(f"SELECT {d}" for d i
 class Rows:
     """``count`` rows with the same ``status``, which were due ``age`` seconds ago, or will be if it is negative.
 
-    ``channels`` record in turn until each has ``each`` events, then the next ones do. ``name`` begins the keys of the
-    channels. Use another name for other rows of the same table.
+    ``channels`` record round-robin until each has ``each`` events, then the next ones do. ``name`` prefixes the keys of
+    the channels. Use another name for other rows of the same table.
     """
 
     count: int

@@ -1,4 +1,4 @@
-"""What publishing without a database change costs, beside plain redis-py pipelines."""
+"""The cost of publishing direct events, compared with plain redis-py pipelines."""
 
 from __future__ import annotations
 

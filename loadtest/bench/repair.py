@@ -36,7 +36,7 @@ _PATIENCE = 300.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Round:
-    """Events a second, and the seconds from Redis's first answer to the first event that is back."""
+    """Events per second, and the seconds from Redis's first reply to the first restored event."""
 
     drain: float
     repair: float

@@ -76,8 +76,11 @@ class _Player(WSListener):
 
 
 class _Floor:
-    """The least that Python needs for a tap. It has the hub's frames and entries, the check of the epoch and a replay
-    buffer, but no tokens, limits or failures. A turn of the loop makes one write to Redis and one to each client."""
+    """The minimal Python server for taps.
+
+    It has the hub's frames, entries, epoch check and replay buffer, but no tokens, limits or failure handling. Each
+    loop iteration writes once to Redis and once to each client.
+    """
 
     def __init__(self) -> None:
         self.rooms: dict[bytes, list[_Player]] = defaultdict(list)
@@ -118,7 +121,7 @@ class _Floor:
         self._adds.clear()
 
     def _on_added(self, entry_id: bytes) -> None:
-        # The answer goes out with the next publications, which usually include the player's own.
+        # The reply goes out with the next publications, which usually include the player's own.
         player, id_ = self._waiting.popleft()
         self._queue(player, b'{"id":%d,"publish":{}}' % id_)
 

@@ -1,4 +1,4 @@
-"""The process that makes the load of ``bench taps``: players who tap, and callers of the HTTP API.
+"""The load generator of ``bench taps``: players who tap, and callers of the HTTP API.
 
 A latency begins when its tap was due. So if this process falls behind, that shows in the figures too.
 """
@@ -33,7 +33,7 @@ _CALL = b"POST /api/publish HTTP/1.1\r\nHost: bench\r\nX-API-Key: %b\r\nContent-
 _CALLERS = 32
 _AT_ONCE = 100
 _TIMER_STEP = 0.002
-"""The loop's timers may be so late. That wait is not the server's."""
+"""The loop's timers may fire this late. That is not the server's latency."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ CENTRIFUGE = Dialect(
 
 @dataclasses.dataclass(slots=True)
 class Taps:
-    """What happened, by ``time.monotonic()``. ``seen`` and ``recorded`` have when it was due and how long it took.
+    """The results, timed by ``time.monotonic()``. ``seen`` and ``recorded`` have due times and latencies.
 
     A tap is ``uncertain`` if its error is not temporary. It may have been published all the same.
     """
@@ -123,7 +123,7 @@ class _Player(WSListener):
 
 
 class _Crowd:
-    """Each public method is a command of the parent."""
+    """A group of players. Each public method is a command from the parent process."""
 
     def __init__(self, port: int, dialect: Dialect, name: str) -> None:
         self.dialect = dialect
@@ -134,12 +134,12 @@ class _Crowd:
         self._refusals = 0
 
     async def join(self, count: int) -> None:
-        """Connect players until there are so many."""
+        """Connect players until the group has this size."""
         for first in range(len(self._players), count, _AT_ONCE):
             self._players += await asyncio.gather(*map(self._connect, range(first, min(count, first + _AT_ONCE))))
 
     async def storm(self, count: int, patience: float) -> tuple[float, int, int]:
-        """Connect so many at once. Returns the seconds that it took, the failed attempts, and how many are not in."""
+        """Connect this many at once. Returns the duration, the failed attempts, and how many are not connected."""
         began = time.monotonic()
         tasks = [asyncio.create_task(self._connect(number)) for number in range(count)]
         _, outside = await asyncio.wait(tasks, timeout=patience)
@@ -148,7 +148,7 @@ class _Crowd:
         return time.monotonic() - began, self._refusals, len(outside)
 
     async def leave(self) -> None:
-        """All go at once. Every other player says goodbye, like a tab that is closed. The others just hang up."""
+        """Disconnect all at once. Half close cleanly, like a closed tab. The others just drop the connection."""
         players = self._players
         self._players = []
         for number, player in enumerate(players):
@@ -160,7 +160,7 @@ class _Crowd:
             await player.transport.wait_disconnected()
 
     async def _connect(self, number: int) -> _Player:
-        """Try again with a growing pause, as the SDKs do."""
+        """Connect, and retry with backoff as the SDKs do."""
         channel, pause = f"room:{self._name}{number // ROOM}", 0.5
         url = f"ws://127.0.0.1:{self._port}{self.dialect.path.replace('{channel}', channel)}"
         while True:
@@ -175,7 +175,7 @@ class _Crowd:
             pause = min(2 * pause, 8.0)
 
     async def tap(self, count: int, began: float, phases: Sequence[tuple[float, float]], patience: float) -> Taps:
-        """The first ``count`` players tap at random. ``phases`` are taps a second, each with its seconds."""
+        """The first ``count`` players tap at random. ``phases`` are taps per second, each with its seconds."""
         taps, players = Taps(), self._players[:count]
         self.taps, self.began, end = taps, began, began
         for rate, seconds in phases:
@@ -217,7 +217,7 @@ def players(pipe: Connection, number: int, port: int, dialect: Dialect, name: st
     """Runs the commands of ``_Crowd``, each given as its name and its arguments. ``name`` begins its rooms' keys."""
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    # A collection here would look like a delay of the server.
+    # A garbage collection here would look like server latency.
     gc.disable()
 
     async def obey() -> None:

@@ -45,16 +45,19 @@ class Latency(NamedTuple):
 
 
 Curve = dict[int, Latency]
-"""By taps a second."""
+"""Latency by rate, in taps per second."""
 Figures = dict[str, float]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
-    """``rate`` is the taps a second at which CPU is measured, for ``seconds`` in each turn. Latency is measured for
+    """The benchmark's parameters.
+
+    ``rate`` is the taps per second at which CPU is measured, for ``seconds`` in each round. Latency is measured for
     half as long at each of the ``rates``. ``lead`` are the seconds before each measurement, and ``warm_up`` those
     before the first: Node.js compiles its code meanwhile. ``storm`` clients connect at once, and try for
-    ``storm_seconds``. Half as many leave at once."""
+    ``storm_seconds``. Half as many leave at once.
+    """
 
     rate: int
     rates: tuple[int, ...]
@@ -72,7 +75,10 @@ QUICK = Plan(100, (100,), 0.3, 0.05, 0.05, 50, 20, 1.0)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Program:
-    """``command`` takes a port, the URL of Redis, and a file with the configuration of ``zzol-relay serve``."""
+    """A server to measure.
+
+    ``command`` takes a port, the URL of Redis, and a file with the configuration of ``zzol-relay serve``.
+    """
 
     command: Callable[[str, str, str], Sequence[str]]
     dialect: Dialect = CENTRIFUGE
@@ -192,12 +198,12 @@ class Table(contextlib.ExitStack):
 
 
 def in_turns(tables: Mapping[str, Table], measure: Callable[[Table], _T], rounds: int = 1) -> dict[str, list[_T]]:
-    """Let the servers take turns. They share a core, so each is frozen until its next turn."""
+    """Run the servers round-robin. They share a core, so each is frozen while another runs."""
 
     def turn(table: Table) -> _T:
         table.server.resume()
         try:
-            # It makes up for its timers first.
+            # It first runs the timers that expired while it was frozen.
             time.sleep(2 * table.plan.lead)
             return measure(table)
         finally:
@@ -211,12 +217,12 @@ def medians(turns: Sequence[Mapping[str, float]]) -> Figures:
 
 
 def ratio(over: Sequence[Figures], under: Sequence[Figures], key: str) -> float:
-    """The median of the ratios, turn by turn. Turns that were too short to measure are left out."""
+    """The median of the per-round ratios. Rounds that were too short to measure are left out."""
     return statistics.median([a[key] / b[key] for a, b in zip(over, under, strict=True) if b[key]] or [0.0])
 
 
 def median_curve(turns: Sequence[Curve]) -> Curve:
-    """The medians at each rate that most turns have reached. The other turns count as slower."""
+    """The medians at each rate that most rounds have reached. The other rounds count as slower."""
     never = Latency(math.inf, math.inf)
     found = {
         rate: Latency(*map(statistics.median, zip(*(turn.get(rate, never) for turn in turns), strict=True)))
@@ -240,6 +246,6 @@ def _listens(port: int) -> bool:
 
 
 def _pin(pid: int, *, alone: bool) -> None:
-    """The last core is the server's. Only Linux can do this."""
+    """Set the CPU affinity, with the last core reserved for the server. Linux only."""
     if hasattr(os, "sched_getaffinity") and len(cores := sorted(os.sched_getaffinity(0))) > 1:
         os.sched_setaffinity(pid, cores[-1:] if alone else cores[:-1])

@@ -1,4 +1,4 @@
-"""What a player's input costs in ``zzol-relay serve``, how many it takes, and what it does with twice as many."""
+"""Player input (taps) in ``zzol-relay serve``: its cost, the peak throughput, and behaviour at twice that rate."""
 
 from __future__ import annotations
 
@@ -78,13 +78,13 @@ def _run(services: Services, options: Options) -> Findings:
 
 
 def _rested(table: Table) -> Table:
-    """An overload ends a second after its last refusal."""
+    """Wait for the overload state to end, which happens one second after the last refusal."""
     time.sleep(5 * table.plan.lead)
     return table
 
 
 def _overload(table: Table, capacity: float) -> Figures:
-    """Twice the capacity, between two stretches at a quarter of it. Events are recorded and clients knock meanwhile."""
+    """Run at twice the capacity, between phases at a quarter of it, while events are recorded and clients connect."""
     plan, services = table.plan, table.services
     seconds = 2 * plan.seconds
     knocks: list[bool] = []

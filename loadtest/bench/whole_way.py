@@ -1,8 +1,8 @@
-"""How many events a second go the whole way, from the commit to the cleanup, and which stage gives way first.
+"""End-to-end throughput, from commit to cleanup, and the stage that saturates first.
 
 1. ``whole_way_processes``: the applications, the consumer and the worker.
 2. ``whole_way_deployment``: runs them together with a hub and its clients, and watches the backlog of each stage.
-3. ``whole_way_rule``: decides whether a rate holds, and which one to try next.
+3. ``whole_way_rule``: decides whether a rate is sustained, and which one to try next.
 4. ``whole_way_floor``: the baseline, a minimal system with the same stages.
 5. ``whole_way_comparison``: compares latency and CPU time with that baseline, with and without a consumer.
 
@@ -25,7 +25,7 @@ __all__ = ["BENCHMARK"]
 
 _QUICK_RATE = 40.0
 _NIGHT = 30
-"""The cleanup of the night gets the events of so many seconds at the highest rate."""
+"""The nightly cleanup deletes the events of this many seconds at the highest rate."""
 _OUTBOX = "zzol_outbox_event"
 _INBOX = "zzol_inbox_event"
 

@@ -48,7 +48,7 @@ VARIANTS = {name: variant.what for name, variant in _VARIANTS.items()}
 
 
 def measure(services: Services, options: Options, seconds: float) -> Findings:
-    """Measure each of ``VARIANTS`` for so many seconds in each round."""
+    """Measure each of ``VARIANTS`` for this many seconds in each round."""
     rounds = options.rounds or options.choose(1, 3)
     warm_up = options.choose(0.0, _WARM_UP)
     lost_or_doubled = 0

@@ -1,4 +1,4 @@
-"""Starts all stages of an event's way, puts load on them, and watches their backlogs from outside."""
+"""Starts all stages of an event's path, puts load on them, and watches their backlogs from outside."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from zzol_relay.loadtest.processes import Processes
 __all__ = ["WARM_UP", "Deployment"]
 
 WARM_UP = RETENTION + CLEANUP_EVERY
-"""After so many seconds at one rate, rows expire and are deleted at that rate too."""
+"""After this many seconds at one rate, rows expire and are deleted at that rate too."""
 _ROWS_PER_EVENT = 2
 """One in the outbox, and one in the inbox."""
 _SAMPLE_EVERY = 0.17
@@ -74,7 +74,7 @@ class Deployment:
         if system.consumer:
             self._readers["consumer"] = self._consumer
         self._taken = dict.fromkeys(self._readers, 0)
-        """The events that each reader had counted when it last handed over its delays."""
+        """The events that each reader had counted when it last reported its latencies."""
         self._exits = ExitStack()
         self.events = 0
         """How many were committed by the loads that have ended."""
@@ -121,7 +121,7 @@ class Deployment:
         return self._stop_load(), time.time() - began
 
     def guess_rate(self, seconds: float) -> float:
-        """The events a second of a burst, from its first commit until the client and the consumer have all of it."""
+        """The events per second of a burst, from its first commit until the client and the consumer have all of it."""
         before = self.events
         with self._load(math.inf) as load:
             time.sleep(seconds)
@@ -169,7 +169,7 @@ class Deployment:
         return sum(after[name] - before[name] for name in ("worker", "database"))
 
     def night(self, rate: float, old_events: int) -> dict[str, float]:
-        """Commit at this rate, while one cleanup deletes the rows of so many events, as the daily cleanup does."""
+        """Commit at this rate, while one cleanup deletes the rows of this many events, as the daily cleanup does."""
         self._worker.ask("pause", TIMEOUT)
         old_rows = Rows(old_events, Status.PUBLISHED, age=_DAY, shards=STREAM.shards)
         add_rows(self._engine, Tables("zzol_", None), old_rows)
@@ -183,7 +183,7 @@ class Deployment:
         return figures | {"cleaned_events_per_s": rows / _ROWS_PER_EVENT / seconds}
 
     def wait_until_empty(self) -> None:
-        """Wait until all events have gone their whole way, and the cleanup has deleted their rows."""
+        """Wait until all events have passed every stage, and the cleanup has deleted their rows."""
         self._wait_for_readers()
         wait_until("the outbox and the inbox are empty", lambda: self._row(_ALL_ROWS)[0] == 0)
 
@@ -214,7 +214,7 @@ class Deployment:
         return sum(self._applications.ask("stop", TIMEOUT))
 
     def _committed(self) -> int:
-        """By the present load."""
+        """The number of commits of the current load."""
         return sum(self._applications.ask("count", TIMEOUT))
 
     def _read_by(self, name: str) -> int:
@@ -237,7 +237,7 @@ class Deployment:
 
     @contextmanager
     def _measuring(self) -> Iterator[dict[str, float]]:
-        """At the end of the block, the dictionary gets the rate, the delays and the CPU time of that block."""
+        """At the end of the block, the dictionary gets the rate, the latencies and the CPU time of that block."""
         figures: dict[str, float] = {}
         for name in self._readers:
             self._take_delays(name)

@@ -1,4 +1,4 @@
-"""The processes on an event's whole way: applications that commit, a consumer, and a worker that cleans up."""
+"""The processes of the end-to-end benchmark: applications that commit, a consumer, and a worker that cleans up."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ __all__ = [
 STREAM = Stream(name="room", groups=True, retention=30)
 APPLICATIONS = 2
 THREADS = 4
-"""Of each application."""
+"""Threads per application."""
 ROOMS = 200
 """A multiple of all threads, so that each has its own rooms, and none waits for another."""
 DATA_BYTES = 80
@@ -56,15 +56,17 @@ _SHORT_LIVED: dict[str, Any] = {
     "claim_lease": 1.9,
 }
 _BOOKMARK_EVERY = 1.0
-"""A consumer saves its bookmark with each heartbeat. If the cleanup deleted newer inbox rows before that, the consumer
-would conclude that the database has lost them."""
+"""A consumer saves its committed offset with each heartbeat.
+
+If the cleanup deleted newer inbox rows before that, the consumer would conclude that the database has lost them.
+"""
 _PAD = "x" * (DATA_BYTES - len(f'{{"t":{time.time_ns()},"pad":""}}'))
 ORDER = text("INSERT INTO bench_order (room) VALUES (:room)")
 _RESULT = text("INSERT INTO bench_result (room) VALUES (:room)")
 
 
 class Load(NamedTuple):
-    """From ``start`` on, all applications together commit ``rate`` times a second, or as often as they can."""
+    """From ``start`` on, all applications together commit ``rate`` times per second, or as often as they can."""
 
     start: float
     rate: float
@@ -125,7 +127,7 @@ class Application:
                 return
             room = f"r{turn % ROOMS}"
             if load.with_event:
-                # Delays count from the planned time, so they include the wait of a commit that is late.
+                # Latencies count from the planned time, so they include the wait of a commit that is late.
                 self._commit_event(room, {"t": int(due * 1e9), "pad": _PAD})
             else:
                 with self._engine.begin() as connection:
@@ -202,7 +204,7 @@ def consumer(
 
 
 def worker(pipe: Connection, number: int, database_url: str, redis_url: str) -> None:
-    """Runs the poller and the loss check. It cleans up again and again after "often", until the next message.
+    """Runs the poller and the loss check. It cleans up repeatedly after "often", until the next message.
 
     It answers "pause" when no cleanup runs, and "once" with the rows and the seconds of one cleanup.
     """

@@ -13,7 +13,7 @@ __all__ = ["TOLERANCE", "Limit", "Sample", "Trial", "find_limit", "growth_of"]
 TOLERANCE = 0.05
 """A backlog grows if it gains more than this share of the rate. Less than that is noise in a trial of seconds."""
 _USUAL_BACKLOG = 1.5
-"""The events of so many seconds may wait for a stage, on average."""
+"""The events of this many seconds may wait for a stage, on average."""
 _STEP = 1.5
 _CLOSE_ENOUGH = 1.06
 _MOST_TRIALS = 9
@@ -28,7 +28,10 @@ class Sample(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Trial:
-    """Some seconds at one rate. ``growth`` is the result of ``growth_of``, and ``figures`` has the delays and costs."""
+    """Some seconds at one rate.
+
+    ``growth`` is the result of ``growth_of``, and ``figures`` has the latencies and costs.
+    """
 
     rate: float
     growth: Mapping[str, float]
@@ -46,14 +49,14 @@ class Trial:
 
 
 class Limit(NamedTuple):
-    """The highest rate that has held, and the lowest one that has not."""
+    """The highest rate that was sustained, and the lowest that was not."""
 
     held: Trial
     failed: Trial
 
 
 def growth_of(samples: Sequence[Sample], rate: float) -> dict[str, float]:
-    """By stage, how fast its backlog grows, as a share of the rate. 0.25: of 400 events a second, it manages 300.
+    """By stage, how fast its backlog grows, as a share of the rate. 0.25: of 400 events per second, it manages 300.
 
     This is the slope of a line through all samples. But the cleanup lets rows gather and then deletes them at once, and
     such steps tilt the line either way. So the size of a backlog counts too. Each trial begins without one, so a
@@ -73,9 +76,9 @@ def growth_of(samples: Sequence[Sample], rate: float) -> dict[str, float]:
 
 
 def find_limit(try_rate: Callable[[float], Trial], guess: float) -> Limit:
-    """Go up or down from ``guess`` until one rate has held and one has not, and then try the rates between them.
+    """Go up or down from ``guess`` until one rate is sustained and one is not, and then try the rates between them.
 
-    Raises ``RuntimeError`` if every rate has held, or none.
+    Raises ``RuntimeError`` if every rate was sustained, or none.
     """
     held: Trial | None = None
     failed: Trial | None = None

@@ -1,4 +1,4 @@
-"""How soon events of ``CALL zzol_record`` and scheduled events reach their stream, and what the watching costs."""
+"""The latency of ``CALL zzol_record`` events and scheduled events, and the cost of polling for them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = ["BENCHMARK"]
 _STREAMS = [Stream(name="writers")]
 (_KEY,) = stream_keys("zzol", "writers", 1)
 _SELDOM = 5.0
-"""Seconds between two events that come seldom."""
+"""The interval between two infrequent events."""
 _CALMING = 1.5
 """Seconds after an event until a worker is idle."""
 
@@ -118,7 +118,7 @@ class _Backend:
 
 
 class _Turns:
-    """Measures with one value of ``wake`` at a time. Each turn returns the figures of its variants."""
+    """Measures with one value of ``wake`` at a time. Each round returns the figures of its variants."""
 
     def __init__(self, backend: _Backend, worker: Processes, database_pid: int | None, options: Options) -> None:
         self._backend = backend

@@ -2,5 +2,6 @@
 
 ``producer.py``, ``worker.py``, ``subscriber.py``, ``hub.py`` and ``clients.py`` are the processes under test.
 ``plan.py`` decides what fails when, ``session.py`` runs it, ``evidence.py`` collects what is left, and ``verdict.py``
-judges it. ``setbacks.py`` lets the database go back, and ``undone_verdict.py`` has the rules for that.
+verifies it. ``setbacks.py`` makes the database lose commits (a *setback*: a lossy failover or restore), and
+``undone_verdict.py`` has the rules for that.
 """

@@ -1,4 +1,4 @@
-"""How much the verdict has judged for each reader, how much it has excused, and why."""
+"""Verification coverage: per reader, how many events were verified ("judged") or are allowed anomalies ("excused")."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from loadtest.chaos.shared import LEAST_UNDONE
 __all__ = ["Account", "Case", "Excuse", "Remark", "Topic", "count", "too_little", "uses"]
 
 Topic = tuple[str, Literal["recorded", "direct"]]
-"""A path of the verdict, and a kind of event."""
+"""A delivery path (a row of the verdict), and a kind of event."""
 
 _LEAST_JUDGED = 20
 _LEAST_SHARES = {
@@ -25,13 +25,14 @@ _LEAST_SHARES = {
     "durable_client": 0.25,
     "ordinary_client": 0.25,
 }
-"""This share of a reader's events must be judged. A client's is lower, because it goes offline on purpose."""
+"""The minimum share of a reader's events to verify. A client's is lower, because it goes offline on purpose."""
 
 
 class Excuse(enum.Enum):
-    """All reasons why an event may be missing, late, repeated or undone. ``loadtest/README.md`` has their terms.
+    """An allowed anomaly: a reason why an event may be missing, late, repeated or undone.
 
-    Each has its name in the report, and the page and the words of the manual that allow it.
+    Each has its label in the report, and the page and quote of the manual that allow it. ``loadtest/README.md`` has the
+    exact conditions.
     """
 
     LOST_BY_REDIS = ("lost by Redis", "guarantees.md", "If Redis loses the event, it is gone, also for consumers")
@@ -89,7 +90,7 @@ class Excuse(enum.Enum):
 
 
 class Case(NamedTuple):
-    """One event at one reader. Without an excuse it was judged: the verdict notices if the event is missing there."""
+    """One event at one reader. Without an excuse it was verified: the verdict notices if the event is missing there."""
 
     path: str
     who: str
@@ -109,7 +110,10 @@ class Account:
 
 
 def count(cases: Iterable[Case], direct: Collection[str]) -> dict[Topic, Account]:
-    """``direct`` are the ids of the direct events. An event that has an excuse does not count as judged."""
+    """Count the cases by topic.
+
+    ``direct`` are the ids of direct events. An allowed anomaly does not count as verified.
+    """
     excuses: dict[Topic, dict[tuple[str, str], Excuse | None]] = collections.defaultdict(dict)
     for case in cases:
         of_topic = excuses[case.path, "direct" if case.event_id in direct else "recorded"]
@@ -123,14 +127,14 @@ def count(cases: Iterable[Case], direct: Collection[str]) -> dict[Topic, Account
 
 
 def uses(accounts: Mapping[Topic, Account]) -> dict[Excuse, int]:
-    """For how many events each excuse was used, at all readers together. Unused ones are there too."""
+    """The number of events per allowed anomaly, over all readers. Includes the unused ones."""
     return {excuse: sum(account.excused.get(excuse, 0) for account in accounts.values()) for excuse in Excuse}
 
 
 def too_little(accounts: Mapping[Topic, Account], expected: Iterable[Topic], margin: float = 0.0) -> Iterator[Finding]:
     """A finding for each of the ``expected`` topics about which the run proves too little.
 
-    ``margin`` is added to the share of events that must be judged.
+    ``margin`` is added to the share of events that must be verified.
     """
     for path, events in expected:
         account = accounts.get((path, events), Account())

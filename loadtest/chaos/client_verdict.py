@@ -1,11 +1,11 @@
-"""Judges what a WebSocket client got.
+"""Verifies what a WebSocket client received.
 
-A client of a durable stream loads its room once, and then gets every recorded event, unless the database goes back.
+A client of a durable stream loads its room once, and then gets every recorded event, unless the database loses commits.
 One of an ordinary stream may be told to load it again. Between two such moments it misses nothing, and afterwards it
 gets nothing old. The same holds for a player and the taps of its room.
 
-A setback changes little here. Within a span, the sequences follow each other without a gap, whether the database has
-kept these events or not.
+A setback (a lossy failover or restore) changes little here. Within a span (from one load to the next), the sequences
+follow each other without a gap, whether the database has kept these events or not.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from zzol_relay.base.events.entry_ids import entry_order
 __all__ = ["judge_clients"]
 
 _Had = dict[int, tuple[Version, Got]]
-"""The recorded events that a client has got, by sequence."""
+"""The recorded events that a client has received, by sequence."""
 
 
 def judge_clients(history: History) -> Iterator[Remark]:
-    """Each fault of a client is reported once for each event."""
+    """Verify all clients. Each violation is reported once per event."""
     evidence = history.evidence
     of_taps = History(dataclasses.replace(evidence, direct=[evidence.taps]))
     peers = _Peers(evidence.clients)
@@ -60,7 +60,7 @@ class _Peers:
 
 
 class _ClientJudge:
-    """One client in one channel."""
+    """Verifies one client in one channel."""
 
     def __init__(self, history: History, peers: _Peers, client: Client) -> None:
         self._history = history
@@ -108,10 +108,12 @@ class _ClientJudge:
     # Why it had to load a durable room again
 
     def _needless_loads(self) -> Iterator[Finding]:
-        """Of the causes in docs/recovery.md, a run has only two: lost commits, and an offset above the last sequence.
+        """Find unjustified reloads.
 
-        Until the relay has judged the setbacks, hubs and database disagree, and a client may be refused several times.
-        A position from after that time is refused only for a new epoch.
+        Of the causes in docs/recovery.md, a run has only two: lost commits, and an offset above the last sequence.
+
+        Until the relay has reconciled the setbacks, hubs and database disagree, and a client may be refused several
+        times. A position from after that time is refused only for a new epoch.
         """
         evidence = self._evidence
         settled = max(map(evidence.settled_at, evidence.setbacks), default=-math.inf)
@@ -134,12 +136,12 @@ class _ClientJudge:
                 yield self._fault(span, "lost", "", "had to load its room more often than the setbacks explain")
 
     def _late_epochs(self) -> int:
-        """How often a client may still meet a new epoch, if it has loaded its room after the setbacks were judged."""
+        """How many new epochs a client may still see, if it loaded its room after the setbacks were reconciled."""
         evidence = self._evidence
         unsettled = [(one.since, evidence.settled_at(one)) for one in evidence.setbacks]
         # A hub or a backend may have read the position earlier, and nothing limits how much.
         count = 1
-        # The relay notes when it noticed a setback, but begins the epoch only when it has listed the undone events.
+        # The relay records when it noticed a setback, but begins the epoch only when it has listed the undone events.
         if all(settled < evidence.last_noticed for _, settled in unsettled):
             count += 1
         # After such a loss, the operator runs ``database-restored``.
@@ -153,10 +155,10 @@ class _ClientJudge:
         last_lost = self._history.last_lost_sequence(self._client.channel)
         return last_lost > 0 and position <= last_lost
 
-    # What it got
+    # Received events
 
     def _wrong(self, span: Span) -> Iterator[Remark]:
-        """Events that it should not have got at all, or not as news."""
+        """Find events that the client should not have received at all, or not as new ones."""
         evidence = self._evidence
         for got in span.events:
             version = self._version(got)
@@ -180,7 +182,10 @@ class _ClientJudge:
                 yield self._case(got.event_id)
 
     def _is_in_state(self, span: Span, version: Version) -> bool:
-        """Without a snapshot, that is certain only of an event that Redis had lost before the client came."""
+        """Whether the loaded state includes the event.
+
+        Without a snapshot, that is certain only if Redis had lost the event before the client joined.
+        """
         if span.after is not None:
             return version.sequence <= span.after
         row = self._evidence.rows.get(version.event_id)
@@ -189,14 +194,17 @@ class _ClientJudge:
         return any(time_of(row.first_entry_id) < began and over < span.began for began, over in self._evidence.lossy)
 
     def _undone(self, span: Span, version: Version) -> Remark:
-        """It may get an undone event until the relay has judged the setback. Then it must load its room again."""
+        """A client may get an undone event until the relay has reconciled the setback.
+
+        Then it must load its room again.
+        """
         for setback in self._history.lost_in(version.event_id, version.sequence):
             if span.began <= self._evidence.settled_at(setback) and setback.began <= self._last_load:
                 return self._case(version.event_id, Excuse.UNDONE)
         return self._fault(span, "invented", version.event_id, f"got the undone {version}, and has kept it")
 
     def _once_in_order(self) -> Iterator[Remark]:
-        """Within a span, and against what it has kept from earlier ones."""
+        """Check for duplicates and reordering within a span, and against what the client kept from earlier spans."""
         copies: dict[str, list[str]] = collections.defaultdict(list)
         kept: _Had = {}
         for span in self._client.spans:
@@ -238,7 +246,7 @@ class _ClientJudge:
         return {number: each for number, each in had.items() if not self._history.is_void_before(each[0], later)}
 
     def _is_taken_back(self, span: Span, version: Version) -> bool:
-        """Whether the state that it loads lacks an event that it had got. Only a setback can cause that."""
+        """Whether the state that it loads lacks an event that it had received. Only a setback can cause that."""
         if not self._is_after_a_setback(span):
             return False
         if span.after is not None and self._client.durable:
@@ -249,7 +257,7 @@ class _ClientJudge:
         return is_lost or (version.event_id, version.sequence) in self._history.slips
 
     def _old(self, span: Span, version: Version, got: Got, kept: _Had) -> Remark:
-        """Judge an event that is not newer than what the client had before it loaded its room again."""
+        """Verify an event that is not newer than what the client had before it loaded its room again."""
         before = kept.get(version.sequence)
         former_entry_id = before[1].entry_id if before else ""
         is_new_entry = got.entry_id not in ("", former_entry_id)
@@ -260,7 +268,10 @@ class _ClientJudge:
         return self._fault(span, "out_of_order", got.event_id, f"got {version} after #{max(kept)}")
 
     def _direct_in_order(self, span: Span) -> Iterator[Remark]:
-        """On a durable stream, recorded events may come from the outbox. So direct ones have no place among them."""
+        """On a durable stream, recorded events may come from the outbox.
+
+        So direct ones are unordered relative to them.
+        """
         sent = self._evidence.sent
         direct = [sent[got.event_id] for got in span.events if got.event_id in sent]
         got = [(one.entry_id, one.event_id) for one in direct if one.entry_id and not one.repeated]
@@ -277,10 +288,10 @@ class _ClientJudge:
             else:
                 reached = got.entry_id
 
-    # What it lacks
+    # Missing events
 
     def _missed_recorded(self, span: Span) -> Iterator[Remark]:
-        """The sequences that the span has passed over. The last span passes over all that it lacks."""
+        """The sequences that the span skipped. For the last span, that is every missing one."""
         history = self._history
         had: _Had = {version.sequence: (version, got) for got in span.events if (version := self._version(got))}
         if had:
@@ -375,7 +386,7 @@ class _ClientJudge:
         return side is not None and sides - {None} == {side}
 
     def _never_got(self) -> Iterator[Case]:
-        """Only for the account: what it has missed since it came, because it was told to load its room again."""
+        """For the coverage counts only: the events that the client missed since it joined, because it had to reload."""
         client = self._client
         if not client.spans:
             return

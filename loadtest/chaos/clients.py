@@ -1,4 +1,4 @@
-"""A process of a chaos run: clients of Centrifugo's Python SDK, which write down all they get. It is never killed.
+"""A process of a chaos run: clients of Centrifugo's Python SDK, which log all they get. It is never killed.
 
 ``python -m loadtest.chaos.clients DIRECTORY NAME SEED [ACTIVITY ...]``
 
@@ -94,9 +94,9 @@ class _Listener(centrifuge.SubscriptionEventHandler):
     async def load(
         self, read_position: Callable[[], Awaitable[centrifuge.StreamPosition]]
     ) -> centrifuge.StreamPosition:
-        """For ``get_state``. Notes the position only if the SDK can still use it.
+        """The ``get_state`` callback. Records the position only if the SDK can still use it.
 
-        If the connection ends during a call, the SDK calls again, and drops the answer to the earlier call.
+        If the connection ends during a call, the SDK calls again, and drops the result of the earlier call.
         """
         self._loadings += 1
         number = self._loadings
@@ -126,7 +126,7 @@ class _ServerListener(centrifuge.ClientEventHandler):
 
 
 def _position(engine: Engine, channel: str) -> centrifuge.StreamPosition:
-    """What a backend gives a client along with its state. Waits while the database is away."""
+    """What a backend gives a client along with its state. Waits while the database is unavailable."""
     while True:
         with contextlib.suppress(OperationalError), engine.begin() as connection:
             offset, epoch = connection.execute(text("CALL zzol_position(:channel)"), {"channel": channel}).one()
@@ -149,7 +149,7 @@ async def _run_client(
 
     async def get_state(channel: str) -> centrifuge.StreamPosition:
         if listeners[channel].has_loaded:
-            # The hub has refused its position, as it does when the database has gone back.
+            # The hub has refused its position, as it does when the database has lost commits.
             return await listeners[channel].load(lambda: asyncio.to_thread(_position, engine, channel))
         # It must not wait: the SDK calls it again if the connection ends meanwhile, which would look like a loss.
         return listeners[channel].loaded(position if number % 3 == 1 else centrifuge.StreamPosition(0, position.epoch))

@@ -36,13 +36,13 @@ class _Redis(StrEnum):
 
 
 def chaos(
-    seconds: Annotated[float, typer.Option(min=8, help="How long things fail.")] = 60.0,
+    seconds: Annotated[float, typer.Option(min=8, help="How long to inject faults.")] = 60.0,
     seed: Annotated[int, typer.Option(help="The seed of the faults and of what the producers do.")] = 1,
     without: Annotated[
         list[str] | None, typer.Option(help=f"Leave out a part; repeatable. Parts: {', '.join(PARTS)}.")
     ] = None,
     patience: Annotated[
-        float, typer.Option(min=10, help="What has not moved for so many seconds afterwards is stuck.")
+        float, typer.Option(min=10, help="After the faults, report events as stuck after this many idle seconds.")
     ] = 20.0,
     db: Annotated[Database, typer.Option(help="The database server to start.")] = Database.MARIADB,
     db_replica: Annotated[
@@ -52,16 +52,20 @@ def chaos(
         bool, typer.Option("--setbacks", help="Let the database lose commits, and move to another Redis.")
     ] = False,
     silences: Annotated[
-        bool, typer.Option("--silences", help="Let connections to both servers go silent, for a while or for good.")
+        bool, typer.Option("--silences", help="Blackhole connections to both servers, temporarily or permanently.")
     ] = False,
     redis: Annotated[_Redis, typer.Option(help="One Redis, or several with failovers.")] = _Redis.SINGLE,
-    keep: Annotated[bool, typer.Option("--keep", help="Keep the logs and the evidence of a good run too.")] = False,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Keep the logs and the evidence even if the run passes.")
+    ] = False,
     json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
 ) -> None:
-    """Let everything fail at once, and check that every event still arrives once and in order.
+    """Inject faults everywhere at once, and verify delivery.
+
+    It checks that every event still arrives once and in order.
 
     The exit code is 0 if nothing was lost, invented, duplicated, out of order, dead or stuck. It is 1 if something was,
-    or if the run has judged too little. It is 2 if the options are wrong or a server cannot be started.
+    or if the run has verified too little. It is 2 if the options are wrong or a server cannot be started.
     """
     console = console_for(json)
     with exit_on_errors():
@@ -150,7 +154,7 @@ def _table_of_excuses(outcome: Outcome) -> Table:
 
 
 def _accounts(outcome: Outcome) -> list[tuple[Topic, Account]]:
-    """In the order of the paths, and recorded events first."""
+    """The coverage counts, ordered by path, with recorded events first."""
     topics: list[Topic] = []
     for path in PATHS:
         topics += [(path, "recorded"), (path, "direct")]

@@ -1,4 +1,4 @@
-"""The rules that hold for everybody who gets events: a stream, a consumer, a subscription, a projection, a client."""
+"""The delivery rules for every reader: a stream, a consumer, a subscription, a projection or a client."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ class OwedDirect(NamedTuple):
 
 
 class Lateness(NamedTuple):
-    """``ahead`` is a higher sequence that came earlier, or 0 if the event is in its place."""
+    """The result of an order check. ``ahead`` is a higher sequence that arrived earlier, or 0 if there is none."""
 
     ahead: int = 0
     excuse: Excuse | None = None
 
 
 class Order:
-    """Judges whether one reader gets the recorded events of each channel in the order of their sequences."""
+    """Verifies whether one reader gets the recorded events of each channel in the order of their sequences."""
 
     def __init__(self, history: History, path: str) -> None:
         self._history = history
@@ -59,7 +59,10 @@ class Order:
         """By channel and sorted: (sequence, event id, entry id)."""
 
     def add(self, event_id: str, entry_id: str = "") -> Lateness:
-        """The reader has got this surviving event. If it is late, it needs an excuse for each one that was ahead."""
+        """Record the arrival of a surviving event.
+
+        If it is late, each event that overtook it must be an allowed anomaly.
+        """
         row = self._history.evidence.rows[event_id]
         got = self._got[row.channel]
         place = bisect.bisect_left(got, (row.sequence + 1,))
@@ -135,7 +138,7 @@ def once_in_order(history: History, path: str, who: str, got: Iterable[tuple[str
 
 
 def repeat_of(evidence: Evidence, path: str, who: str, event_id: str, copies: Sequence[str]) -> Remark:
-    """Judge an event that comes again. ``copies`` are the entries by which it came so far, each empty if unknown."""
+    """Verify an event that comes again. ``copies`` are the entries by which it came so far, each empty if unknown."""
     direct = evidence.sent.get(event_id)
     has_inbox = path == "consumer"
     if direct and not has_inbox and _may_be_added_again(evidence, direct, copies):
@@ -161,12 +164,12 @@ def excuse_for_losses(evidence: Evidence, losses: Iterable[Period]) -> Excuse:
 
 
 def arrivals(got: Iterable[tuple[str, str]]) -> list[Arrival]:
-    """Of a reader that knows its entries. ``got`` are (entry id, event id)."""
+    """The arrivals at a reader that knows its entry ids. ``got`` are (entry id, event id)."""
     return [Arrival(event_id, entry_id, entry_id) for entry_id, event_id in got]
 
 
 def direct_in_order(evidence: Evidence, path: str, who: str, got: Iterable[Arrival]) -> Iterator[Remark]:
-    """Direct events keep their place among the entries of their channel."""
+    """Check that direct events keep their position among the entries of their channel."""
     seen: set[str] = set()
     furthest: dict[str, Arrival] = {}
     for one in got:

@@ -171,7 +171,10 @@ def read_listed(connection: Connection) -> list[Listed]:
 
 
 def _heard(directory: Path, listed: Iterable[Listed]) -> list[Entry]:
-    """What the subscriber got. After a move, its successor on the new Redis adds the events that it had not got."""
+    """The entries that the subscriber received.
+
+    After a move, its successor on the new Redis adds the events that it had not received.
+    """
     undone = {(one.entry_id, one.event_id) for one in listed if one.status == "UNDONE"}
     heard: list[Entry] = []
     for log in sorted(directory.glob(f"*.{HEARD}")):

@@ -1,4 +1,4 @@
-"""What a run leaves behind, and what the verdict says about it. Times are Unix seconds."""
+"""The data model of a run's evidence and of the verdict's findings. Times are Unix seconds."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Period = tuple[float, float]
 MILLISECOND = 0.001
 """The time in an entry's id is rounded down to this."""
 MARK = 4
-"""A projection keeps so many characters of each event's id."""
+"""A projection keeps this many characters of each event's id."""
 
 
 class Applied(NamedTuple):
@@ -48,7 +48,7 @@ class Applied(NamedTuple):
 
 
 class Got(NamedTuple):
-    """An event as a client got it. On an ordinary stream, the offset says which entry that was."""
+    """An event as a client received it. On an ordinary stream, the offset says which entry that was."""
 
     event_id: str
     offset: int
@@ -123,7 +123,9 @@ class Listed:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Setback:
-    """The database went back to a moment after ``since``. It was away from ``began`` until ``over``.
+    """A lossy failover or restore.
+
+    The database reverted to a moment after ``since``. It was unavailable from ``began`` until ``over``.
 
     ``lost`` are the rows of the outbox that it has lost, and ``unhandled`` the events whose handling it has lost.
     ``listed`` was the list of undone events before. By ``judged``, the relay had compared Redis with the database.
@@ -168,7 +170,7 @@ class Handled:
 
 @dataclasses.dataclass(slots=True)
 class Span:
-    """What a client got from one loading of its room to the next, through any number of ``recovered: true``.
+    """What a client received from one loading of its room to the next, through any number of ``recovered: true``.
 
     ``after`` is the last sequence in the state that it loaded, if it knows that. Spans with the same ``epoch`` have
     read the same entries.
@@ -199,12 +201,12 @@ class Client:
 
 @dataclasses.dataclass(frozen=True)
 class Evidence:
-    """All that a run leaves behind.
+    """Everything recorded about a run, as input for the verdict.
 
     - ``committed``: the ids of the events whose transactions were committed, and that were not cancelled.
     - ``outbox``: the status of each row by event id. More details may follow the status. ``rows`` has the rest.
     - ``entries``: what the streams have at the end, one shard after the other. ``earlier``: what shards had before.
-    - ``sightings``: when the run saw each entry in Redis, by (entry id, event id). Each look at a shard has its time.
+    - ``sightings``: when the run saw each entry in Redis, by (entry id, event id). Each scan of a shard has its time.
     - ``acknowledged``: by path of the verdict, the direct events that its consumer group was seen to be done with.
     - ``kept_from``: by stream, the time from which it must still have its entries.
     - ``direct``: the direct events of each process, in the order of sending.
@@ -212,13 +214,14 @@ class Evidence:
     - ``heard``: (entry id, event id) as a subscription of all streams got them. ``told``: the calls of its ``on_loss``.
     - ``posted``: the event ids as the backend of a webhook of ``room`` got them, with repeats.
     - ``states``: for each process with the projection of ``projected``, the events that it applied, by channel.
-    - ``alerts``: what the operator is asked to do. ``notices``: the names of what the operator is only told.
+    - ``alerts``: what the operator is asked to do. ``notices``: the names of informational findings.
     - ``lossy``: the faults in which Redis may have lost entries. ``split``: those with two primaries at the same time.
     - ``kills``: the faults in which processes were killed.
     - ``copies``: for each of ``lossy`` that brought back an older copy of Redis, when that copy was made.
-    - ``setbacks``: when the database went back. ``listed``: the relay's list. ``undone_alert``: the status names it.
+    - ``setbacks``: when the database lost commits. ``listed``: the relay's list. ``undone_alert``: the status names it.
     - ``last_noticed``: the time of the relay's last setback. An older copy of Redis can make it notice one again.
-    - ``heard_entries``: ``heard`` with all fields. ``first_posted``, ``last_posted``: when the backend got each event.
+    - ``heard_entries``: ``heard`` with all fields. ``first_posted``, ``last_posted``: when the backend received each
+      event.
     - ``retention``: by stream, the seconds for which it keeps its entries.
     - ``projected_from``: projections may lack what was recorded earlier, because no process and no Redis kept it.
     - ``moved``: when the move to another Redis was over.
@@ -317,7 +320,7 @@ class Evidence:
         return {channel: max(oldest.values()) for channel, oldest in by_shard.items()}
 
     def settled_at(self, setback: Setback) -> float:
-        """When the relay had judged this setback for good."""
+        """When the relay had finally reconciled this setback."""
         return settled_at(setback, self.setbacks)
 
     def retention_of(self, channel: str) -> float:
@@ -333,7 +336,7 @@ class Evidence:
     def has_outlived(self, entry_id: str, event_id: str, loss: Period) -> bool:
         """Whether the run saw the entry after this fault, and before the next one could bring it back.
 
-        A look that began before the end of a move or a failover may still read the old Redis.
+        A scan that began before the end of a move or a failover may still read the old Redis.
         """
         _, over = loss
         is_rolled_back = loss in self.deploys and over != self.moved
@@ -344,7 +347,7 @@ class Evidence:
         return any(over < at < next_loss for at in looks)
 
     def may_be_gone(self, channel: str, entry_id: str, setback: Setback) -> bool:
-        """Whether Redis may have lost or trimmed this entry before the relay could judge the setback."""
+        """Whether Redis may have lost or trimmed this entry before the relay could reconcile the setback."""
         settled = self.settled_at(setback)
         is_too_old = settled - time_of(entry_id) > self.retention_of(channel)
         return is_too_old or bool(self.losses_of(entry_id, settled))
@@ -368,7 +371,7 @@ class Evidence:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """A fault. ``path`` is one of the verdict's ``PATHS``, and ``kind`` one of its ``KINDS``, or "unjudged"."""
+    """A violation. ``path`` is one of the verdict's ``PATHS``, and ``kind`` one of its ``KINDS``, or "unjudged"."""
 
     path: str
     kind: str
@@ -377,7 +380,7 @@ class Finding:
 
 
 def settled_at(setback: Setback, setbacks: Iterable[Setback]) -> float:
-    """When the relay had judged this one of the setbacks for good. A later one may have undone that work."""
+    """When the relay had finally reconciled this setback. A later one may have undone an earlier reconciliation."""
     at = setback.judged
     for later in setbacks:
         if later.began > setback.began and later.since < at:
@@ -396,5 +399,5 @@ def mark_of(event_id: str) -> str:
 
 
 def during(periods: Iterable[Period], since: float, until: float) -> list[Period]:
-    """Those of the periods that lie between these times, at least in part."""
+    """The periods that overlap this interval."""
     return [(began, over) for began, over in periods if began <= until and since <= over]

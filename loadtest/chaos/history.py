@@ -1,4 +1,4 @@
-"""What became of each recorded event: which entries it had, and what a setback did to it.
+"""The history of each recorded event: its entries, and the effect of setbacks (lossy failovers or restores) on it.
 
 A *version* is an event with its sequence. Most events have one. A scheduled event has two if the database has lost
 its row, and it was recorded again with another sequence.
@@ -30,9 +30,9 @@ class Version(NamedTuple):
 
 
 class Slip(NamedTuple):
-    """A new event got into the stream right behind an undone one, before the relay had judged the ``setback``.
+    """A new event got into the stream right behind an undone one, before the relay had reconciled the ``setback``.
 
-    If it ``stays``, Redis may have lost the undone one before the relay looked, so nothing is sent again.
+    If it ``stays``, Redis may have lost the undone one before the relay's scan, so nothing is sent again.
     """
 
     setback: Setback
@@ -40,7 +40,7 @@ class Slip(NamedTuple):
 
 
 class History:
-    """Answers questions about the ``evidence``, and excuses nothing itself."""
+    """Queries over the ``evidence``. It does not decide which anomalies are allowed."""
 
     def __init__(self, evidence: Evidence) -> None:
         self.evidence = evidence
@@ -85,7 +85,7 @@ class History:
         return self._surviving.get(channel, ())
 
     def entries_of(self, event_id: str, sequence: int) -> Sequence[str]:
-        """The ids of all entries of this version that anybody has noted, the oldest first."""
+        """The ids of all observed entries of this version, oldest first."""
         return self._entries.get((event_id, sequence), ())
 
     def first_sent(self, event_id: str, sequence: int, since: float = 0.0) -> float:
@@ -100,12 +100,12 @@ class History:
 
     @functools.cached_property
     def ever_listed(self) -> list[Listed]:
-        """A later setback may have taken a part of the list."""
+        """Everything that was ever on the list of undone events. A later setback may have lost part of the list."""
         return [*self.evidence.listed, *(listed for setback in self.evidence.setbacks for listed in setback.listed)]
 
     @functools.cached_property
     def slips(self) -> dict[tuple[str, int], list[Slip]]:
-        """By (event id, sequence), the new events that went on with the numbers of undone ones.
+        """By (event id, sequence), the new events that continued the sequence of undone ones.
 
         An event can slip in behind several setbacks, if no worker has run between them.
         """
@@ -136,7 +136,7 @@ class History:
         return is_new and not during(evidence.lossy, setback.since, evidence.settled_at(setback))
 
     def slip_ahead_of(self, ahead: Version, late: Version) -> Slip | None:
-        """If ``ahead`` has slipped in, and ``late`` is a new event that was sent only afterwards."""
+        """The ``Slip`` of ``ahead``, if it has one and ``late`` is a new event that was sent only afterwards."""
         slips = self.slips.get((ahead.event_id, ahead.sequence), [])
         slip = next((each for each in reversed(slips) if late.created >= each.setback.since), None)
         if slip is None:

@@ -27,7 +27,7 @@ async def http_bridge(http: aiohttp.ClientSession, actions: ActionLog) -> AsyncI
     """Yields its URL. Add ``/http_stream`` or ``/sse``. ``http`` has the hubs as its base URL."""
 
     async def handle(websocket: ServerConnection) -> None:
-        # The WebSocket ends with its transport, and the SDK then comes back.
+        # The WebSocket ends with its transport, and the SDK then reconnects.
         with contextlib.suppress(ConnectionClosed, aiohttp.ClientError, TimeoutError):
             await _Bridged(websocket, http, actions).run()
 
@@ -76,7 +76,7 @@ class _Bridged:
                 yield message
 
     async def _pass_commands(self, response: aiohttp.ClientResponse) -> None:
-        """Like centrifuge-js, it does not look at the answers. A command that is lost times out in the SDK."""
+        """Forward commands and ignore the responses, as centrifuge-js does. A lost command times out in the SDK."""
         with contextlib.suppress(ConnectionClosed):
             while True:
                 commands = await self._websocket.recv(decode=True)

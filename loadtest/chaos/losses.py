@@ -14,7 +14,10 @@ __all__ = ["RedisLosses"]
 
 
 class RedisLosses:
-    """``server`` must write an append-only file and never rewrite it. Then a copy of its directory is a backup."""
+    """Injects data loss.
+
+    ``server`` must write an append-only file and never rewrite it. Then a copy of its directory is a backup.
+    """
 
     def __init__(self, server: RedisServer) -> None:
         self._server = server
@@ -43,7 +46,7 @@ class RedisLosses:
         self._server.start()
 
     def restore_twice(self, between: float, before_second: Callable[[], None]) -> None:
-        """It comes back with the same copy twice, and works for ``between`` seconds in between."""
+        """Restore the same copy twice, and let Redis run for ``between`` seconds in between."""
         self.restore(0.0)
         time.sleep(between)
         before_second()

@@ -1,4 +1,4 @@
-"""Whether the subscription was told of a loss in time: for the right shard, and before it got a later entry."""
+"""Checks that the subscription was notified of a loss in time: for the right shard, and before any later entry."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["OnLoss"]
 
 
 class OnLoss:
-    """The calls of ``on_loss``, beside what the listener got."""
+    """Compares the calls of ``on_loss`` with the entries that the listener received."""
 
     def __init__(self, history: History) -> None:
         self._evidence = history.evidence
@@ -29,13 +29,13 @@ class OnLoss:
         return self._was_told(direct.channel, sent, max(sent, first_loss), until)
 
     def was_told_of_undone(self, undone: Entry, setback: Setback) -> bool:
-        """The call must come before the new event with this sequence, and before all that follows the relay's look."""
+        """The call must come before the new event with this sequence, and before all that follows the relay's scan."""
         evidence = self._evidence
         sent = time_of(undone.id)
         since = max(sent, setback.began)
         settled = evidence.settled_at(setback)
         if evidence.may_have_escaped(undone.channel, undone.id, undone.event_id, setback):
-            # A relay that has not found the entry cannot tell of it in time.
+            # A relay that has not found the entry cannot report it in time.
             return self.was_told_since(since)
 
         # A Redis that has forgotten the sequence takes the new event before the relay has noticed the setback.
@@ -79,7 +79,7 @@ class OnLoss:
 
     @functools.cached_property
     def _heard(self) -> dict[str, list[Entry]]:
-        """By channel, what the listener got."""
+        """By channel, what the listener received."""
         found = collections.defaultdict(list)
         for entry in self._evidence.heard_entries:
             found[entry.channel].append(entry)

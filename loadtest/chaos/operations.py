@@ -29,7 +29,9 @@ _ABOUT_PROCESSES = ("health", "circuit", "stalled", "overload")
 
 
 class Operator:
-    """``actions`` has what it can do, by the name in the schedule; each takes seconds. Change one stream at a time.
+    """A simulated operator.
+
+    ``actions`` has what it can do, by the name in the schedule; each takes seconds. Change one stream at a time.
 
     Like a person, it repeats a command that fails.
     """
@@ -59,18 +61,18 @@ class Operator:
         self._settings = msgspec.structs.replace(self._settings, redis_url=redis_url)
 
     def resume_consumer_again(self) -> None:
-        """A database that went back may have lost the resume. A consumer that stays paused meets no further fault."""
+        """Repeat the resume, which the database may have lost. A paused consumer would not exercise later faults."""
         if "consumer" not in self._paused:
             self._insist("resume chaos", lambda relay: relay.pauses.resume("consumer", "chaos"))
 
     def resume_again(self) -> None:
-        """A database that went back may have lost a resume."""
+        """Repeat the resumes, which a lossy failover or restore may have undone."""
         self.resume_consumer_again()
         for stream in self._shards:
             self._resume_stream(stream)
 
     def change_shards_again(self) -> None:
-        """A database that went back may have lost the end of a change of shards."""
+        """Repeat the resharding, whose completion a lossy failover or restore may have undone."""
         for stream in self._shards:
             self._change_shards(stream)
 
@@ -142,7 +144,7 @@ class Operator:
 
     @contextlib.contextmanager
     def _relay(self) -> Iterator[Relay]:
-        """With new connections, as each call of ``zzol-relay`` has."""
+        """A relay with new connections, as in each call of ``zzol-relay``."""
         relay = Relay(self._settings.database_url, self._streams, settings=self._settings, worker=False)
         try:
             yield relay

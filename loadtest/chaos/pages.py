@@ -1,4 +1,4 @@
-"""The pages of a chaos run: each has a plain ``EventSource`` for one ordinary and one durable channel."""
+"""The simulated web pages of a chaos run: each has a plain ``EventSource`` for one ordinary and one durable channel."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ __all__ = ["PAGES", "Page"]
 
 PAGES = 4
 _MAX_DELAY = 1.0
-"""It comes back sooner than ``retry`` says, so that it meets more faults."""
+"""A page reconnects sooner than ``retry`` specifies, so that it meets more faults."""
 
 
 class Page:
-    """Writes down what it gets, like the clients of the SDK. It comes back with nothing but its last id."""
+    """A simulated web page. It logs what it receives, like the SDK clients, and reconnects with only its last id."""
 
     def __init__(self, number: int, received: ActionLog, actions: ActionLog) -> None:
         self.durable_channel = f"{DURABLE}:R{number % BUSY_ROOMS}"
@@ -36,7 +36,7 @@ class Page:
         self._write_for_all("waits")
 
     def start_from(self, offset: int, epoch: str) -> None:
-        """Its backend has read this position of the durable channel."""
+        """Start from this position of the durable channel, as read by the page's backend."""
         self._since = f",{offset}:{epoch}"
         self._must_load.remove(self.durable_channel)
         self._write(self.durable_channel, f"loads {offset}")

@@ -54,14 +54,14 @@ FAULTS = {
     "kill-instance": "one producer or worker is killed",
     "kill-worker": "all workers are killed",
 }
-"""What is done to them. ``loadtest run`` has the same faults."""
+"""The basic faults. ``loadtest run`` has the same ones."""
 SILENCES = {
     "mysql-blackout": "nothing passes to or from the database for a while, and these connections never come back",
     "redis-blackout": "the same for Redis",
     "forget-mysql": "the connections to the database that exist now go silent for good; new ones work",
     "forget-redis": "the same for Redis",
 }
-"""What is done with ``Plan.silences``. A server does not hear when such a connection is closed."""
+"""The faults of ``Plan.silences``: blackholed connections, whose closing the server never sees."""
 FAILOVERS = {
     "mysql-switchover": "primary and replica change roles; connections to the old primary stay open",
     "mysql-failover": "the primary is killed, and its replica takes over",
@@ -70,33 +70,36 @@ FAILOVERS = {
     "freeze-redis": "a primary hangs until its replica has taken over, and then goes on",
     "move-redis-slot": "a shard moves to another primary of the cluster",
 }
-"""What is done to servers that have replicas."""
+"""The faults for servers that have replicas."""
 SETBACKS = {
     "mysql-lagging-failover": "the primary is killed, and a replica that is behind takes over",
     "mysql-restore": "a backup is loaded into the running database",
     "move-redis": "one process after the other is replaced by one that uses a new, empty Redis",
 }
-"""What is done with ``Plan.setbacks``."""
+"""The faults of ``Plan.setbacks``: lossy failovers and restores of the database, and the move to another Redis."""
 UNDOING = ("mysql-lagging-failover", "mysql-restore")
 """The setbacks in which the database loses commits."""
 MISTAKES = {
     "stray-redis-process": "one more producer, with a worker, uses /1 of Redis instead of /0 for some seconds",
     "wrong-redis-deploy": "a deploy uses /1 of Redis, and is rolled back some seconds after the relay has moved there",
 }
-"""What is also done with ``Plan.setbacks``, if there is one Redis."""
+"""The misconfigurations that ``Plan.setbacks`` adds if there is a single Redis."""
 DEPLOYS = frozenset({"move-redis", "wrong-redis-deploy"})
 """The faults in which all servers get another ``redis_url``."""
 PARTS = ACTIVITIES | OPERATIONS | FAULTS | LOSSES | SILENCES | FAILOVERS | SETBACKS | MISTAKES
 
 _TIME_TO_JUDGE = 10.0
-"""Losses in Redis wait until the relay has judged the first setback. The schedule leaves so many seconds for that."""
+"""Losses in Redis wait until the relay has reconciled the first setback.
+
+The schedule leaves this many seconds for that.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Plan:
     """``seconds`` of chaos, ``without`` some of the ``PARTS``.
 
-    Afterwards everything must finish. What has not moved for ``patience`` seconds is stuck.
+    Afterwards everything must finish. ``patience`` is the timeout: anything without progress for that long is stuck.
     """
 
     seconds: float = 60.0
@@ -181,7 +184,7 @@ def operations(plan: Plan) -> list[Fault]:
 
 
 def _in_turns(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
-    """All of them in a random order, again and again. So even a short run has many different ones."""
+    """Yield all items in shuffled cycles, so that even a short run has many different ones."""
     while True:
         yield from rng.sample(kinds, len(kinds))
 
@@ -256,7 +259,7 @@ def _with_setbacks(plan: Plan, rng: random.Random, last: float, of_redis: Sequen
 def _mistakes(plan: Plan, rng: random.Random, move_at: float) -> Iterator[Fault]:
     """The stray process comes before the move, and the wrong deploy after it."""
     yield Fault("stray-redis-process", round(rng.uniform(0.0, 0.9) * move_at, 1), round(rng.uniform(2.0, 6.0), 1))
-    # The way back brings only what the streams must still keep. The subscriber would lack the rest, and rightly so.
+    # The rollback restores only what the streams must still keep. The subscriber would lack the rest, and rightly so.
     if "short-retention" not in plan.activities:
         yield Fault("wrong-redis-deploy", round(move_at + 0.1, 1), round(rng.uniform(2.0, 6.0), 1))
 

@@ -1,4 +1,4 @@
-"""The players of a chaos run: clients that tap, write down each answer, and ask who is there."""
+"""The players of a chaos run: clients that tap, log each reply, and query presence."""
 
 from __future__ import annotations
 
@@ -21,12 +21,15 @@ __all__ = ["PLAYERS", "Player"]
 PLAYERS = 6
 _ROOMS = 3
 _BURST = 12, 50
-"""So many times so many taps at once, 10 ms apart."""
+"""The number of batches in a burst, and the taps per batch. Batches are 10 ms apart."""
 _NOT_SUBSCRIBED = 103
 
 
 class Player(centrifuge.ClientEventHandler):
-    """``listener`` takes ``received``, the player's name and its channel, and writes down what the player gets."""
+    """A client that taps.
+
+    ``listener`` takes ``received``, the player's name and its channel, and logs what the player gets.
+    """
 
     def __init__(
         self,

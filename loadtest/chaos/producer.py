@@ -59,7 +59,7 @@ class _RolledBackError(Exception):
 
 
 class Producer:
-    """Each method with a ``stop`` event runs in a thread of its own, until the event is set."""
+    """Generates the load. Each method with a ``stop`` event runs in a thread of its own, until the event is set."""
 
     def __init__(
         self,
@@ -218,7 +218,7 @@ class Producer:
     # Direct events
 
     def publish(self, stop: threading.Event) -> None:
-        """Publish one event after the other. Log each before it is sent, and after its answer."""
+        """Publish one event after the other. Log each before it is sent, and after its reply."""
         rng = random.Random(self._rng.random())
         while not stop.wait(rng.uniform(0.0, 3.0 if self._gentle.exists() else 0.2)):
             event, once = _event("tapped", rng), rng.random() < 0.3

@@ -20,7 +20,7 @@ State = tuple[Runs, str]
 
 
 def project(relay: Relay) -> Projection[State]:
-    """Unlike a careful application, it does not ignore events that it has seen."""
+    """Apply an event. Unlike a careful application, this does not deduplicate."""
     return relay.projection("chaos", stream="room", state=tuple[Runs, str], apply=_apply)
 
 

@@ -1,4 +1,4 @@
-"""Judges what the consumer, the webhook, the subscription and the projection got."""
+"""Verifies what the consumer, the webhook, the subscription and the projection received."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["judge_consumer", "judge_projection", "judge_subscription", "judge_we
 
 
 def judge_consumer(history: History, handled: Handled) -> Iterator[Remark]:
-    """What the consumer has committed. A setback takes its effects back, so no undone event is excused."""
+    """Verify what the consumer committed. A setback rolls back its effects, so no undone event is allowed."""
     evidence = history.evidence
     who = "the handler"
     yield from once_in_order(history, "consumer", who, handled.events)
@@ -58,7 +58,7 @@ def judge_consumer(history: History, handled: Handled) -> Iterator[Remark]:
 
 
 def judge_webhook(history: History, posted: Sequence[str]) -> Iterator[Remark]:
-    """An event may come again. Its first arrival counts."""
+    """Verify the webhook's deliveries. Duplicates are allowed, and only the first arrival counts."""
     evidence = history.evidence
     who = "the backend"
     first, excused = surviving_posts(evidence, posted)
@@ -117,7 +117,7 @@ def _arrivals_at_backend(history: History, first: Iterable[str]) -> Iterator[Arr
 
 
 def _may_have_lost_twice(evidence: Evidence, sent: float, posted: float, sent_again: float) -> bool:
-    """Whether an entry that nobody has noted can have come between two known ones, before the event was posted."""
+    """Whether an unobserved entry can have come between two known ones, before the event was posted."""
     losses = [one for one in during(evidence.lossy, sent, sent_again) if one not in evidence.deploys]
     # One fault may restore a copy twice.
     is_twice = len(losses) > 1 or any(one in evidence.copies for one in losses)
@@ -125,7 +125,7 @@ def _may_have_lost_twice(evidence: Evidence, sent: float, posted: float, sent_ag
 
 
 def judge_subscription(history: History, heard: Sequence[tuple[str, str]]) -> Iterator[Remark]:
-    """It may miss a direct event that Redis has lost, but must then be told."""
+    """Verify the subscription. It may miss a direct event that Redis has lost, but must then be notified."""
     evidence = history.evidence
     who = "the listener"
     got, excused = surviving_hearings(history, heard)
@@ -180,7 +180,7 @@ def _passed_in_shard(evidence: Evidence, heard: Iterable[tuple[str, str]]) -> se
 
 
 def judge_projection(history: History) -> Iterator[Remark]:
-    """The state of each process."""
+    """Verify the projected state of each process."""
     evidence = history.evidence
     rows = {id_: row for id_, row in evidence.rows.items() if _is_of(evidence.projected, row.channel)}
     ids = {(row.channel, (row.sequence, mark_of(event_id))): event_id for event_id, row in rows.items()}

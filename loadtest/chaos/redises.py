@@ -103,7 +103,7 @@ class SentinelRedis(ReplicatedRedis):
 
     def _ask_for_failover(self, replica: RedisServer) -> None:
         def accepted() -> object:
-            # It refuses until it has seen that the replica is well.
+            # Sentinel refuses until it has seen that the replica is healthy.
             with contextlib.suppress(redis.ResponseError):
                 return _ask(self._sentinels[0], "SENTINEL", "FAILOVER", "main")
             return False

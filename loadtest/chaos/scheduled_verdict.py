@@ -1,4 +1,4 @@
-"""Judges when scheduled events were recorded. From then on they are judged like all others, by their sequences."""
+"""Verifies when scheduled events were recorded. From then on they are verified like all others, by their sequences."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["judge_scheduled"]
 
 
 def judge_scheduled(evidence: Evidence) -> Iterator[Remark]:
-    """None is early, and those of one channel follow each other by their due times."""
+    """Check that no event is early, and that those of one channel are ordered by due time."""
     rows = evidence.rows
     by_channel: dict[str, list[Scheduled]] = collections.defaultdict(list)
     recorded = [one for one in evidence.scheduled if one.event_id in rows]

@@ -1,4 +1,4 @@
-"""Runs the chaos, lets everything finish, and judges it."""
+"""Runs the chaos, lets everything finish, and verifies it."""
 
 from __future__ import annotations
 
@@ -31,20 +31,23 @@ from zzol_relay.loadtest.faults import Fault, Killable, Occurrence, Targets
 __all__ = ["Outcome", "run", "settle"]
 
 _LONGEST_WAIT = 10
-"""So many times the patience, even if something still moves."""
+"""The total wait is limited to this multiple of the idle timeout, even if there is still progress."""
 _LEAST_IN_CALM = 60
-"""After the faults, the producers commit at least so many transactions, and publish as many direct events."""
+"""After the faults, the producers commit at least this many transactions, and publish as many direct events."""
 _MARGIN = 0.05
-"""They go on until each reader's share of judged events is this much above the least. A few excuses may follow."""
+"""Producers continue until each reader's verified share is this far above the minimum, since it may still drop."""
 _UNREADABLE = (redis.RedisError, SQLAlchemyError, RelayError, OSError)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
-    """``did`` counts the actions of producers and clients. ``settled`` are the seconds until everything was published
-    and handled, or None if something got stuck. ``restored`` events were lost by Redis and sent again; ``gone`` are
-    direct events that it lost before every reader had them. ``undone`` events were lost by the database, and
-    ``listed`` of them are in the relay's list. ``accounts`` say how much of the ``evidence`` was judged."""
+    """The result of a run.
+
+    ``did`` counts the actions of producers and clients. ``settled`` are the seconds until everything was published and
+    handled, or None if something got stuck. ``restored`` events were lost by Redis and sent again; ``gone`` are direct
+    events that it lost before every reader had them. ``undone`` events were lost by the database, and ``listed`` of
+    them are in the relay's list. ``accounts`` say how much of the ``evidence`` was verified.
+    """
 
     began: float
     faults: Sequence[Occurrence]
@@ -63,7 +66,10 @@ class Outcome:
 
 
 class _Faults(FaultRunner):
-    """``own`` are further kinds of faults. Those without "redis" in their name happen one at a time."""
+    """Injects the faults.
+
+    ``own`` are further kinds of faults. Those without "redis" in their name happen one at a time.
+    """
 
     def __init__(
         self, stack: Stack, faults: Sequence[Fault], own: Mapping[str, Callable[[float], None]], began: float, seed: int
@@ -107,7 +113,7 @@ class _Faults(FaultRunner):
 
 
 class _WatchedFaults(_Faults):
-    """The faults of the plan. Right before Redis loses entries, the run looks at what it has."""
+    """The faults of the plan, with a scan of Redis right before each data loss."""
 
     def __init__(self, plan: Plan, stack: Stack, operator: Operator, views: Views, began: float) -> None:
         super().__init__(stack, schedule(plan), stack.faults, began, plan.seed)
@@ -119,7 +125,7 @@ class _WatchedFaults(_Faults):
         if self._plan.loses_entries(fault.kind):
             self._views.look()
             self._views.glance()
-            # The time of the look excuses nothing.
+            # The scan's duration is not part of the fault, so it allows no anomalies.
             occurrence = next(one for one in self.occurrences if one.fault is fault)
             occurrence.began = time.time()
         super()._do(fault, killed)
@@ -133,7 +139,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
     """Run the plan. Logs go to ``directory``. Raises ``EmbeddedServiceError`` if a server cannot be started."""
     progress("starting")
     # Nobody watches Redis while the processes start, and the readers would meet the first loss with that backlog. Of
-    # those events, the verdict could judge few.
+    # those events, the verdict could verify few.
     (directory / GENTLE).touch()
     with Stack(plan, directory) as stack:
         log = ActionLog(directory / "operator.log")
@@ -199,7 +205,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
 
 
 def _topics(plan: Plan) -> list[Topic]:
-    """What a run with this plan must have judged."""
+    """What a run with this plan must have verified."""
     of_both = ("consumer", "webhook", "subscription", "ordinary_client")
     topics: list[Topic] = [(path, "recorded") for path in (*of_both, "projection", "durable_client")]
     if "direct" in plan.activities:
@@ -295,7 +301,10 @@ def _failure_of(commands: Callable[[], None]) -> list[str]:
 
 
 def _has_lost_the_evidence(plan: Plan, stack: Stack, happened: Sequence[Occurrence]) -> bool:
-    """Whether Redis was emptied or replaced before the relay had judged a setback. The manual then asks for a word."""
+    """Whether Redis was emptied or replaced before the relay had reconciled a setback.
+
+    The manual then requires ``database-restored``.
+    """
     if stack.setbacks is None:
         return False
     setbacks = stack.setbacks.happened
@@ -334,7 +343,7 @@ def _gather(
     alerts, notices = operator.status(lost=before_a_loss - {entry.event_id for entry in evidence.entries})
     retention = {stream.name: stream.retention for stream in streams(plan.activities)}
     kept_from = {name: now - seconds for name, seconds in retention.items()}
-    # No process lives through a move. The new ones build their states from what the new Redis has to keep.
+    # No process survives a move. The new ones build their states from what the new Redis has to keep.
     moved = max((one.over for one in happened if one.fault.kind == "move-redis"), default=0.0)
     deploys = [(one.began, one.over) for one in happened if one.fault.kind in DEPLOYS]
     return dataclasses.replace(
@@ -364,7 +373,7 @@ def _gather(
 
 
 def _wait_for_calm_events(plan: Plan, directory: Path) -> None:
-    """Let the producers add a quarter to their events. No fault follows, so no excuse covers these."""
+    """Let the producers add a quarter to their events. No fault follows, so no anomaly is allowed for these."""
     actions = ["transaction committed"]
     if "direct" in plan.activities:
         actions.append("direct acknowledged")
@@ -390,7 +399,7 @@ def _wait_until_enough_is_judged(plan: Plan, gather: Callable[[], Evidence]) -> 
 
 
 def _rest_after_look(began: float, *, least: float) -> None:
-    """Wait as long as the look has taken. The database's proxy runs in this process, and is slow during a look."""
+    """Sleep as long as the check took. The database's proxy runs in this process, and is slow during a check."""
     time.sleep(max(least, time.monotonic() - began))
 
 

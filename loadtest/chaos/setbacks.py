@@ -1,4 +1,7 @@
-"""The ways in which the database goes back. Each notes what was lost, by reading the database before and after."""
+"""Setbacks: failovers and restores that lose commits.
+
+Each records the loss by reading the database before and after.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class _Contents:
 
 
 class DatabaseSetbacks:
-    """``happened`` has the setbacks so far. Only one may run at a time."""
+    """Injects setbacks, only one at a time. ``happened`` lists those so far."""
 
     def __init__(self, database: ReplicatedDatabase) -> None:
         self._database = database
@@ -60,7 +63,7 @@ class DatabaseSetbacks:
 
     @property
     def has_judged_the_first(self) -> bool:
-        """Whether the relay has judged the first setback, and no later one can take that work back."""
+        """Whether the relay has reconciled the first setback, and no later one can take that work back."""
         happened = self.happened
         if not happened:
             return False
@@ -107,7 +110,7 @@ class DatabaseSetbacks:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """While the block runs, note how far the relay has compared Redis with the database."""
+        """While the block runs, record how far the relay has compared Redis with the database."""
         stop = threading.Event()
 
         def watch() -> None:

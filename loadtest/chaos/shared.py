@@ -1,4 +1,4 @@
-"""What the processes of a chaos run share: the streams, the tables with the truth, and a log of their actions."""
+"""What the processes of a chaos run share: the streams, the ground-truth tables, and a log of their actions."""
 
 from __future__ import annotations
 
@@ -53,20 +53,20 @@ CONSUMED = stream_keys("zzol", "room", _SHARDS)
 """The shards that the consumer reads at the beginning."""
 ALL_KEYS = (*stream_keys("zzol", "room", MAX_SHARDS), *stream_keys("zzol", DURABLE, MAX_SHARDS))
 HEARD = "heard"
-"""The ending of the files with what the subscriptions got."""
+"""The suffix of the files that log what the subscriptions received."""
 TOLD = "told"
-"""The file with the losses that they were told of."""
+"""The file that logs their ``on_loss`` calls."""
 RECEIVED = "received"
-"""The file with what the WebSocket clients got."""
+"""The file with what the WebSocket clients received."""
 TAPPED = "tapped"
-"""The file with what the players sent, and what they were answered."""
+"""The file that logs the players' taps and the replies."""
 CALM = "calm"
 """This file exists when the faults are over."""
 GENTLE = "gentle"
 """While this file exists, the producers send so little that the consumer keeps up."""
 TOKENS = Tokens({"chaos": "the key of the tokens of a chaos run"}, subscriptions=True)
 LEAST_UNDONE = 5
-"""The first setback undoes at least so many events that were sent."""
+"""The first setback undoes at least this many events that were sent."""
 ACCOUNTS = 4
 BUSY_ROOMS = 4
 LIMITS = {"connect_timeout": 5, "read_timeout": 5, "write_timeout": 5, "init_command": "SET innodb_lock_wait_timeout=3"}
@@ -91,7 +91,9 @@ TABLES = (
 
 
 def streams(activities: Collection[str]) -> tuple[Stream, Stream]:
-    """Producers write to both. A consumer reads the first, and answers some of its events in the second.
+    """The two streams.
+
+    Producers write to both. A consumer reads the first, and answers some of its events in the second.
 
     An undone event can be listed only while Redis has it. So with setbacks, the second always keeps its entries.
     """
@@ -104,7 +106,7 @@ def streams(activities: Collection[str]) -> tuple[Stream, Stream]:
 
 
 def application_engine() -> Engine:
-    """An engine with the limits that every application should have, in case the database does not answer."""
+    """An engine with the limits that every application should have, in case the database does not respond."""
     return create_engine(Settings.load().database_url, connect_args=LIMITS, pool_pre_ping=True)
 
 
@@ -122,7 +124,7 @@ class ActionLog:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def write(self, line: str) -> None:
-        """Any thread may call this."""
+        """Append a line. Thread-safe."""
         os.write(self._file, f"{time.time():.3f} {line}\n".encode())
 
 

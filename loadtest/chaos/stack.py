@@ -51,7 +51,7 @@ _STRAY = 98
 
 
 class Stack:
-    """Started when it is made, and removed at the end of the ``with`` block.
+    """The servers and processes of a run. Started on construction, and removed at the end of the ``with`` block.
 
     ``servers`` are killed one at a time, and the ``workers`` among them also together. ``engine`` reaches the database
     without the ``proxy``, so it works during the faults. ``faults`` has those that ``loadtest run`` lacks; each
@@ -108,7 +108,7 @@ class Stack:
         return create_engine(url, poolclass=NullPool)
 
     def must_wait(self, fault: str) -> bool:
-        """Redis loses nothing until the relay has judged a setback. So that one's undone events have to be listed."""
+        """Delay data loss in Redis until the relay has reconciled a setback, so its undone events must be listed."""
         if self.setbacks is None or not self._plan.undoes_events:
             return False
         return self._plan.loses_entries(fault) and not self.setbacks.has_judged_the_first
@@ -220,7 +220,7 @@ class Stack:
         return codes
 
     def _current_redis(self) -> str:
-        """The id of the Redis that the database names. Waits while the database is away."""
+        """The id of the Redis that the database names. Waits while the database is unavailable."""
         deadline = time.monotonic() + 60
         while True:
             time.sleep(0.2)

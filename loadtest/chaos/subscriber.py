@@ -1,4 +1,4 @@
-"""A process of a chaos run: subscriptions that write down each entry they get, the projection, and the backend.
+"""A process of a chaos run: subscriptions that log each entry they get, the projection, and the backend.
 
 ``python -m loadtest.chaos.subscriber DIRECTORY NAME SEED [ACTIVITY ...]``
 

@@ -1,7 +1,8 @@
-"""What the verdict does when the database has gone back.
+"""Verification after a setback: a failover or restore in which the database has lost commits.
 
 ``judge_undone`` compares the relay's list of undone events with the commits that the database has lost. The other
-functions take single events out of what a reader got, each with its excuse. The usual rules judge the rest.
+functions take single events out of what a reader received, each with its allowed anomaly. The usual rules verify the
+rest.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from loadtest.chaos.on_loss import OnLoss
 __all__ = ["judge_undone", "surviving_hearings", "surviving_posts", "surviving_state", "void_entries"]
 
 _SLOWEST_REQUEST = 10.0
-"""A webhook's request that began before the setback may arrive so many seconds later."""
+"""A webhook's request that began before the setback may arrive this many seconds later."""
 
 _Item = TypeVar("_Item")
 
@@ -30,7 +31,7 @@ class _Surviving(NamedTuple, Generic[_Item]):
 
 
 def judge_undone(history: History) -> Iterator[Remark]:
-    """The list has every undone event that was sent and no other, and those who got one were told."""
+    """Check that the list has exactly the undone events that were sent, and that their recipients were notified."""
     evidence = history.evidence
     yield from _wrongly_listed(history)
     yield from _not_listed(history)
@@ -128,7 +129,7 @@ def void_entries(history: History) -> dict[tuple[str, str], Excuse]:
 
 
 def surviving_hearings(history: History, heard: Sequence[tuple[str, str]]) -> _Surviving[tuple[str, str]]:
-    """A listener that has got a replaced entry need not get its replacement. No entry is excused twice.
+    """A listener that has received a replaced entry need not get its replacement. No entry is excused twice.
 
     It may get an event once more each time that it was lost and then recorded again, even with the same sequence.
     """

@@ -1,7 +1,7 @@
 """Finds every event that was lost, invented, duplicated, out of order, dead, or stuck.
 
-It compares what was committed and sent with what the streams had, and with what each reader got. Nothing that happens
-to Redis excuses a fault of a recorded event.
+It compares what was committed and sent with what the streams had, and with what each reader received. Nothing that
+happens to Redis justifies a violation for a recorded event.
 """
 
 from __future__ import annotations
@@ -31,8 +31,11 @@ _UNFINISHED = ("PENDING", "IN_PROGRESS")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Verdict:
-    """``findings`` is empty if every promise was kept. ``gone`` are the direct events that a reader lacks, with the
-    excuse that Redis has lost them."""
+    """The result of verification.
+
+    ``findings`` is empty if every guarantee held. ``gone`` are the direct events that a reader is allowed to lack
+    because Redis lost them.
+    """
 
     findings: Sequence[Finding]
     accounts: Mapping[Topic, Account]
@@ -40,12 +43,12 @@ class Verdict:
 
 
 def judge(evidence: Evidence) -> list[Finding]:
-    """All faults. The list is empty if every promise was kept."""
+    """Return all violations. The list is empty if every guarantee held."""
     return [remark for remark in _remarks(History(evidence)) if isinstance(remark, Finding)]
 
 
 def examine(evidence: Evidence) -> Verdict:
-    """All faults, and how much was judged and excused."""
+    """Return all violations, with the counts of verified events and allowed anomalies."""
     remarks = list(_remarks(History(evidence)))
     cases = [remark for remark in remarks if isinstance(remark, Case)]
     lacking = [one for one in cases if one.excuse in _GONE]
@@ -89,7 +92,7 @@ def _judge_streams(history: History) -> Iterator[Remark]:
 
 
 def _judge_entries(history: History, entries: Sequence[Entry], senders: Mapping[str, int]) -> Iterator[Remark]:
-    """What the streams had at one moment."""
+    """Verify one snapshot of the streams."""
     evidence = history.evidence
     seen: set[str] = set()
     order = Order(history, "outbox")

@@ -1,4 +1,4 @@
-"""Reads the streams again and again while the chaos lasts, because losses and the retention destroy the evidence."""
+"""Reads the streams repeatedly while the chaos lasts, because losses and the retention destroy the evidence."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ for _, fields in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
 end
 return groups
 """
-"""A script, so that no loss fits between the two questions about a group."""
+"""A script, so that no loss can happen between the two queries about a group."""
 _NEWEST = """
 local lines = {}
 for _, entry in ipairs(redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 2000)) do
@@ -47,7 +47,7 @@ for _, entry in ipairs(redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 2000)
 end
 return table.concat(lines, '\\n')
 """
-"""One text with a line for each entry. Most of the time of a look goes into parsing the many parts of its replies."""
+"""Returns one string with a line per entry, because parsing nested replies takes most of a scan's time."""
 
 
 class _Group(NamedTuple):
@@ -59,7 +59,9 @@ class _Group(NamedTuple):
 
 
 class Views:
-    """What Redis had during the run. ``redis_url`` says where it is now, and ``all_urls`` where processes may write.
+    """Snapshots of Redis during the run.
+
+    ``redis_url`` says where it is now, and ``all_urls`` where processes may write.
 
     - ``shards``: each item is what one shard had at one moment.
     - ``sightings``: when each entry was there, by (entry id, event id).
@@ -81,7 +83,7 @@ class Views:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """While the block runs, look again and again."""
+        """Scan periodically while the block runs."""
         stop = threading.Event()
 
         def watch() -> None:
@@ -97,7 +99,7 @@ class Views:
             thread.join()
 
     def look(self) -> None:
-        """Read all shards once. Gives up on a Redis that does not answer. Any thread may call this."""
+        """Read all shards once. Gives up on a Redis that does not respond. Thread-safe."""
         with self._lock:
             current = self._redis_url()
             for url in self._all_urls():
@@ -109,9 +111,9 @@ class Views:
                         self._look_at(servers.of(key), key, url, is_current=url == current)
 
     def glance(self) -> None:
-        """Note the newest entries of the current Redis, in one exchange. Call it right before a loss.
+        """Record the newest entries of the current Redis, in one round trip. Call it right before a loss.
 
-        A look takes seconds on a busy machine, and the loss would excuse every event of that time.
+        A full scan takes seconds on a busy machine, and the loss would excuse every event of that time.
         """
         url = self._redis_url()
         # The verdict tells the shards apart by their times.
@@ -138,7 +140,7 @@ class Views:
 
     def _look_at(self, client: redis.Redis, key: str, url: str, *, is_current: bool) -> None:
         now = time.time()
-        # If Redis loses data meanwhile, only one of the two answers about the groups is about these entries.
+        # If Redis loses data meanwhile, only one of the two replies about the groups is about these entries.
         before = _groups(client.eval(_GROUPS, 1, key))
         entries = list(entries_in(client, key))
         after = _groups(client.eval(_GROUPS, 1, key))
@@ -153,7 +155,7 @@ class Views:
         self._note_acknowledged(direct, before, after)
 
     def _note_sighting(self, entry_id: str, event_id: str, at: float) -> None:
-        # A glance can overtake a look.
+        # A scan of the newest entries can overtake a full scan.
         bisect.insort(self.sightings.setdefault((entry_id, event_id), []), at)
 
     def _note_acknowledged(

@@ -13,7 +13,10 @@ _OUTAGE = timedelta(seconds=2)
 
 
 def wait_for_some(event: InboundEvent) -> None:
-    """The event decides, so that every worker waits for the same ones. A wait that cost attempts would use up all."""
+    """Defer some events, chosen by the event so that all workers agree.
+
+    If waits counted as attempts, these would exhaust them.
+    """
     assert event.event_id is not None
     assert event.occurred_at is not None
     if event.event_id.int % _ONE_IN == 0 and datetime.now(UTC) < event.occurred_at + _OUTAGE:

@@ -1,6 +1,6 @@
-"""The backend of a chaos run's webhook. It writes down each event that it gets, and fails now and then.
+"""The backend of a chaos run's webhook. It logs each event that it gets, and fails now and then.
 
-It acts as two replicas behind a load balancer that takes turns. One of them is often sick, and answers all with 500.
+It acts as two replicas behind a round-robin load balancer. One of them is often unhealthy, and always returns 500.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from zzol_relay.embedded.process import HOST
 __all__ = ["POSTED", "backend", "declare_webhook"]
 
 POSTED = "posted"
-"""The file with what the backend got."""
+"""The file with what the backend received."""
 _PHASE = 5.0
-"""The second replica is sick for so many seconds, and then well for as long."""
+"""The second replica is unhealthy for this many seconds, and then healthy for as long."""
 
 
 def declare_webhook(relay: Relay) -> None:

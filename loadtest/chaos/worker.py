@@ -27,7 +27,7 @@ __all__: list[str] = []
 
 
 def _is_time_for_full_pages() -> bool:
-    """A handler that records ends its page. So none does in every other ten seconds."""
+    """A handler that records an event ends its batch. So handlers record nothing in alternate ten-second periods."""
     return time.monotonic() % 20 < 10
 
 

@@ -1,4 +1,4 @@
-"""One client of the official Python SDK for each room. They write down when they got which event."""
+"""One client of the official Python SDK for each room. They log when they got which event."""
 
 from __future__ import annotations
 

@@ -20,14 +20,18 @@ __all__ = ["compare"]
 
 
 def compare(
-    seconds: Annotated[float, typer.Option(min=6, help="For each way. Redis is away for a quarter of it.")] = 30.0,
-    rate: Annotated[float, typer.Option(min=1, max=500, help="Rooms created a second.")] = 50.0,
+    seconds: Annotated[
+        float, typer.Option(min=6, help="Duration per variant. Redis is unavailable for a quarter of it.")
+    ] = 30.0,
+    rate: Annotated[float, typer.Option(min=1, max=500, help="Rooms created per second.")] = 50.0,
     db: Annotated[Database, typer.Option(help="The database server to start.")] = Database.MARIADB,
     seed: Annotated[int, typer.Option(help="The seed that chooses which transactions are rolled back.")] = 1,
     json: Annotated[Path | None, typer.Option(help="Write the figures to this file; - for standard output.")] = None,
     svg: Annotated[Path | None, typer.Option(help="Write a plot to this file.")] = None,
 ) -> None:
-    """Compare hybrid, polling only, and two dual writes, under the same load and the same outage of Redis.
+    """Compare the relay with dual writes in a Redis outage.
+
+    It runs hybrid, polling only, and two dual writes, under the same load and the same outage of Redis.
 
     Redis first hangs, then it is gone. The exit code is 1 if hybrid or polling lost, duplicated or invented an event,
     and 2 if a server cannot be started.

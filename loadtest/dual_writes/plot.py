@@ -1,4 +1,4 @@
-"""Draws how many committed events their clients had not got, second by second."""
+"""Draws how many committed events their clients had not received, second by second."""
 
 from __future__ import annotations
 

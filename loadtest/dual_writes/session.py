@@ -29,7 +29,7 @@ _SETTLE_TIMEOUT = 30.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Schedule:
-    """In seconds. At ``outage`` Redis hangs for ``stalled``, and is then gone for ``down``."""
+    """The timing of a run, in seconds. At ``outage`` Redis hangs for ``stalled``, and is then down for ``down``."""
 
     seconds: float = 30.0
     per_second: float = 50.0
@@ -118,7 +118,7 @@ def outcome_of(
 ) -> Outcome:
     """Count what happened. ``rows`` are the ids of the committed events, ``entries`` those in the stream, in order.
 
-    ``received`` are (event id, Unix seconds), as the clients got them.
+    ``received`` are (event id, Unix seconds), as the clients received them.
     """
     arrived: dict[str, float] = {}
     for event_id, at in received:
@@ -169,7 +169,7 @@ def _until(moment: float) -> None:
 
 
 def _settle(clients: Processes, wanted: int) -> None:
-    """Wait until the clients have got ``wanted`` events, or nothing more for three seconds."""
+    """Wait until the clients have received ``wanted`` events, or nothing more for three seconds."""
     seen, since = -1, time.monotonic()
     deadline = time.monotonic() + _SETTLE_TIMEOUT
     while time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""Finds out how many players the servers can take: raises the load until a threshold breaks, and says what was full."""
+"""Finds the servers' capacity in players: raises the load until a threshold is exceeded, and names the bottleneck."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from loadtest.game.samples import INPUT
 __all__ = ["Step", "find_capacity", "limit_of"]
 
 _FULL = 0.85
-"""A part is full if it uses this share of its CPUs."""
+"""A component is saturated if it uses this share of its CPUs."""
 _GROWTH = 1.5
 _REFINEMENTS = 2
 
@@ -54,7 +54,7 @@ def find_capacity(plan: Plan, play: Callable[[Plan], Result], *, most: int = 409
 
 
 def limit_of(cpu: dict[str, float], cpus: int, instances: int, processes: int) -> str:
-    """What was full, judging by the CPUs that each part used on average."""
+    """Name the bottleneck, based on each component's mean CPU usage."""
     total = sum(cpu.values())
     if cpu.get("clients", 0.0) >= _FULL * processes:
         return f"the load generator: its {processes} process(es) are full; use more, or another machine"

@@ -45,7 +45,7 @@ class Mode(StrEnum):
 
 
 def run(
-    rooms: Annotated[int, typer.Option(min=1, help="The number of rooms that are played in at a time.")] = 20,
+    rooms: Annotated[int, typer.Option(min=1, help="The number of concurrent rooms.")] = 20,
     players: Annotated[int, typer.Option(min=2, max=9, help="Players in each room.")] = 5,
     seconds: Annotated[float, typer.Option(min=1, help="How long to play, after the ramp.")] = 30.0,
     ramp: Annotated[float, typer.Option(min=0, help="Seconds in which the first rooms open.")] = 5.0,
@@ -61,26 +61,28 @@ def run(
     own_cores: Annotated[bool, typer.Option(help="Give each game server a core to itself. Needs Linux.")] = False,
     count_work: Annotated[bool, typer.Option(help="Count what each game server reads and delivers.")] = False,
     mode: Annotated[Mode, typer.Option(help="The relay's mode.")] = Mode.HYBRID,
-    creations: Annotated[float, typer.Option(min=0, help="Further rooms that are created a second.")] = 0.0,
+    creations: Annotated[float, typer.Option(min=0, help="Extra rooms to create per second.")] = 0.0,
     fault: Annotated[list[str] | None, typer.Option(help=_FAULT_HELP)] = None,
     processes: Annotated[int, typer.Option(min=0, help="Processes with players. 0: one less than CPUs.")] = 0,
-    think: Annotated[tuple[float, float], typer.Option(help="Seconds until a player reacts, from and to.")] = (
+    think: Annotated[tuple[float, float], typer.Option(help="Minimum and maximum think time, in seconds.")] = (
         0.4,
         2.5,
     ),
-    taps: Annotated[float, typer.Option(min=0.1, max=5, help="Tap messages a second in a race.")] = 4.0,
+    taps: Annotated[float, typer.Option(min=0.1, max=5, help="Tap messages per second in a race.")] = 4.0,
     drops: Annotated[float, typer.Option(min=0, max=1, help="Share of players who lose their connection.")] = 0.05,
     slow: Annotated[float, typer.Option(min=0, max=1, help="Share of players who stop reading at times.")] = 0.02,
     drain: Annotated[float, typer.Option(min=0, help="Seconds that rooms have to end when the time is over.")] = 45.0,
     rules: Annotated[str, typer.Option(help="Durations of the rooms as JSON.", show_default=False)] = RULES,
-    seed: Annotated[int, typer.Option(help="The seed of everything random.")] = 1,
-    max_input_p99: Annotated[float | None, typer.Option(help="Threshold in ms.")] = None,
-    max_commit_p99: Annotated[float | None, typer.Option(help="Threshold in ms.")] = None,
-    max_errors: Annotated[int | None, typer.Option(help="Threshold.")] = None,
+    seed: Annotated[int, typer.Option(help="The random seed.")] = 1,
+    max_input_p99: Annotated[float | None, typer.Option(help="Maximum p99 latency in ms.")] = None,
+    max_commit_p99: Annotated[float | None, typer.Option(help="Maximum p99 latency in ms.")] = None,
+    max_errors: Annotated[int | None, typer.Option(help="Maximum number of errors.")] = None,
     json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
     html: Annotated[Path | None, typer.Option(help="Write a report to this file.")] = None,
 ) -> None:
-    """Let simulated players play, break things, and check that nothing was lost.
+    """Load-test the example game, with optional faults.
+
+    Simulated players play, and the run checks that nothing was lost.
 
     The exit code is 0 if every promise and threshold was kept, 1 if not, and 2 if the options are wrong or a server
     cannot be started.
@@ -126,13 +128,15 @@ def capacity(
     instances: Annotated[int, typer.Option(min=1, max=8, help="The number of game servers to start.")] = 1,
     target: Annotated[list[str] | None, typer.Option(help="ws://… of your own deployment; repeatable.")] = None,
     db: Annotated[GameDatabase, typer.Option(help="The database to start.")] = GameDatabase.MARIADB,
-    creations: Annotated[float, typer.Option(min=0, help="Further rooms that are created a second.")] = 0.0,
-    max_input_p99: Annotated[float, typer.Option(help="Threshold in ms.")] = 25.0,
-    max_errors: Annotated[int, typer.Option(help="Threshold.")] = 0,
-    seed: Annotated[int, typer.Option(help="The seed of everything random.")] = 1,
+    creations: Annotated[float, typer.Option(min=0, help="Extra rooms to create per second.")] = 0.0,
+    max_input_p99: Annotated[float, typer.Option(help="Maximum p99 latency in ms.")] = 25.0,
+    max_errors: Annotated[int, typer.Option(help="Maximum number of errors.")] = 0,
+    seed: Annotated[int, typer.Option(help="The random seed.")] = 1,
     json: Annotated[Path | None, typer.Option(help="Write the steps to this file; - for standard output.")] = None,
 ) -> None:
-    """Raise the number of rooms until a threshold breaks, and say what was the limit.
+    """Find how many players the example game can serve.
+
+    It raises the number of rooms until a threshold is exceeded, and reports the bottleneck.
 
     The exit code is 1 if not even the first step kept the thresholds.
     """

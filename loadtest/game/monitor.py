@@ -26,7 +26,7 @@ class Reading:
     """One second. ``cpu`` are the CPUs that each part uses, and ``rss_mib`` its memory.
 
     ``waiting`` are unpublished outbox rows. ``redis_per_s`` and ``sql_per_s`` count commands and statements. None means
-    that the server did not answer.
+    that the server did not respond.
     """
 
     at: float

@@ -33,8 +33,8 @@ class Pace:
     """How people play.
 
     - ``think``: how many seconds they take to react, from and to.
-    - ``taps``: tap messages a second in a race, at most five, with three to eight taps each.
-    - ``emotes``: emotes a second.
+    - ``taps``: tap messages per second in a race, at most five, with three to eight taps each.
+    - ``emotes``: emotes per second.
     - ``drops``: the share of players who lose their connection about every ten seconds.
     - ``slow``: the share of players who stop reading for one to two seconds, about every five seconds.
     """
@@ -63,7 +63,7 @@ class Plan:
     - ``routed``: the players of a room meet at the server of its shard. Otherwise they are spread over all servers.
     - ``own_cores``: each game server has a core to itself. Everything else shares the other cores.
     - ``count_work``: the game servers keep metrics, and the result says how much each did.
-    - ``creations``: how many further rooms are created a second, without being played in.
+    - ``creations``: how many further rooms are created per second, without being played in.
     - ``drain``: how many seconds the rooms have to come to their end when the time is over.
     - ``rules``: JSON for ``python -m game_server --rules``.
     - ``checkout``: the directory with the code of the game servers and the workers, if it is not this checkout.
@@ -100,7 +100,7 @@ class Plan:
 
     @property
     def shards(self) -> int:
-        """Of the stream of rooms. Each one makes a read a little dearer, so there are no more than routing needs."""
+        """The shard count of the room stream. Each shard adds read cost, so there are no more than routing needs."""
         return self.instances if self.routed else 1
 
     @property

@@ -23,7 +23,7 @@ _NO_ERRORS = frozenset(
     ("too_late", "too_early", "card_taken", "already_picked", "wrong_state", "not_ready", "room_over")
 )
 _ACKNOWLEDGED_TAPS = 4
-"""The page sends taps without asking for an answer. Here every fourth one asks, so that it can be measured."""
+"""The web page sends taps unacknowledged. Here every fourth requests a reply, so that it can be measured."""
 _SLOW_EVERY = 5.0
 _SLOW_FOR = (1.0, 2.0)
 _DROP_EVERY = 10.0
@@ -85,7 +85,7 @@ class Player(Bot):
         self._taps = self.random.randrange(_ACKNOWLEDGED_TAPS)
         self._habits: list[asyncio.Task[None]] = []
 
-    # Coming and going
+    # Joining and leaving
 
     async def enter(self, code: str | None, stop: asyncio.Event) -> bool:
         """Join a room, or create one without a ``code``. Tries again until ``stop``. Returns whether it worked."""
@@ -272,7 +272,7 @@ class Player(Bot):
                 try:
                     await asyncio.sleep(self.random.uniform(*_SLOW_FOR))
                 finally:
-                    # Even if this task is cancelled: the answers to the last messages must be read.
+                    # Even if this task is cancelled: the replies to the last messages must be read.
                     if not socket.transport.is_closing():
                         socket.transport.resume_reading()
 

@@ -31,14 +31,14 @@ __all__ = [
 _SETTLING = 1.0
 """Seconds after a fault that still belong to it."""
 _DISTURBING = 0.02
-"""Stolen CPUs that are enough to show in a p99."""
+"""CPU steal, in cores, that is enough to affect a p99."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Judgement:
-    """What the evidence says. The first five counts must be 0.
+    """The verdict's counts. The first five counts must be 0.
 
-    - ``stuck``: rooms that did not end, and players who came back and were not let in.
+    - ``stuck``: rooms that did not end, and players who could not rejoin.
     - ``acknowledged_and_lost``: direct inputs that Redis had acknowledged and lost with its memory. They are no fault
       of the relay.
     - ``clients_only``: only the clients' logs were compared, because the database and the stream are not ours to read.
@@ -62,8 +62,11 @@ class Judgement:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Recovery:
-    """How a fault went. ``inputs`` and ``outbox`` are the seconds from its end until inputs worked again, and until the
-    outbox was empty. None means not within 30 s. ``refused`` counts the inputs that failed."""
+    """The recovery from a fault.
+
+    ``inputs`` and ``outbox`` are the seconds from its end until inputs worked again, and until the outbox was empty.
+    None means not within 30 s. ``refused`` counts the inputs that failed.
+    """
 
     fault: str
     at: float
@@ -76,7 +79,10 @@ class Recovery:
 
 @dataclasses.dataclass(slots=True)
 class Result:
-    """``began`` is in Unix seconds. ``ways`` leaves out the time of faults; ``everything`` includes it.
+    """The result of a run.
+
+    ``began`` is in Unix seconds. ``ways`` has the latencies by path, without the time of faults; ``everything``
+    includes it.
 
     ``stage`` describes versions and machine, ``broken`` the thresholds that were not kept. ``work`` is by server.
     ``stolen_cpus`` is how many CPUs of this virtual machine waited for their host, on average.
@@ -117,7 +123,7 @@ class Result:
         )
 
     def as_json(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """The output of ``--json``."""
         return {
             "ok": self.ok,
             "verdict": dataclasses.asdict(self.judgement) | {"ok": self.judgement.ok},
@@ -170,8 +176,8 @@ def add_commit_samples(
     """Add the latency from commit to client, for each outbox event and each client that got it.
 
     ``event_ids`` are by entry id. The latency begins with the row's ``created_at``, a little before the commit, and
-    ends by the client's clock, which is the same machine's. Clients that read slowly on purpose, or were away, do not
-    count.
+    ends by the client's clock, which is the same machine's. Clients that read slowly on purpose, or were disconnected,
+    do not count.
     """
     created = {row.event_id: row.created for row in rows.outbox}
     room_created = {row.room: row.created for row in rows.outbox if row.sequence == 1}
@@ -193,7 +199,7 @@ def add_commit_samples(
 def recoveries(
     occurrences: Sequence[Occurrence], samples: Samples, began: float
 ) -> tuple[list[Recovery], list[tuple[float, float]]]:
-    """How each fault went, and the times (Unix seconds) that it disturbed."""
+    """The recovery from each fault, and the periods (Unix seconds) that it affected."""
     done = sorted([*samples.at.get(MOVE, ()), *samples.at.get(INPUT, ())])
     failed = sorted(samples.error_times)
     found, spans = [], []

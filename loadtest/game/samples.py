@@ -25,7 +25,7 @@ WAYS = {
     MOVE: "tap → done: round trip, acknowledged by Redis",
     VIEW: "racing positions, 10 a second: their age when they arrive",
 }
-"""The ways that are measured."""
+"""The paths whose latency is measured."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Summary:
 
 @dataclasses.dataclass(slots=True)
 class Samples:
-    """For each way, ``at`` has the times of sending (Unix seconds) and ``took`` the milliseconds, in the same order."""
+    """Latency samples by path. ``at`` has the send times (Unix seconds) and ``took`` the matching milliseconds."""
 
     at: dict[str, array[float]] = dataclasses.field(default_factory=dict)
     took: dict[str, array[float]] = dataclasses.field(default_factory=dict)
@@ -63,7 +63,7 @@ class Samples:
         self.error_times.append(at)
 
     def remove(self, way: str) -> None:
-        """Forget the latencies of this way."""
+        """Forget the latencies of this path."""
         self.at.pop(way, None)
         self.took.pop(way, None)
 
@@ -90,7 +90,7 @@ class Samples:
         return [counts[second] for second in range(seconds)]
 
     def summarize(self, seconds: float, without: Collection[tuple[float, float]] = ()) -> Mapping[str, Summary]:
-        """A summary of each way that has samples. Samples between two times in ``without`` do not count."""
+        """A summary of each path that has samples. Samples between two times in ``without`` do not count."""
         found = {}
         for way in WAYS:
             pairs = zip(self.at.get(way, ()), self.took.get(way, ()), strict=True)

@@ -1,4 +1,4 @@
-"""Runs a load test: starts the servers and the players, breaks things, and judges what happened."""
+"""Runs a load test: starts the servers and the players, breaks things, and verifies what happened."""
 
 from __future__ import annotations
 

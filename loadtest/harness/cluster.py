@@ -20,7 +20,7 @@ _CUT_OFF_HOST = "127.0.0.2"
 
 
 class Cluster:
-    """``nodes`` has the three primaries, then their replicas in the same order."""
+    """A Redis Cluster. ``nodes`` has the three primaries, then their replicas in the same order."""
 
     def __init__(self, nodes: list[RedisServer], buses: list[int], proxies: dict[RedisServer, TcpProxy]) -> None:
         self.nodes = nodes
@@ -76,7 +76,7 @@ class Cluster:
         self.nodes[places[0]], self.nodes[places[1]] = replica, node
 
     def cut_off(self, node: RedisServer) -> None:
-        """Part this primary from the other nodes for good, and wait until its replica has taken over.
+        """Partition this primary from the other nodes permanently, and wait until its replica has taken over.
 
         Clients still reach it. The cluster must be ``divisible``. Afterwards the others do not fail over any more.
         """
@@ -149,7 +149,7 @@ class Cluster:
 def start_cluster(*, replicas: bool = False, down_after_ms: int = 1000, divisible: bool = False) -> Iterator[Cluster]:
     """A running cluster. If a primary dies, its replica takes over within about two seconds.
 
-    The nodes of a ``divisible`` one talk to each other through proxies, so that ``cut_off`` can part them.
+    The nodes of a ``divisible`` one talk to each other through proxies, so that ``cut_off`` can partition them.
     """
     with contextlib.ExitStack() as stack:
         nodes, buses, proxies = [], [], []

@@ -26,7 +26,7 @@ class Database(StrEnum):
 
 
 def console_for(json: Path | None) -> Console:
-    """Where to print for people. If the JSON goes to standard output, this is standard error."""
+    """The console for human-readable output: standard error if the JSON goes to standard output."""
     return Console(stderr=str(json) == "-", highlight=False)
 
 

@@ -27,7 +27,10 @@ def parse_fault(text: str) -> Fault:
 
 
 class FaultRunner(faults.FaultRunner):
-    """``proxy`` leads to the database. With an ``engine``, it measures how soon the outbox is empty again."""
+    """Injects faults.
+
+    ``proxy`` leads to the database. With an ``engine``, it measures how soon the outbox is empty again.
+    """
 
     def __init__(
         self,

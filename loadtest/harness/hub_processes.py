@@ -77,7 +77,7 @@ class Received:
     finished: float = 0.0
 
     def percentile(self, share: float) -> float:
-        """0 if nothing was received."""
+        """A latency percentile, or 0 if nothing was received."""
         return percentile(self.latencies, share) if self.latencies else 0.0
 
 
@@ -271,7 +271,7 @@ class Dialect(NamedTuple):
     ping: bytes | None = None
     pong: bytes = b""
     subprotocol: str = ""
-    """With one, messages are binary."""
+    """If set, messages are binary."""
     path: str = "/?room="
     entry: Callable[[str, int, bytes], dict[Any, Any]] = _entry
     request: Callable[[bytes], bytes] | None = None
@@ -389,7 +389,7 @@ class _Client(asyncio.Protocol):
 
 
 class _HttpClient(_Client):
-    """Looks for the times in whole lines. A chunk of the response never ends within a line."""
+    """An HTTP client that scans whole lines for timestamps. A response chunk never ends within a line."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)

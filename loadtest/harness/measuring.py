@@ -1,7 +1,7 @@
 """How to compare variants fairly, and the statistics that all measurements use.
 
-A machine drifts: its disk, its neighbours, its clock rate. So the variants take turns. Within a round all of them meet
-about the same machine, and the ratio of two variants is steady even if their absolute figures are not.
+A machine drifts: its disk, its neighbours, its clock rate. So the variants are interleaved. Within a round all of them
+meet about the same machine, and the ratio of two variants is steady even if their absolute figures are not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Puts a delay between the servers and all who use them, as a network does."""
+"""Simulates network latency between the servers and their clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Looks at the outbox from outside: how many rows wait, and when none does."""
+"""Queries the outbox from outside: counts unpublished rows, and waits until there are none."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _COUNT = text(
 
 
 def count_unpublished(engine: Engine, most: int = 10_000) -> int | None:
-    """How many outbox rows are not published, up to ``most``. None if the database does not answer."""
+    """How many outbox rows are not published, up to ``most``. None if the database does not respond."""
     try:
         with engine.connect() as connection:
             return int(connection.execute(_COUNT, {"most": most}).scalar_one())

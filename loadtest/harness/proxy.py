@@ -36,7 +36,7 @@ class _Flow:
         self.ended = False
         """The source has closed its side."""
         self.shut = False
-        """The sink has been told that."""
+        """The close has been forwarded to the sink."""
         self.discarding = False
         """Bytes from the source are thrown away."""
 
@@ -84,7 +84,7 @@ class TcpProxy:
         self._thread = threading.Thread(target=self._run, name=f"proxy-{self.port}", daemon=True)
         self._thread.start()
 
-    # What has happened
+    # Counters
 
     @property
     def connections(self) -> int:
@@ -93,7 +93,7 @@ class TcpProxy:
 
     @property
     def refused(self) -> int:
-        """How many connections were closed at once, by ``refuse()`` or because the target did not answer."""
+        """How many connections were closed at once, by ``refuse()`` or because the target did not respond."""
         return self._counts["refused"]
 
     @property
@@ -127,7 +127,7 @@ class TcpProxy:
             if not self._news.wait_for(lambda: condition(self), timeout):
                 raise AssertionError(f"not within {timeout:g} s; {self.open} open, counts {self._counts}")
 
-    # What you can do
+    # Fault injection
 
     def cut(self, *, reset: bool = False) -> None:
         """Close all connections on both sides. New ones work. With ``reset``, they end with RST instead of FIN."""
@@ -154,9 +154,11 @@ class TcpProxy:
         self._do(self._stalled.clear)
 
     def forget_connections(self) -> None:
-        """Let the connections that exist now go silent for good, as a NAT does that has lost its table. New ones work.
+        """Let the connections that exist now go silent permanently, as a NAT does that has lost its table.
 
-        Neither side hears when the other closes. Unlike a NAT, the proxy still answers TCP's probes.
+        New ones work.
+
+        Neither side notices when the other closes. Unlike a NAT, the proxy still answers TCP's probes.
         """
 
         def forget() -> None:
@@ -183,7 +185,7 @@ class TcpProxy:
         self._do(lambda: self._refused_hosts.add(host))
 
     def cut_after(self, *, client_bytes: int | None = None, server_bytes: int | None = None) -> None:
-        """Forward exactly so many more bytes of a side, and then cut the connection that sent the last of them.
+        """Forward exactly this many more bytes of a side, and then cut the connection that sent the last of them.
 
         With 0, the next connection that sends a byte is cut. It happens once. If you give both sides, the first one
         counts.
@@ -196,7 +198,7 @@ class TcpProxy:
         self._do(arm)
 
     def drop_replies(self, after_bytes: int = 0, *, close: bool = True) -> None:
-        """Forward so many more bytes of replies, and throw away the others. Requests still reach the server.
+        """Forward this many more bytes of replies, and throw away the others. Requests still reach the server.
 
         With ``close``, the client's connection is closed when this happens, and the server still handles all requests
         that it got. This happens to one connection only. Without ``close``, all connections stay open and silent until
@@ -242,7 +244,7 @@ class TcpProxy:
         self._orders.put((order, done))
         with contextlib.suppress(OSError):
             self._bell.send(b"!")
-        # The thread may end between two looks.
+        # The thread may end between two checks.
         while not done.wait(0.5 if self._thread.is_alive() else 0):
             if not self._thread.is_alive():
                 raise AssertionError("the proxy is closed") from self._failure
@@ -271,7 +273,7 @@ class TcpProxy:
                 selector.register(waiting, selectors.EVENT_READ)
             ready = self._interests(selector)
             events = {key.fd: mask for key, mask in selector.select(ready)}
-        # What arrived together with an order must not overtake it.
+        # Bytes that arrived together with a control command must not overtake it.
         self._carry_out()
         if self._closed:
             return

@@ -11,7 +11,7 @@ _LINE_END = re.compile(rb"\r\n|\r|\n")
 
 
 class ServerSentEvent(NamedTuple):
-    """``id`` is what a page finds in ``lastEventId``."""
+    """One event. ``id`` is what a page finds in ``lastEventId``."""
 
     name: str
     data: str
@@ -19,7 +19,7 @@ class ServerSentEvent(NamedTuple):
 
 
 class EventParser:
-    """For one response. ``last_event_id`` and ``retry`` (milliseconds) say how to come back after it."""
+    """Parses one response. ``last_event_id`` and ``retry`` (milliseconds) determine how to reconnect afterwards."""
 
     def __init__(self, last_event_id: str = "") -> None:
         self.last_event_id = last_event_id

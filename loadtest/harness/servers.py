@@ -36,7 +36,7 @@ class Services:
 
     ``kind`` is mariadb, mysql or sqlite; with SQLite, ``database`` is None. ``options`` go to the database server.
     A ``durable`` Redis still has its data after it was killed. With a ``delay``, all bytes to and from
-    ``database_url``, ``redis_url`` and ``engine`` take so many seconds longer, each way.
+    ``database_url``, ``redis_url`` and ``engine`` take this many seconds longer, each way.
     """
 
     def __init__(self, kind: str, *options: str, durable: bool = False, delay: float = 0.0) -> None:
@@ -88,7 +88,7 @@ class Services:
         return round(1000 * statistics.median(times), 2)
 
     def database_version(self) -> str:
-        """What the server says, or "SQLite"."""
+        """The version that the server reports, or "SQLite"."""
         if self.database is None:
             return "SQLite"
         with self.engine.connect() as connection:

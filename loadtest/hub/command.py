@@ -32,13 +32,13 @@ verdict     {lost:,} lost, {duplicated:,} duplicated, {inverted:,} out of order"
 def rooms(
     target: Annotated[list[str] | None, Option(help="ws://… of a server; repeat for more. Default: start one.")] = None,
     stream: Annotated[str, Option(help="The stream of the channels; Centrifugo calls it a namespace.")] = "room",
-    rooms: Annotated[int, Option(min=1, help="Channels.")] = 20,
+    rooms: Annotated[int, Option(min=1, help="The number of channels.")] = 20,
     subscribers: Annotated[int, Option(min=1, help="Clients in each room.")] = 10,
     publishers: Annotated[int, Option(min=1, help="How many of a room's clients also publish.")] = 1,
-    rate: Annotated[float, Option(min=0.01, help="Messages a second of each publisher.")] = 5.0,
+    rate: Annotated[float, Option(min=0.01, help="Messages per second per publisher.")] = 5.0,
     size: Annotated[int, Option(min=60, help="Bytes of a message, roughly.")] = 130,
     seconds: Annotated[float, Option(min=1, help="How long to publish.")] = 20.0,
-    drops: Annotated[float, Option(min=0, help="Reconnects a minute of each client that does not publish.")] = 0.0,
+    drops: Annotated[float, Option(min=0, help="Reconnects per minute of each client that does not publish.")] = 0.0,
     patience: Annotated[float, Option(min=1, help="Seconds to wait for a subscription, and at the end.")] = 10.0,
     protobuf: Annotated[bool, Option("--protobuf", help="Speak Protobuf instead of JSON.")] = False,
     processes: Annotated[int, Option(min=1, help="Processes for the clients.")] = 1,
@@ -84,7 +84,7 @@ def rooms(
 
 
 def _figures(result: Result) -> dict[str, Any]:
-    """Here every missed message is lost, and the latency includes the time for which a client was away."""
+    """The result's figures. Every missed message counts as lost, and latency includes time spent disconnected."""
     plan, counts, verdict = result.plan, result.total.counts, result.verdict
     lost = sum(verdict[name] for name in ("lost", "announced", "live_only", "unreached"))
     meter = Meter()

@@ -26,14 +26,16 @@ def rivals(
     speed: Annotated[bool, Option(help="Measure latency, throughput and cost.")] = True,
     faults: Annotated[bool, Option(help="Count what is lost, duplicated and out of order under faults.")] = True,
     taps: Annotated[
-        bool | None, Option(help="Measure players' input on each server, in five turns. Default: with --speed.")
+        bool | None, Option(help="Measure players' input on each server, in five rounds. Default: with --speed.")
     ] = None,
     poll_ms: Annotated[int, Option(min=1, help="The poll interval of pactix and Debezium.")] = 10,
-    backlog: Annotated[int, Option(min=2000, help="Events that wait when the publisher starts.")] = 20_000,
+    backlog: Annotated[int, Option(min=2000, help="Events pending when the publisher starts.")] = 20_000,
     json: Annotated[Path | None, Option(help="Write the figures to this file; - for standard output.")] = None,
     svg: Annotated[Path | None, Option(help="Plot the latency of taps against their rate, in this file.")] = None,
 ) -> None:
-    """Put the same work and the same faults on zzol_relay (embedded, worker, hub) and on its alternatives.
+    """Compare zzol_relay with its alternatives.
+
+    It puts the same work and the same faults on zzol_relay (embedded, worker, hub) and on its alternatives.
 
     If one is not installed, the exit code is 2, and the message says how to install it.
     """

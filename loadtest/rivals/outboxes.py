@@ -42,7 +42,10 @@ class Site:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outbox:
-    """``commit`` writes events in one transaction. Without a ``publisher`` command, it also publishes them."""
+    """An outbox under test.
+
+    ``commit`` writes events in one transaction. Without a ``publisher`` command, it also publishes them.
+    """
 
     commit: Callable[[Events], None]
     publisher: list[str]

@@ -31,7 +31,7 @@ __all__ = ["TAPPED", "compare_taps", "plot"]
 
 _HIGHEST_MS = 100
 _LIGHT = 500
-"""Taps a second that all servers can take."""
+"""Taps per second that all servers can take."""
 _HEAVY = 4000
 _PLAN = dataclasses.replace(FULL, rates=(_LIGHT, 750, *FULL.rates), seconds=1.5)
 _SOCKETIO = Dialect("/socket.io/?EIO=4&transport=websocket&room={channel}", "40", b"40{", '42%d["tap",%b]', b"2", b"3")
@@ -39,7 +39,7 @@ _CHANNELS = Dialect("/", '{"join":"{channel}"}', b"joined", '{"id":%d,"tap":%b}'
 
 
 class _Server(NamedTuple):
-    """``colors`` are those of its p99 and its median. They can be read on white and on black."""
+    """A server under test. ``colors`` are those of its p99 and its median. They can be read on white and on black."""
 
     program: Program
     colors: tuple[str, str]
@@ -63,7 +63,7 @@ TAPPED = {
 
 
 def compare_taps(names: Collection[str], rounds: int = 5, plan: Plan = _PLAN) -> dict[str, Figures]:
-    """The medians of the servers that are among ``names``. They take turns.
+    """The medians of the servers that are among ``names``. Their runs are interleaved.
 
     Figures without a prefix are taken at the plan's rate, and those with ``light.`` and ``heavy.`` at 500 and 4,000.
     """
@@ -132,7 +132,7 @@ def plot(figures: Mapping[str, Figures]) -> str:
 
 
 def _up_to_the_edge(points: list[tuple[float, float]]) -> list[tuple[float, float]]:
-    """End the line where it leaves the picture for good."""
+    """End the line where it finally leaves the plot."""
     inside = max((index + 1 for index, (_, ms) in enumerate(points) if ms <= _HIGHEST_MS), default=0)
     kept = [(rate, min(ms, _HIGHEST_MS)) for rate, ms in points[:inside]]
     if 0 < inside < len(points):

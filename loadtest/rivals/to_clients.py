@@ -89,7 +89,7 @@ class _Stack(contextlib.ExitStack):
         self.server.receive(_PATIENCE)
 
     def logs(self, done: Callable[[Any], object]) -> list[Any]:
-        """The logs of the clients, as soon as all are ``done`` or patience is over."""
+        """The logs of the clients, as soon as all are ``done`` or the timeout expires."""
         deadline, process = time.monotonic() + _PATIENCE, self._clients.process
         while True:
             time.sleep(0.5)
@@ -141,7 +141,7 @@ _FAULTS: dict[str, Callable[[_Stack], None]] = {
 
 
 def faults(name: str) -> dict[str, dict[str, float]]:
-    """The verdict of each fault. ``lost_silently`` counts the losses of clients that never heard "not recovered"."""
+    """The verdict of each fault. ``lost_silently`` counts the losses of clients that never received "not recovered"."""
     verdicts: dict[str, dict[str, float]] = {}
     for fault, cause in _FAULTS.items():
         with _Stack() as stack, ThreadPoolExecutor(1) as thread:

@@ -140,9 +140,9 @@ def _trial(name: str, poll_ms: int, *, through_proxy: bool) -> Iterator[_Trial]:
 
 
 def speeds(names: Sequence[str], poll_ms: int, backlog: int) -> dict[str, dict[str, float]]:
-    """By outbox, the latency of 50 events a second. For a publisher in its own process also its cost, and a backlog.
+    """By outbox, the latency of 50 events per second. For a publisher in its own process also its cost, and a backlog.
 
-    Each outbox has servers of its own. They take turns for the latency.
+    Each outbox has servers of its own. The latency measurements are interleaved.
     """
     with contextlib.ExitStack() as stack:
         trials = {name: stack.enter_context(_trial(name, poll_ms, through_proxy=False)) for name in names}
@@ -232,7 +232,7 @@ _FAULTS: dict[str, Callable[[_Trial], None]] = {
 
 
 def faults(name: str, poll_ms: int) -> dict[str, dict[str, float]]:
-    """The verdict of each fault, while 50 events a second are committed."""
+    """The verdict of each fault, while 50 events per second are committed."""
     verdicts = {}
     with _trial(name, poll_ms, through_proxy=True) as trial, ThreadPoolExecutor(1) as thread:
         for fault, cause in _FAULTS.items():

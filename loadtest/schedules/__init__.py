@@ -1,12 +1,12 @@
-"""Thousands of short schedules of faults, each played step by step against the real jobs and real servers.
+"""Deterministic simulation: short schedules of faults, played step by step against real jobs and real servers.
 
-The chaos run lets threads and timers decide what meets what, and takes minutes. Here a seed decides. No thread of a
+The chaos run lets threads and timers decide the interleaving, and takes minutes. Here a seed decides. No thread of a
 relay runs: a step calls one of its jobs, and can freeze that before any of its requests. The clock moves only when the
 schedule moves it. So a schedule takes no waiting, plays the same way each time, and can be shrunk.
 
 1. ``steps``: what can happen. ``plan`` chooses steps for a seed.
-2. ``world``: plays them. ``ledger`` notes what the application has committed.
-3. ``verdict``: compares the ``end`` with the promises. ``excuses`` has the cases that the manual names.
+2. ``world``: plays them. ``ledger`` records what the application has committed.
+3. ``verdict``: compares the ``end`` with the promises. ``excuses`` has the anomalies that the manual allows.
 4. ``search``: plays seeds, and shrinks a schedule that fails. ``command`` prints that.
 
 These replace threads and time:

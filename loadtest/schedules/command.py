@@ -22,12 +22,14 @@ __all__ = ["schedules"]
 def schedules(
     seed: Annotated[int, typer.Option(help="The first seed.")] = 1,
     count: Annotated[int, typer.Option(min=1, help="How many seeds to play.")] = 1000,
-    seconds: Annotated[float | None, typer.Option(min=1, help="Begin no further seed after this time.")] = None,
+    seconds: Annotated[float | None, typer.Option(min=1, help="Start no new seed after this many seconds.")] = None,
     keep_going: Annotated[
-        bool, typer.Option("--keep-going", help="Only name each seed that fails, and do not shrink its schedule.")
+        bool, typer.Option("--keep-going", help="List every failing seed, without shrinking its schedule.")
     ] = False,
 ) -> None:
-    """Play short schedules of crashes, losses, failovers and moves, and check the promises after each.
+    """Run deterministic fault schedules, one per seed.
+
+    It plays short schedules of crashes, losses, failovers and moves, and checks the guarantees after each.
 
     It stops at the first schedule that breaks one, shrinks it, and prints it. The exit code is then 1. It is 2 if a
     server cannot be started.

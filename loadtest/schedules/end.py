@@ -1,4 +1,4 @@
-"""All that the verdict knows of a schedule: what has happened, and what the servers and the readers have now."""
+"""The final state of a schedule, as input for the verdict: its history, and what servers and readers hold."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Row:
 
 @dataclasses.dataclass(frozen=True)
 class End:
-    """``history`` and ``ever`` are as in ``Redis``: the first of the last Redis, the second of all."""
+    """The final state. ``history`` (of the last Redis) and ``ever`` (of every Redis) are as in ``Redis``."""
 
     schedule: Schedule
     ledger: Ledger
@@ -44,9 +44,9 @@ class End:
     faults_ended_at: float = 0.0
     redis_has_failed: bool = False
     known_origins: Collection[str] = ()
-    """The databases of which a process has told Redis."""
+    """The database identities that a process has registered in Redis."""
     retentions_ms: Collection[str] = ()
-    """Those that the shards have."""
+    """The retentions stored with the shards."""
 
     @property
     def valid(self) -> list[Entry]:
@@ -57,7 +57,7 @@ class End:
         return self.ledger.events[entry.number]
 
     def entries_of(self, event: LedgerEvent) -> list[Entry]:
-        """The oldest first."""
+        """The entries of this event, oldest first."""
         return sorted((each for each in self.ever if each.number == event.number), key=lambda each: each.added_at)
 
     def is_before(self, first: LedgerEvent, second: LedgerEvent) -> bool:

@@ -11,7 +11,7 @@ from loadtest.schedules import traps
 from loadtest.schedules.clock import Clock
 
 _PINGS = 3
-"""Redis serves its clients in turns: it accepts a connection in one, and answers in the next."""
+"""Redis accepts a connection in one loop iteration, and replies in the next."""
 _MOST_TURNS = 5000
 
 
@@ -40,7 +40,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class SteppedLoop(asyncio.SelectorEventLoop):
-    """``ping`` pings the Redis server."""
+    """An event loop that the schedule advances explicitly. ``ping`` pings the Redis server."""
 
     def __init__(self, clock: Clock, ping: Callable[[], object]) -> None:
         self._idle_selector = _Selector(ping, self.stop)
@@ -52,7 +52,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         self._clock_resolution = 1e-5
 
     def run_until_idle(self, *work: Coroutine[Any, Any, object]) -> None:
-        """Also begins ``work``, and raises its error if it fails by then."""
+        """Run until all tasks wait. Also starts ``work``, and raises its error if it fails by then."""
         tasks = [self.create_task(each) for each in work]
         self._idle_selector.turns = 0
         self.run_forever()
@@ -65,7 +65,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
             super().default_exception_handler(context)
 
     def cut_off(self) -> None:
-        """As for a process that has died: nothing reaches Redis any more."""
+        """Simulate a dead process: nothing reaches Redis any more."""
         self._is_cut_off = True
         for connection in self._connections:
             connection.abort()

@@ -1,6 +1,6 @@
-"""A broken promise is excused only if the manual names the case, and it has happened to that very event.
+"""Allowed anomalies ("excuses"): violations that the manual documents, and whose cause affected that very event.
 
-Each ``Excuse`` has the page and the words. Tests make sure that they are there, and plant a fault for each excuse.
+Each ``Excuse`` has the page and a quote. Tests check that the quote is there, and plant a violation for each anomaly.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ class Excuse(Enum):
 
 
 class Excuses:
-    """Each public method is for one kind of finding."""
+    """Finds the allowed anomaly for a finding. Each public method handles one kind of finding."""
 
     def __init__(self, end: End) -> None:
         self._end = end
         self._ledger = end.ledger
 
     def too_old(self) -> Excuse | None:
-        """For the alert that Redis has lost events which the outbox may not have any more."""
+        """Explain the alert that Redis has lost events which the outbox may not have any more."""
         end = self._end
         cleaned_up = [event for event in self._ledger.alive() if event.number not in end.rows]
         if any(self._has_lost(entry) for event in cleaned_up for entry in end.entries_of(event)):
@@ -70,7 +70,7 @@ class Excuses:
         return Excuse.REFUSED if was_refused else None
 
     def lost(self, event: LedgerEvent) -> Excuse | None:
-        """That the consumer has got it is checked without any excuse."""
+        """Explain a lost event. Delivery to the consumer is checked separately, and allows no anomaly."""
         expired = self._end.faults_ended_at - self._end.schedule.retention
         entries = self._end.entries_of(event)
         is_past_retention = bool(entries) and all(entry.added_at < expired for entry in entries)
@@ -153,7 +153,7 @@ class Excuses:
         return Excuse.REPLACED_AGAIN if has_lost_repair and is_forgotten else None
 
     def _given_up(self, event: LedgerEvent) -> Excuse | None:
-        """Redis had lost it, and it expired. Then the database went back to where it was unsent."""
+        """Redis had lost it, and it expired. Then the database reverted to a state in which it was unsent."""
         first, *others = self._end.entries_of(event)
         expired_at = first.added_at + self._end.schedule.retention
         came_again = any(expired_at < at < entry.added_at for at in event.markings_undone_at for entry in others)
@@ -175,7 +175,7 @@ class Excuses:
         return (entry.was_lost or entry.is_trimmed) and not was_looked_at
 
     def _looks_cleaned_up(self, entry: Entry) -> bool:
-        """Between the last setback and the first look, a cleanup ran that would have deleted its row."""
+        """Between the last setback and the first scan, a cleanup ran that would have deleted its row."""
         last_setback = max(self._ledger.setbacks, default=0.0)
         first_look = min((at for at in entry.checked_at if at > last_setback), default=math.inf)
         expired_at = entry.added_at + self._end.schedule.retention_of_rows
@@ -209,6 +209,6 @@ class Excuses:
         return any(each.number not in sent for each in of_channel if self._end.is_before(each, event))
 
     def _may_be_undone(self, entry: Entry) -> bool:
-        """Also that of a scheduled event whose recording was undone."""
+        """Whether the entry may be undone, including that of a scheduled event whose recording was undone."""
         event = self._end.event_of(entry)
         return event.undone_at is not None or bool(event.recordings_undone_at)

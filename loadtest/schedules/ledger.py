@@ -1,4 +1,4 @@
-"""What the application has recorded, and what has become of its transactions. The verdict takes this for the truth."""
+"""The verdict's ground truth: what the application has recorded, and the outcome of its transactions."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ class LedgerEvent:
     recordings_undone_at: list[float] = dataclasses.field(default_factory=list)
     """When the database has lost the row that a worker had written for this scheduled event."""
     markings_undone_at: list[float] = dataclasses.field(default_factory=list)
-    """When the database has gone back to where it was unsent."""
+    """When the database reverted to a state in which the event was unsent."""
     replacements_undone_at: list[float] = dataclasses.field(default_factory=list)
-    """When the database has gone back to before the worker listed an entry of it as replaced."""
+    """When the database reverted to before the worker listed an entry of it as replaced."""
 
     @property
     def is_alive(self) -> bool:
@@ -43,7 +43,7 @@ class Ledger:
         self.events: list[LedgerEvent] = []
         """By number."""
         self.setbacks: list[float] = []
-        """When the database has gone back."""
+        """When the database has lost commits."""
         self.checks: list[float] = []
         """When a worker has checked both servers for losses, undisturbed."""
         self.cleanups: list[float] = []
@@ -68,7 +68,7 @@ class Ledger:
         self._backup_at = now
 
     def go_back(self, now: float, before: Mapping[int, str], after: Mapping[int, str], *, has_restarted: bool) -> None:
-        """``before`` and ``after`` have the status of each row of the outbox, by the number of its event."""
+        """Record a loss of commits. ``before`` and ``after`` have the status of each outbox row, by event number."""
         self.setbacks.append(now)
         for number, status in before.items():
             event = self.events[number]

@@ -122,11 +122,11 @@ class _Planner:
         return [Record(process, channel, self._one_of(_COUNTS)), Record(second, channel), Run(second, "send")]
 
     def _record_after_check(self, process: str, channel: str) -> list[Step]:
-        """The worker has found the damage, and its poller has not mended it yet."""
+        """The worker has found the damage, and its poller has not repaired it yet."""
         return [*_CHECK_FOR_LOSSES, *self._record(process, channel)]
 
     def _check_while_sending(self, _: str, channel: str) -> list[Step]:
-        """The app has sent again, and so knows the new epochs, before the worker looks."""
+        """The app has sent again, and so knows the new epochs, before the worker checks."""
         reconnect: list[Step] = [Record("A", "room"), Run("A", "send")]
         send = Freeze("A", "send", self._chance.randint(1, _REQUESTS["send"]))
         return [*reconnect, Record("A", channel), send, *_CHECK_FOR_LOSSES, Thaw("A")]

@@ -42,7 +42,10 @@ LOCK_TIMEOUT = 1205
 
 @dataclasses.dataclass
 class Subscriber:
-    """The numbers of the events that a subscription has got. ``began_behind`` was the last one recorded before it."""
+    """The numbers of the events that a subscription has received.
+
+    ``began_behind`` was the last one recorded before it.
+    """
 
     began_behind: int
     numbers: list[int] = dataclasses.field(default_factory=list)
@@ -145,7 +148,7 @@ class SteppedProcess:
             self._frozen.thaw()
 
     def stop(self) -> None:
-        """In order, as after SIGTERM."""
+        """Shut down gracefully, as after SIGTERM."""
         self.thaw()
         if self._loop is not None:
             self._loop.run_until_idle(self._process.consumers.stop(time.monotonic()))
@@ -213,7 +216,7 @@ class _LateSender:
 
 @contextmanager
 def without_threads() -> Iterator[None]:
-    """For the threads that a relay starts by itself, after its start.
+    """Replace the threads that a relay starts by itself, after its start.
 
     Nobody could end a transaction while a job waits for its lock. So such a wait ends after a second, and is not
     repeated. With no wait at all, MariaDB would fail in ``SKIP LOCKED``.

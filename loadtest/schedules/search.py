@@ -43,7 +43,7 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
         without_threads(),
         closing(World(servers, schedule)) as world,
     ):
-        # For the pauses between attempts.
+        # For the backoff between attempts.
         random.seed(0)
         try:
             world.begin()
@@ -106,5 +106,5 @@ def shrink(servers: Servers, schedule: Schedule, kind: str) -> Schedule:
 
 
 def _starts_from_the_end(length: int, size: int) -> Iterator[int]:
-    """So the steps that are left out do not move those that are still to be tried."""
+    """Iterate backwards, so that removed steps do not shift those that are still to be tried."""
     return reversed(range(0, length, size))

@@ -89,7 +89,7 @@ class Database:
             return list(cursor.fetchall())
 
     def statuses(self) -> dict[int, str]:
-        """Of the outbox's rows, by the number of the event."""
+        """The status of each outbox row, by event number."""
         return {int(payload): status for payload, status in self.rows("SELECT payload, status FROM zzol_outbox_event")}
 
     def replaced(self) -> set[int]:
@@ -106,7 +106,7 @@ class Database:
         self._copy(self._name, self._name_of_copy)
 
     def go_back(self) -> None:
-        """The ids of the lost rows are given to other rows."""
+        """Revert to the copy. The ids of the lost rows are reused."""
         self._renew_outbox()
         self._copy(self._name_of_copy, self._name)
 
@@ -206,7 +206,7 @@ class Redis:
                 self.ever.append(new)
 
     def known_origins(self) -> set[str]:
-        """The databases of which a process has told it."""
+        """The database identities that a process has registered in this Redis."""
         return set(json.loads(self.client.get("zzol:origins") or "{}"))
 
     def retentions_ms(self) -> set[str]:
@@ -254,7 +254,7 @@ class Servers:
 
 
 def _kill(server: DatabaseServer | RedisServer) -> None:
-    """An orderly end would wait for the clock."""
+    """Kill the server, because a graceful shutdown would wait for the stopped clock."""
     pid = server.pid
     server.kill()
     Clock.clean_up_after(pid)

@@ -43,7 +43,7 @@ class Commit:
 
 @dataclass(frozen=True)
 class Run:
-    """``job`` is a job of the scheduler, or one of ``process.OWN_JOBS``."""
+    """Runs ``job``: a job of the scheduler, or one of ``process.OWN_JOBS``."""
 
     process: str
     job: str
@@ -54,7 +54,7 @@ class Run:
 
 @dataclass(frozen=True)
 class Freeze:
-    """A request is a transaction of the relay, or a pipeline to Redis."""
+    """Freezes a job before one of its requests: a transaction of the relay, or a pipeline to Redis."""
 
     process: str
     job: str
@@ -100,7 +100,7 @@ class Wait:
 
 @dataclass(frozen=True)
 class Start:
-    """A process with this name is stopped first."""
+    """Starts a process. A running process with this name is stopped first."""
 
     process: str
     role: Role
@@ -112,7 +112,7 @@ class Start:
 
 @dataclass(frozen=True)
 class Script:
-    """Another process sends its heartbeat first. Without one, the deployment has no values that could hold."""
+    """Runs a short-lived process. Another one sends its heartbeat first, or there would be no effective settings."""
 
     asks_for: Wish
     redis: int = 0
@@ -168,7 +168,7 @@ class Failover:
 
 @dataclass(frozen=True)
 class Restore:
-    """The server is not restarted."""
+    """Restores the database from its copy, without a restart."""
 
     def __str__(self) -> str:
         return "all processes stop, and the copy of the database is loaded"

@@ -28,7 +28,7 @@ class Killed(SystemExit):
 
 
 class Trap:
-    """Springs at the request with this number, counted from 1."""
+    """A failpoint that triggers at the request with this number, counted from 1."""
 
     def __init__(self, request: int) -> None:
         self._left = request
@@ -103,7 +103,7 @@ _current = _OfThread()
 
 @contextmanager
 def setting(trap: Trap | None) -> Iterator[None]:
-    """For the requests of this thread."""
+    """Arm the trap for the requests of this thread."""
     before = _current.trap
     _current.trap = trap
     try:

@@ -35,7 +35,7 @@ class Verdict:
         self._why = Excuses(end)
 
     def findings(self) -> list[Finding]:
-        """The excused ones too."""
+        """All findings, including allowed anomalies."""
         found = [*self._of_rows(), *self._of_stream(), *self._of_undone_events(), *self._of_trimming()]
         if self._end.schedule.readers:
             found += self._of_consumer()
@@ -119,7 +119,7 @@ class Verdict:
             excuse = Excuse.SLIPPED_IN if self._why.slipped_behind(event) else self._why.overtaken(event)
             yield Finding("out of order in a subscription", event.number, excuse)
 
-    # What a reader has got wrong, of the events that are alive
+    # Delivery violations among the surviving events
 
     def _missing(self, numbers: Iterable[int]) -> list[LedgerEvent]:
         """A dead letter has a finding of its own."""
@@ -132,7 +132,7 @@ class Verdict:
         return [event for event in self._alive if counts[event.number] > 1]
 
     def _overtaken(self, numbers: Sequence[int]) -> Iterator[LedgerEvent]:
-        """An event whose first recording was undone overtakes none: the reader may have got that recording."""
+        """An event whose first recording was undone overtakes none: the reader may have received that recording."""
         came: list[LedgerEvent] = []
         for event in (self._events[number] for number in dict.fromkeys(numbers)):
             if not (event.is_alive and event.has_key):

@@ -53,7 +53,7 @@ _WISHES: dict[Wish, tuple[dict[str, Any], dict[str, Any]]] = {
     "short retentions": ({"retention": 1}, {"retention": 600}),
     "endless retentions": ({"retention": 0, "groups": True}, {"retention": 1e9, "on_dead_letter": "block"}),
 }
-"""What a script says about its stream, and its settings."""
+"""The stream options and settings that each kind of script declares."""
 
 
 @dataclasses.dataclass
@@ -81,7 +81,7 @@ class World:
         )
 
     def begin(self) -> None:
-        """See ``Schedule``."""
+        """Set up the initial state that ``Schedule`` describes."""
         self.servers.database.empty()
         for redis in self.servers.redises:
             redis.empty()

@@ -35,7 +35,7 @@ class Player(AsyncWebsocketConsumer):  # type: ignore[misc]
 
 
 def main(port: str, redis_url: str) -> None:
-    # The benchmark freezes a server between its turns, which must not look like a Redis that hangs.
+    # The benchmark freezes a server between rounds, which must not look like a Redis that hangs.
     host = {"address": redis_url, "socket_timeout": None}
     layer = {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [host]}}
     settings.configure(CHANNEL_LAYERS={"default": layer})

@@ -13,7 +13,7 @@ import uvicorn
 
 
 def main(port: str, redis_url: str) -> None:
-    # The benchmark freezes a server between its turns, which must not look like a Redis that hangs.
+    # The benchmark freezes a server between rounds, which must not look like a Redis that hangs.
     # Each tap under way needs a connection, and fails if the pool has none.
     options = {"socket_timeout": None, "max_connections": 5000}
     manager = socketio.AsyncRedisManager(redis_url, redis_options=options)
