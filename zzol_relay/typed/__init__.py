@@ -9,6 +9,7 @@
 5. ``inputs`` reads what clients send, with ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.
 6. ``private_names`` compares the rule ``per_user`` with the ``written_keys`` of the models.
 7. ``schema`` describes all of it as JSON Schema.
+8. ``core_schema`` has what the modules that walk Pydantic's core schema share.
 
 No other feature imports this one. The outbox and the direct publishers call a ``DataCheck``, a hub gets a function for
 each stream that reads its inputs, and a consumer gets a wrapped handler.

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.pydantic_models import is_model_class
+from zzol_relay.typed.core_schema import fields_in
 from zzol_relay.typed.inputs import InputReader, Misfit
-from zzol_relay.typed.model_rules import check_validates, fields_in
+from zzol_relay.typed.model_rules import check_validates
 from zzol_relay.typed.pruning import without_forbidden_keys
 from zzol_relay.typed.shapes import Shapes
 

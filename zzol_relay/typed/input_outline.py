@@ -12,8 +12,17 @@ from collections.abc import Generator
 from typing import Any, NamedTuple
 
 from zzol_relay.base.events.data import decode_data, is_deeper_than
+from zzol_relay.typed.core_schema import (
+    FIELDS_KINDS,
+    SCALAR_KINDS,
+    Schema,
+    alias_paths,
+    extra_behavior,
+    fields_by_name,
+    union_members,
+    validation_paths,
+)
 from zzol_relay.typed.input_schema import InputSchema
-from zzol_relay.typed.input_unions import Schema
 
 _SMALL = 512
 """Bytes. Copies of such an input cost little."""
@@ -23,7 +32,6 @@ _SHALLOW = 16
 """Levels. Up to here, a look at each item of a collection costs right inputs more than it saves on wrong ones."""
 _ENOUGH = 3
 """Problems. The client is told no more."""
-_SCALARS = ("none", "bool", "int", "float", "str")
 
 
 class Problem(NamedTuple):
@@ -85,7 +93,7 @@ class _Outline:
             config = schema.get("config", config)
             schema = self._schema.resolve(schema["schema"])
         kind = schema["type"]
-        if kind in ("model-fields", "typed-dict", "dataclass-args"):
+        if kind in FIELDS_KINDS:
             return (yield from self._check_fields(schema, value, schema.get("config", config)))
         if kind == "union" and "custom_error_type" not in schema:
             return (yield from self._check_union(schema, value, config))
@@ -98,12 +106,10 @@ class _Outline:
     def _check_fields(self, schema: Schema, value: Any, config: Schema) -> _Check:
         if not isinstance(value, dict):
             return [Problem((), "Input should be an object")]
-        fields = schema["fields"]
-        by_name = fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
         problems: list[Problem] = []
         known: set[object] = set()
-        for name, field in by_name.items():
-            paths = _paths_of(name, field, config)
+        for name, field in fields_by_name(schema).items():
+            paths = validation_paths(name, field, config)
             known.update(path[0] for path in paths)
             found = [path for path in paths if path[0] in value]
             if not found and self._is_required(field, schema):
@@ -112,7 +118,7 @@ class _Outline:
                 key = found[0][0]
                 if not _is_small_collection(value[key]):
                     problems += _inside(key, (yield _Question(field["schema"], value[key], config)))
-        if (schema.get("extra_behavior") or config.get("extra_fields_behavior")) == "forbid":
+        if extra_behavior(schema, config) == "forbid":
             unknown = itertools.islice((key for key in value if key not in known), _ENOUGH)
             problems += [Problem((key,), "Extra inputs are not permitted") for key in unknown]
         return problems
@@ -125,8 +131,8 @@ class _Outline:
 
     def _check_union(self, schema: Schema, value: Any, config: Schema) -> _Check:
         of_members: list[list[Problem]] = []
-        for choice in schema["choices"]:
-            member = self._schema.resolve(choice[0] if isinstance(choice, tuple) else choice)
+        for choice in union_members(schema):
+            member = self._schema.resolve(choice)
             problems = yield _Question(member, value, config)
             if not problems:
                 return []
@@ -177,7 +183,7 @@ def _check_tagged(schema: Schema, value: Any, config: Schema) -> _Check:
     discriminator = schema["discriminator"]
     if callable(discriminator) or not isinstance(value, dict):
         return []
-    paths = _as_paths(discriminator)
+    paths = alias_paths(discriminator)
     tags = [value[path[0]] for path in paths if path[0] in value]
     is_plain = all(len(path) == 1 for path in paths) and len(tags) == 1 and isinstance(tags[0], str | int)
     if not is_plain or isinstance(tags[0], bool) or tags[0] not in schema["choices"]:
@@ -187,7 +193,7 @@ def _check_tagged(schema: Schema, value: Any, config: Schema) -> _Check:
 
 def _scalar_problems(schema: Schema, value: object) -> list[Problem]:
     kind = schema["type"]
-    if kind in _SCALARS and isinstance(value, dict | list):
+    if kind in SCALAR_KINDS and isinstance(value, dict | list):
         return [Problem((), f"Input should be a valid {kind}")]
     is_tag = kind == "literal" and all(type(each) is str for each in schema["expected"])
     if is_tag and value not in schema["expected"]:
@@ -206,21 +212,6 @@ def _item_schema(collection: Schema, place: Any) -> Schema | None:
     if "variadic_item_index" in collection:
         return items[0] if len(items) == 1 else None
     return items[place] if place < len(items) else None
-
-
-def _paths_of(name: str, field: Schema, config: Schema) -> list[list[Any]]:
-    alias = field.get("validation_alias")
-    if alias is None or config.get("validate_by_alias") is False:
-        return [[name]]
-    paths = _as_paths(alias)
-    return [*paths, [name]] if config.get("validate_by_name") and [name] not in paths else paths
-
-
-def _as_paths(alias: str | list[Any]) -> list[list[Any]]:
-    """``alias`` is a name, a path such as ``["scores", 0]``, or a list of paths."""
-    if isinstance(alias, str):
-        return [[alias]]
-    return alias if isinstance(alias[0], list) else [alias]
 
 
 def _inside(key: int | str, problems: list[Problem]) -> list[Problem]:

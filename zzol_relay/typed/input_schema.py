@@ -9,33 +9,23 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from zzol_relay.typed.core_schema import (
+    CHILD_KEYS,
+    Schema,
+    definitions_of,
+    fields_by_name,
+    fields_node_of,
+    is_node,
+    resolve,
+    union_members,
+    validation_nodes,
+)
 from zzol_relay.typed.finite import EXTRAS, Fields, require_finite
-from zzol_relay.typed.input_unions import Schema, chosen_by_tag, refusing_once, tags_of
-from zzol_relay.typed.model_rules import fields_by_name, fields_part_of
+from zzol_relay.typed.input_unions import chosen_by_tag, refusing_once, tags_of
 
 if TYPE_CHECKING:
     from pydantic_core import SchemaValidator
 
-_PARTS = (
-    "schema",
-    "items_schema",
-    "keys_schema",
-    "values_schema",
-    "extras_schema",
-    "extras_keys_schema",
-    "lax_schema",
-    "strict_schema",
-    "json_schema",
-    "python_schema",
-    "arguments_schema",
-    "var_args_schema",
-    "var_kwargs_schema",
-    "return_schema",
-    "steps",
-    "fields",
-    "choices",
-)
-"""The keys that hold other schemas. Other keys may hold data that looks like one, such as a default."""
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "deque", "dict", "frozendict", "ordered-dict", "counter")
 _CLASSES = ("model", "dataclass")
 _ARRAYS = ("list", "tuple", "set", "frozenset", "deque")
@@ -56,7 +46,7 @@ class InputSchema:
     def __init__(self, core_schema: Any) -> None:
         has_definitions = core_schema["type"] == "definitions"
         self.root: Schema = core_schema["schema"] if has_definitions else core_schema
-        self._definitions: dict[str, Schema] = {each["ref"]: each for each in core_schema.get("definitions", ())}
+        self._definitions = definitions_of(core_schema)
         self._parts = list(self._reachable(self.root))
         self._recursive = {ref for ref, each in self._definitions.items() if ref in self._refs_in(each)}
         self._finite = True
@@ -91,7 +81,7 @@ class InputSchema:
         return any(own or [each.get("config", {}).get("allow_inf_nan") for each in (owner, *parts)])
 
     def resolve(self, part: Schema) -> Schema:
-        return self._definitions[part["schema_ref"]] if part["type"] == "definition-ref" else part
+        return resolve(part, self._definitions)
 
     def validator(self, *, finite: bool) -> SchemaValidator:
         from pydantic_core import SchemaValidator
@@ -126,7 +116,7 @@ class InputSchema:
             place = place._replace(config=id(config), allows_non_finite=bool(config.get("allow_inf_nan")))
         if kind == "function-wrap" and _runs_code(part):
             place = place._replace(keeps_all_errors=True)
-        copy = {key: self._copy_all(value, place) if key in _PARTS else value for key, value in part.items()}
+        copy = {key: self._copy_all(value, place) if key in CHILD_KEYS else value for key, value in part.items()}
         copy.pop("ref", None)
         if kind in _COLLECTIONS and not place.keeps_all_errors:
             copy["fail_fast"] = True
@@ -136,7 +126,7 @@ class InputSchema:
         return self._only_finite(part, copy) if self._finite and not allows_non_finite else copy
 
     def _copy_all(self, value: Any, place: _Place) -> Any:
-        if _is_schema(value):
+        if is_node(value):
             return self._copy(value, place)
         if isinstance(value, dict):
             return {key: self._copy_all(each, place) for key, each in value.items()}
@@ -169,7 +159,7 @@ class InputSchema:
         return copy
 
     def _cheap_union(self, part: Schema, copy: Schema, place: _Place) -> Schema:
-        members = [each[0] if isinstance(each, tuple) else each for each in part["choices"]]
+        members = union_members(part)
         doubles = self._doubles_with_each_level(members)
         # The application's validators run for all members, as they do without the hub, unless that is too expensive.
         is_observed = place.keeps_all_errors or "custom_error_type" in part or self._has_validators(part)
@@ -195,32 +185,14 @@ class InputSchema:
         return {each["schema_ref"] for each in self._reachable(part) if each["type"] == "definition-ref"}
 
     def _reachable(self, start: Schema) -> Iterator[Schema]:
-        left: list[Any] = [start]
-        seen: set[int] = set()
-        while left:
-            part = left.pop()
-            if id(part) in seen:
-                continue
-            seen.add(id(part))
-            if _is_schema(part):
-                yield part
-                left += [part[key] for key in _PARTS if key in part]
-                left.append(self.resolve(part))
-            elif isinstance(part, dict):
-                left += part.values()
-            elif isinstance(part, list | tuple):
-                left += part
+        return validation_nodes(start, self._definitions)
 
 
 def _fields_of(owner: Schema) -> dict[str, Schema]:
-    part = fields_part_of(owner)
+    part = fields_node_of(owner)
     if part is None:
         return {"root": owner["schema"]}
     return {**fields_by_name(owner), EXTRAS: part.get("extras_schema", {"type": "any"})}
-
-
-def _is_schema(value: object) -> bool:
-    return isinstance(value, dict) and isinstance(value.get("type"), str)
 
 
 def _is_open(part: Schema) -> bool:

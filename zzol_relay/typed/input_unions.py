@@ -15,13 +15,12 @@ from contextvars import ContextVar
 from types import NoneType
 from typing import Any, NamedTuple
 
-Schema = dict[str, Any]
-"""A part of a core schema of Pydantic."""
+from zzol_relay.typed.core_schema import SCALAR_KINDS, Schema
 
 HIDDEN = "\0"
 """Begins the labels that this module adds to the path of an error. Also the type of the errors that it adds."""
 
-_NEVER_OBJECTS = ("none", "bool", "int", "float", "str", "list")
+_NEVER_OBJECTS = (*SCALAR_KINDS, "list")
 _NO_STRINGS = (NoneType, bool, int, float, list, dict)
 _ALL = f"{HIDDEN}all"
 _NONE = f"{HIDDEN}none"

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.spellings.field_names import Likeness, likeness
+from zzol_relay.typed.core_schema import Field
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.model_rules import Field
 from zzol_relay.typed.written_keys import Key, written_keys
 
 

@@ -14,19 +14,30 @@ from collections.abc import Callable, Iterator, Sequence
 from types import UnionType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-from zzol_relay.typed.model_rules import Schema, field_of, fields_by_name, fields_part_of, paths_of
+from zzol_relay.typed.core_schema import (
+    CLASS_KINDS,
+    SCALAR_KINDS,
+    WRAPPED_KEYS,
+    Schema,
+    alias_paths,
+    definitions_of,
+    extra_behavior,
+    field_of,
+    fields_by_name,
+    fields_node_of,
+    has_custom_serializer,
+    serializer_of,
+    union_members,
+    value_nodes,
+    writes_aliases,
+)
 
-_CLASSES = ("model", "dataclass", "typed-dict")
 _NAMED_TUPLES = ("named-tuple", "call")
 """It depends on the version of Pydantic."""
-_SCALARS = ("none", "bool", "int", "float", "str")
-_INNER = ("json_schema", "lax_schema", "schema")
-"""Where a validator, a default and the like have the schema of their value."""
-_NESTED = (*_INNER, "python_schema", "items_schema", "values_schema", "choices", "steps", "fields", "arguments_schema")
 _KNOWN_KINDS = frozenset().union(
-    _CLASSES,
+    CLASS_KINDS,
     _NAMED_TUPLES,
-    _SCALARS,
+    SCALAR_KINDS,
     ("any", "bytes", "complex", "decimal", "fraction", "date", "time", "datetime", "timedelta", "literal", "enum"),
     ("url", "multi-host-url", "uuid", "missing-sentinel", "ellipsis", "is-instance", "is-subclass", "callable"),
     ("list", "deque", "tuple", "set", "frozenset", "generator", "dict", "frozendict", "ordered-dict", "counter"),
@@ -151,7 +162,7 @@ class Shapes:
         if shape is None:
             return None
         has_serializer = self._note_serializers([part])
-        is_record = part["type"] in _CLASSES and not part.get("root_model")
+        is_record = part["type"] in CLASS_KINDS and not part.get("root_model")
         return Serialized(shape) if has_serializer and not is_record else shape
 
     def _note_serializers(self, parts: Sequence[Schema]) -> bool:
@@ -166,13 +177,13 @@ class Shapes:
         if kind not in _KNOWN_KINDS:
             self.unknown_kinds.add(kind)
         if kind == "definitions":
-            self._definitions |= {each["ref"]: each for each in part["definitions"]}
+            self._definitions |= definitions_of(part)
         if kind == "definition-ref":
             return self._reference(part["schema_ref"])
         if part.get("root_model"):
             self.root_models.add(part["cls"])
             return self._field(part["cls"], "root", part["schema"])
-        if kind in _CLASSES:
+        if kind in CLASS_KINDS:
             return self._record(part)
         if kind == "json" and "schema" in part:
             quoted = self._shape(part["schema"])
@@ -187,8 +198,8 @@ class Shapes:
         if "values_schema" in part:
             values = self._shape(part["values_schema"])
             return None if values is None else Entries(values)
-        inner = [part[key] for key in _INNER if key in part] or part.get("steps", [])
-        if not inner and "schema" in part.get("serialization", {}):
+        inner = [part[key] for key in WRAPPED_KEYS if key in part] or part.get("steps", [])
+        if not inner and "schema" in serializer_of(part):
             # With SkipValidation or a PlainValidator, only the serializer knows the field's type.
             shape = self._shape(part["serialization"]["schema"])
             self.writes_only_declared &= shape is None
@@ -206,7 +217,7 @@ class Shapes:
         """Where the schema has lost the type of the field, its annotation tells."""
         if any(map(_takes_any_sequence, self._parts(schema, without=("model", "dataclass")))):
             self.sequence_fields.add((cls, name))
-        parts = list(self._parts(schema, without=_CLASSES + _NAMED_TUPLES))
+        parts = list(self._parts(schema, without=CLASS_KINDS + _NAMED_TUPLES))
         if not any(map(_has_lost_its_type, parts)):
             return self._shape(schema)
         if (cls, name) not in self._references:
@@ -225,22 +236,11 @@ class Shapes:
 
         With ``with_roots``, it does not leave out a ``RootModel``.
         """
-        left: list[Any] = [schema]
-        seen = set()
-        while left:
-            part = left.pop()
-            if id(part) in seen:
-                continue
-            seen.add(id(part))
-            if isinstance(part, list | tuple):
-                left += part
-            elif isinstance(part, dict) and not isinstance(part.get("type"), str):
-                # Fields by their names, or the members of a union by their tags.
-                left += part.values()
-            elif isinstance(part, dict) and (part["type"] not in without or (with_roots and part.get("root_model"))):
-                yield part
-                left += [part.get(key) for key in _NESTED]
-                left += [self._definitions.get(part.get("schema_ref", "")), part.get("serialization", {}).get("schema")]
+
+        def skip(part: Schema) -> bool:
+            return part["type"] in without and not (with_roots and part.get("root_model"))
+
+        return value_nodes(schema, self._definitions, skip)
 
     def _named_tuple(self, part: Schema) -> Choice | None:
         """It is read from an array, and also from an object."""
@@ -256,13 +256,13 @@ class Shapes:
         return Choice([items, Record(tuple, "allow", slots)], choose=lambda text: int(text.startswith(b"{")))
 
     def _record(self, part: Schema) -> Record | None:
-        fields_part = fields_part_of(part)
+        fields_part = fields_node_of(part)
         if is_base_model(part.get("cls")):
             return None
         if fields_part is None:
             self.unknown_kinds.add(part.get("schema", part)["type"])
             return None
-        extra = fields_part.get("extra_behavior") or part.get("config", {}).get("extra_fields_behavior") or "ignore"
+        extra = extra_behavior(fields_part, part.get("config", {}))
         record = Record(part.get("cls", dict), extra, has_serializer=_has_serializer(part))
         self.records.append(record)
         for name, each in fields_by_name(part).items():
@@ -271,7 +271,7 @@ class Shapes:
             self._add_computed_field(record, part, each)
         for name, each in fields_by_name(part).items():
             if each.get("serialization_exclude"):
-                other_keys = {name, *(path[0] for path in paths_of(each.get("validation_alias", name)))}
+                other_keys = {name, *(path[0] for path in alias_paths(each.get("validation_alias", name)))}
                 record.excluded |= other_keys - record.slots.keys()
         if record.excluded and extra == "allow":
             # Under another key, Pydantic takes an excluded field for an extra one, and writes it.
@@ -284,8 +284,8 @@ class Shapes:
         field = field_of(owner, name, schema)
         keys = {field.alias, *map(str, field.names_read)}
         shape = self._field(record.cls, name, schema["schema"])
-        parts = self._parts(schema["schema"], without=_CLASSES, with_roots=True)
-        has_serializer = "serialization_exclude_if" in schema or any(map(_is_serializer, parts))
+        parts = self._parts(schema["schema"], without=CLASS_KINDS, with_roots=True)
+        has_serializer = "serialization_exclude_if" in schema or any(map(has_custom_serializer, parts))
         record.slots |= dict.fromkeys(keys, Slot(name, shape, field.alias, has_serializer))
         if field.excluded:
             record.excluded |= keys
@@ -295,7 +295,7 @@ class Shapes:
     def _add_computed_field(self, record: Record, owner: Schema, schema: Schema) -> None:
         name = schema["property_name"]
         alias = schema.get("alias") or name
-        written_as = alias if owner.get("config", {}).get("serialize_by_alias") else name
+        written_as = alias if writes_aliases(owner) else name
         slot = Slot(name, self._shape(schema["return_schema"]), written_as, has_serializer=True)
         record.slots |= {name: slot, alias: slot}
         record.computed |= {name, alias}
@@ -303,15 +303,11 @@ class Shapes:
             record.unused_aliases.append(name)
 
     def _choice(self, union: Schema) -> Choice | None:
-        choices = union["choices"]
-        if isinstance(choices, dict):
-            parts = list(choices.values())
-        else:
-            parts = [each[0] if isinstance(each, tuple) else each for each in choices]
+        parts = union_members(union)
         members = [self._shape(each) for each in parts]
         if not any(members):
             return None
-        containers = [member for member, part in zip(members, parts, strict=True) if part["type"] not in _SCALARS]
+        containers = [member for member, part in zip(members, parts, strict=True) if part["type"] not in SCALAR_KINDS]
         if len(containers) == 1:
             # No validation is needed to tell which member an object or an array is.
             return Choice(containers, choose=lambda text: 0)
@@ -329,7 +325,7 @@ class Shapes:
         return choice
 
     def _has_dict(self, schema: Schema) -> bool:
-        return any(each["type"] == "dict" for each in self._parts(schema, without=_CLASSES))
+        return any(each["type"] == "dict" for each in self._parts(schema, without=CLASS_KINDS))
 
 
 class _Chooser:
@@ -386,7 +382,7 @@ def _takes_any_sequence(part: Schema) -> bool:
 
 def _writes_subclasses(part: Schema) -> bool:
     is_polymorphic = bool(part.get("config", {}).get("polymorphic_serialization"))
-    writes_as_any: bool = part.get("serialization", {}).get("type") == "any"
+    writes_as_any: bool = serializer_of(part).get("type") == "any"
     return is_polymorphic or writes_as_any
 
 
@@ -425,16 +421,9 @@ def _bare(annotation: Any, open_aliases: tuple[object, ...] = ()) -> Any:
     return origin[arguments] if arguments else annotation
 
 
-def _is_serializer(part: Schema) -> bool:
-    """Pydantic's own serializers, such as that of a ``Sequence``, keep the form."""
-    function = part.get("serialization", {}).get("function")
-    module = getattr(getattr(function, "func", function), "__module__", None) or ""
-    return function is not None and not module.startswith("pydantic.")
-
-
 def _has_serializer(part: Schema) -> bool:
     while True:
-        if _is_serializer(part):
+        if has_custom_serializer(part):
             return True
         # The serializer of a class may stand on a validator inside it.
         is_class_or_validator = part["type"] in ("model", "dataclass") or part["type"].startswith("function-")

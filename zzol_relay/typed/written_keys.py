@@ -6,10 +6,17 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-Schema = dict[str, Any]
+from zzol_relay.typed.core_schema import (
+    FIELDS_KINDS,
+    Schema,
+    definitions_of,
+    fields_by_name,
+    may_have_custom_serializer,
+    serializer_of,
+    union_members,
+    writes_aliases,
+)
 
-_WITH_FIELDS = ("model-fields", "dataclass-args", "typed-dict")
-_FUNCTIONS = ("function-plain", "function-wrap")
 _ITEM = "*"
 
 
@@ -84,7 +91,7 @@ class _Walk:
             if id(schema) in seen:
                 continue
             seen.add(id(schema))
-            if _has_own_serializer(schema):
+            if may_have_custom_serializer(schema):
                 returned = schema["serialization"].get("return_schema", {"type": "any"})
                 left.append(value._replace(schema=returned))
                 # A serializer that returns a plain dict often returns the fields, but it need not.
@@ -92,7 +99,7 @@ class _Walk:
                     continue
                 value = value._replace(is_certain=False)
             if "config" in schema:
-                value = value._replace(writes_aliases=bool(schema["config"].get("serialize_by_alias")))
+                value = value._replace(writes_aliases=writes_aliases(schema))
             inner = self._inside(schema)
             left += [value._replace(schema=each) for each in inner]
             if not inner:
@@ -101,34 +108,25 @@ class _Walk:
     def _inside(self, schema: Schema) -> list[Schema]:
         match schema["type"]:
             case "definitions":
-                self._definitions |= {each["ref"]: each for each in schema["definitions"]}
+                self._definitions |= definitions_of(schema)
             case "definition-ref":
                 return [self._definitions.get(schema["schema_ref"], {"type": "any"})]
             case "union":
-                return [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
+                return union_members(schema)
             case "tagged-union":
-                return [each for each in schema["choices"].values() if isinstance(each, dict)]
+                return [each for each in union_members(schema) if isinstance(each, dict)]
             case "lax-or-strict":
                 return [schema["lax_schema"]]
             case "json-or-python":
                 return [schema["json_schema"]]
             case "chain":
                 return [schema["steps"][-1]]
-            case "any" | "function-plain" if "schema" in schema.get("serialization", {}):
+            case "any" | "function-plain" if "schema" in serializer_of(schema):
                 # With SkipValidation or a PlainValidator, only the serializer knows the type.
                 return [schema["serialization"]["schema"]]
             case "call":
                 return [schema["arguments_schema"]]
         return [schema["schema"]] if "schema" in schema else []
-
-
-def _has_own_serializer(schema: Schema) -> bool:
-    """Pydantic's own serializers, such as that of a ``deque``, write what the schema says."""
-    serializer = schema.get("serialization", {})
-    if serializer.get("type") not in _FUNCTIONS:
-        return False
-    module = getattr(serializer["function"], "__module__", None) or ""
-    return not module.startswith("pydantic.")
 
 
 def _items_of(schema: Schema) -> list[Schema]:
@@ -142,11 +140,9 @@ def _items_of(schema: Schema) -> list[Schema]:
 
 
 def _fields_of(owner: _Value) -> Iterator[tuple[str, _Value]]:
-    if owner.schema["type"] not in _WITH_FIELDS:
+    if owner.schema["type"] not in FIELDS_KINDS:
         return
-    fields = owner.schema["fields"]
-    by_name = fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
-    for name, field in by_name.items():
+    for name, field in fields_by_name(owner.schema).items():
         if field.get("serialization_exclude") or field.get("init_only"):
             continue
         alias = field.get("serialization_alias") if owner.writes_aliases else None
