@@ -214,7 +214,7 @@ class _Crowd:
 
 
 def players(pipe: Connection, number: int, port: int, dialect: Dialect, name: str) -> None:
-    """Runs the commands of ``_Crowd``, each given as its name and its arguments. ``name`` begins its rooms' keys."""
+    """Runs the commands of ``_Crowd``, each given as a name and arguments. ``name`` prefixes its room keys."""
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     # A garbage collection here would look like server latency.
