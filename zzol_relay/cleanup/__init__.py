@@ -1,17 +1,17 @@
 """Deletes old rows once a day, so that the relay's tables do not grow for ever.
 
 1. ``job``: when the cleanup runs, and in which process. An hourly job makes up for a run that was missed.
-2. ``cleanup/sql/store.py``: a method for each table, which says what may go.
+2. ``cleanup/sql/store.py``: a method for each table, which selects the rows to delete.
 3. ``cleanup/sql/sweep.py``: walks through the two large tables without reading the rows that stay.
 4. ``cleanup/sql/old_rows.py``: walks through the other tables, where all streams keep their rows equally long.
 5. ``cleanup/sql/by_key.py``: deletes the rows that they have found, and locks no others.
-6. ``pace``: how much of its time the cleanup needs, for ``status``. ``cleanup/sql/pace.py`` stores it.
+6. ``pace``: the cleanup's duty cycle, for ``status``. ``cleanup/sql/pace.py`` stores it.
 
 **Design decisions.**
 
 - *It is a feature of its own,* because it deletes the rows of the outbox, of consumers and of the base alike.
 - *The loss check comes first.* A published row is the only copy of an event that Redis has lost. So the cleanup keeps
   the rows that the check has not looked up, and those that consumer groups still need. See ``recovery/losses``.
-- *An error ends only the cleanup of its table.* So no table may rely on its place in the order. The inbox looks its
-  events up in the outbox, and the starts of consumers stay if the outbox has failed.
+- *An error ends only the cleanup of its table.* So no table may rely on its position in the order. The inbox looks its
+  events up in the outbox, and the start positions of consumers stay if the outbox has failed.
 """

@@ -59,7 +59,7 @@ class Cleanup(Part):
         self._stopping = threading.Event()
         self._renewed = 0.0
         self._worked = 0.0
-        """Seconds of deleting, with the pauses, that the stored pace does not have yet."""
+        """Seconds of deleting, with the throttling delays, that the stored pace does not have yet."""
 
     def worker_jobs(self) -> list[Job | DailyJob]:
         settings = self._settings
@@ -82,7 +82,7 @@ class Cleanup(Part):
         """Delete all old rows and return how many there were.
 
         Returns None if another process is cleaning up, or if a cleanup ended less than ``not_within`` seconds ago.
-        ``on_purpose``: an operator has asked for it, so the retentions that this process names hold.
+        ``on_purpose``: an operator has requested it, so the retentions that this process sets apply.
 
         If a table fails, it cleans the others, and then raises the first error. The cleanup is then still due.
         """
@@ -98,7 +98,7 @@ class Cleanup(Part):
         return total
 
     def _clean_tables(self, store: CleanupStore) -> tuple[int, bool]:
-        """Returns how many rows were deleted, and whether that were all."""
+        """Returns how many rows were deleted, and whether none are left."""
         total = 0
         complete = False
         errors: list[Exception] = []
@@ -128,11 +128,11 @@ class Cleanup(Part):
         return total, complete
 
     def _can_go_on_after(self, failed_table: str) -> bool:
-        """Whether the database answers, and the lease is still ours.
+        """Whether the database responds, and the lease is still ours.
 
-        The error does not tell: a timeout may mean one slow table, or a database that is away.
+        The error does not show that: a timeout may mean one slow table, or a database that is unavailable.
         """
-        # Several tables that wait for a lock in turn must not look like a cleanup that hangs.
+        # Several tables that each wait for a lock must not look like a cleanup that hangs.
         self._liveness(CleanedUp(failed_table, 0))
         try:
             return not self._stopping.is_set() and self._renew()
@@ -141,7 +141,7 @@ class Cleanup(Part):
 
     def _holding(self, on_purpose: bool) -> Settings:
         """The settings, with the retentions by which this cleanup deletes."""
-        # A script may name less, and its worker's jobs run at once. So less holds only when it has been stored.
+        # A script may set a shorter retention, and its jobs run at once. So that applies only after it is stored.
         holding = self._read_agreement().applied(self._settings, cautious=True)
         if not on_purpose:
             return holding
@@ -156,7 +156,7 @@ class Cleanup(Part):
         return msgspec.structs.replace(holding, **given)
 
     def _delete_all(self, table: str, batches: Iterator[int]) -> tuple[int, bool]:
-        """Delete batch by batch. Returns how many rows were deleted, and whether that were all."""
+        """Delete batch by batch. Returns how many rows were deleted, and whether none are left."""
         total = 0
         while not self._stopping.is_set():
             started = time.monotonic()
@@ -188,6 +188,6 @@ class Cleanup(Part):
 
     def _save_pace(self, *, finished_in: float | None = None) -> None:
         worked = self._worked
-        # If the answer gets lost, these seconds must not count twice.
+        # If the response gets lost, these seconds must not count twice.
         self._worked = 0.0
         save_pace(self._database, self._holder, worked=worked, finished_in=finished_in)

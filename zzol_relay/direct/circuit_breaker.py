@@ -19,9 +19,9 @@ _log = get_logger("zzol_relay.direct")
 
 
 class DirectCircuitBreaker:
-    """Open from ``open()`` until ``test_write`` succeeds. For one event loop at a time.
+    """A circuit breaker that is open from ``open()`` until ``test_write`` succeeds. For one event loop at a time.
 
-    It tries at once, and then after pauses that grow from ``delay`` to ``delay_max`` seconds.
+    It tries at once, and then with exponential backoff from ``delay`` to ``delay_max`` seconds.
     """
 
     def __init__(

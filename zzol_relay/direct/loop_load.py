@@ -1,4 +1,4 @@
-"""Whether the event loop is so busy that inputs should wait for each other."""
+"""Whether the event loop is so busy that inputs should be batched."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import math
 import time
 
 _WINDOW = 0.1
-"""Seconds. In a shorter time, a few inputs that happen to come together would look like load."""
+"""The sampling window. In a shorter one, a few inputs that happen to come together would look like load."""
 _BUSY = 0.75
-"""The share of the time in which the loop works."""
+"""The CPU utilization from which the loop counts as busy."""
 
 
 class LoopLoad:
     """Compares the CPU time of the calling thread with the time that passes. It needs no timer.
 
-    A loop that has worked for 80 of the last 100 ms is busy. If gathering brings that down to 65 ms, it tries the next
+    A loop that has worked for 80 of the last 100 ms is busy. If batching brings that down to 65 ms, it tries the next
     100 ms without. That does no harm, and nothing else shows whether the load has passed.
     """
 
@@ -26,7 +26,7 @@ class LoopLoad:
         self._worked_before = 0.0
 
     def is_busy(self, now: float) -> bool:
-        """``now`` is the ``time.monotonic()``."""
+        """Whether the loop was busy in the last window. ``now`` is the ``time.monotonic()``."""
         length = now - self._window_began
         if length >= _WINDOW:
             worked = self.work_clock()

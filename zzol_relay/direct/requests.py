@@ -1,6 +1,6 @@
 """``relay.request()``: publishes an event and waits for the event that answers it.
 
-asyncio. Any process that reads the request may answer. Every process reads the answer, and the one that asked
+Runs on asyncio. Any process that reads the request may reply. Every process reads the reply, and the requester
 recognises it by its ``causation_id``. This needs no extra keys in Redis.
 """
 
@@ -41,7 +41,7 @@ class _Request:
     changed: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     entry_id: str | None = None
     shards: int = 0
-    """How many its stream had when it was sent."""
+    """How many shards its stream had when it was sent."""
     answer: Entry | None = None
     problem: Exception | None = None
 

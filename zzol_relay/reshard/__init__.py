@@ -1,10 +1,10 @@
 """Changes the number of a stream's shards while the application runs.
 
 A channel's shard follows from its name and that number, so most channels move. The stream is copied into *drafts*
-beside its shards, and one script for each shard then puts the drafts in its place.
+(staging keys) beside its shards, and one script for each shard then puts the drafts in its place.
 
 **The states.** No table records them. The pause, the shards in Redis and the number in the database show them, so the
-next call goes on where a killed one has stopped::
+next call resumes where a killed one has stopped::
 
     running -> copied -> paused, fenced -> drained -> drafted, sealed        any failure cancels the change
                                                           |
@@ -19,25 +19,25 @@ next call goes on where a killed one has stopped::
 **What always holds.**
 
 1. One command at a time changes a stream. It holds a lock in the database, and checks it before each step.
-2. Nothing moves before every reader has handled it. So moved entries are history, and all readers begin behind them.
-3. A process uses an epoch only after it has read the pauses and the numbers. So no recorded event goes astray.
-4. An entry keeps its milliseconds. Only the number behind the dash may rise.
-5. A loss that is open or being repaired holds the change up.
+2. Nothing moves before every reader has handled it. So moved entries are history, and all readers begin after them.
+3. A process uses an epoch only after it has read the pauses and the numbers. So no recorded event reaches an old shard.
+4. An entry keeps its milliseconds. Only the number after the dash may rise.
+5. A loss that is open or being repaired blocks the change.
 
 **What is kept by shard or by entry id**, and what becomes of it, also if Redis loses data later:
 
 - A row's shard and entry id are updated. In a copy from before, an entry is recognised by its milliseconds.
 - The loss check's state is sealed and begun anew. A copy from before is always searched, whatever its witness. A shard
-  notes that it has lost nothing since the change, so a moved entry that is trimmed does not look lost. That counts
+  records that it has lost nothing since the change, so a moved entry that is trimmed does not look lost. That counts
   only for a database with the same number of shards, and not for a backup from before the change.
-- Groups are created behind the moved entries, and the database has their names.
+- Groups are created after the moved entries, and the database has their names.
 - Where a consumer has begun stays as it is. After a change, its latest start counts for all shards.
-- A shard's memory of events and of last sequences is deleted for the channels that have left it.
+- A shard's deduplication keys and last sequences are deleted for the channels that have left it.
 - The states of projections move. Of a snapshot from before, a shard keeps only the channels that it still has.
 - Scheduled events and the dead letters of the outbox get their shard when they are sent.
 - A consumer's dead letter keeps its old shard and entry id. It has a copy of the entry, so its replay needs no shard.
   So dead letters of both kinds stop no change, and may name a shard that is gone. Look for them by stream.
-- Checkpoints and the inbox go by channel.
+- Checkpoints and the inbox are keyed by channel.
 
 **What stops a change.** ``Drafts._refuse_if_impossible`` runs at the start of each attempt, and again in the pause. A
 condition that must not be checked in the pause belongs in ``Drafts.prepare``, before ``begun`` is set. That also runs

@@ -1,4 +1,4 @@
-"""The first half of a change of shards, which can be cancelled: it writes drafts, and leaves the shards as they are.
+"""The first half of a change of shards, which can be cancelled: it writes only drafts (staging keys).
 
 It copies the entries while the stream runs. Then it pauses the stream, fences the old shards, waits until all readers
 have come to their end, and copies the last entries and the states of projections.
@@ -34,7 +34,7 @@ _AT_ONCE = 500
 
 
 class _NotYetError(ReshardError):
-    """Says what holds the change up."""
+    """A condition is not met yet. The message names what the change waits for."""
 
 
 class StartAgainError(ReshardError):
@@ -75,12 +75,12 @@ class Change:
 
 
 def change_id(pause: Pause) -> str:
-    """Differs for each attempt."""
+    """An id that differs for each attempt."""
     return pause.since.isoformat()
 
 
 class Drafts:
-    """One attempt. ``begun``: it may have left drafts or a pause behind."""
+    """One attempt to stage the new shards. ``begun``: it may have left drafts or a pause behind."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class Drafts:
             time.sleep(LOOK_EVERY)
 
     def _refuse_if_impossible(self) -> None:
-        """Runs before the copy, and again when the paused stream is drained. So it can also cancel a change late."""
+        """Check the preconditions. This runs before the copy and after the drain, so it can cancel a change late."""
         earlier = [each.name for each in self._change.running() if not each.heartbeat.follows_layouts]
         if earlier:
             raise ReshardError(f"these processes run an earlier release; upgrade or stop them: {', '.join(earlier)}")
@@ -299,7 +299,7 @@ class Drafts:
         )
 
     def _sorted_states(self) -> dict[str, States]:
-        """By their new shard. If two old shards have a channel's state, that of the channel's own shard counts."""
+        """The projections' states by new shard. If two old shards have a channel's state, its own shard wins."""
         change = self._change
         names = self._names(change.old)
         homes: list[dict[str, dict[str, str]]] = [{name: {} for name in names} for _ in change.new]

@@ -1,4 +1,4 @@
-"""The last step of a change of shards: tells the published rows where their entries are now, while the stream runs.
+"""The last step of a change of shards: points the published rows at their moved entries, while the stream runs.
 
 Until it has ended, the loss check leaves all moved entries alone (``given_up_until``). Afterwards it repairs them like
 any others. You can repeat it.
@@ -24,7 +24,7 @@ _CLOCK_STEP = timedelta(minutes=1)
 def update_moved_rows(
     database: Database, redis: ShardMover, keys: Sequence[str], after_page: Callable[[], None]
 ) -> int:
-    """``keys`` are the shards of a stream. Returns how many rows it has changed."""
+    """Store the new shard and entry id in the rows of the stream with the shards ``keys``. Returns the row count."""
     store = ReshardStore(database)
     checks = VerificationStore(database)
     stream = logical_stream(keys[0])
@@ -72,7 +72,7 @@ def update_moved_rows(
                     places[row] = key, entry_id
         changed += store.place(places)
         after_page()
-    # After a loss, later events have been sent again already. These must not come behind them.
+    # After a loss, later events have been sent again already. These must not come after them.
     ends = redis.look(keys)
     intact = [key for key in waiting if ends[key].installed and ends[key].installed == views[key].installed]
     store.unseal({key: bounds[key] for key in intact if entry_order(bounds[key]) < entry_order(sealed)}, sealed)

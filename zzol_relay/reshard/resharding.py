@@ -59,7 +59,7 @@ class Resharding:
         self._redis = ShardMover(self.servers)
 
     def run(self) -> bool:
-        """Returns False if there was nothing to do."""
+        """Finish an interrupted change, and make the requested one. Returns False if there was nothing to do."""
         self._present()
         with self._store.alone(self.stream) as self._keep_lock:
             self._redis.look(self._keys(1))
@@ -83,8 +83,9 @@ class Resharding:
             raise ReshardError(reason)
 
     def _require_no_partner(self, present: int) -> None:
-        """Its database would keep the old number, and we can neither pause it nor update its rows.
+        """Refuse if a partner (a deployment with another database) sends to this stream.
 
+        Its database would keep the old number, and we can neither pause it nor update its rows.
         A partner that only reads can follow with a change of its own.
         """
         own_id, _ = read_identity(self.database, create=False)
@@ -161,7 +162,7 @@ class Resharding:
         self._redis.discard(self._keys(1)[0])
 
     def _finish(self, change: Change, pause: Pause, plan: ReshardPlan | None, states: Mapping[str, States]) -> None:
-        """Raises ``StartAgainError`` if no shard has been changed, and the drafts cannot be trusted."""
+        """Install the drafts and resume. Raises ``StartAgainError`` if none is installed and they may be incomplete."""
         change.begin_waiting(again=True)
         try:
             while True:
@@ -183,7 +184,7 @@ class Resharding:
     def _wait_for_processes(
         self, change: Change, pause: Pause, plan: ReshardPlan | None, states: Mapping[str, States]
     ) -> None:
-        """Processes that are late only miss the first events for a moment, so a dead one is not waited for."""
+        """Wait briefly for the processes to switch. One may be dead, and a slow one only gets its first events late."""
         until = time.monotonic() + min(self.timeout, 2 * self.settings.heartbeat_interval)
         while time.monotonic() < until:
             late = next(self._late(change, plan), "")

@@ -43,7 +43,7 @@ class Unsent(NamedTuple):
 
 
 class ReshardStore:
-    """Each method is one short transaction."""
+    """The SQL of a change of shards. Each method is one short transaction."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
@@ -80,7 +80,7 @@ class ReshardStore:
             self._db.close_dedicated(connection)
 
     def unsent(self, keys: Collection[str], limit: int) -> list[Unsent]:
-        """In one statement, because rows that wait change their place in the index."""
+        """Read the unsent rows in one statement, because they change their position in the index."""
         c = self._t.outbox.c
         lost = (c.stream_entry_id != "") & c.former_entry_ids.is_not(None)
         chosen = select(c.id, c.stream_key, c.event_id, c.replays, c.status, c.claim_token != UNCLAIMED, lost)
@@ -136,7 +136,7 @@ class ReshardStore:
         self._db.run("reshard", work)
 
     def seal(self, ends: Mapping[str, str]) -> None:
-        """Entries up to these ids of their shards are handled and will move. So the loss check no longer seeks them."""
+        """Exempt each shard's entries up to these ids from the loss check, because they are handled and will move."""
         c = self._t.shard.c
 
         def work(connection: Connection) -> None:
@@ -215,7 +215,7 @@ class ReshardStore:
         return True
 
     def _outdate_checks(self, connection: Connection) -> None:
-        """A loss check that has begun must not save what it has read before."""
+        """Increment the version, so that a running loss check cannot save stale results."""
         c = self._t.check.c
         # With sql_safe_updates, an UPDATE has to name the key.
         connection.execute(update(self._t.check).where(c.id > 0).values(version=c.version + 1))

@@ -1,16 +1,17 @@
 """Recognises recorded events that come a second time, because Redis lost them and the poller sent them again. No I/O.
 
-The newest events are remembered by their ids. That is exact, and it also covers an event whose row never learnt its
-first entry. For older ones, a range of entry ids is enough: a repaired entry names the entries that it had before.
+The newest events are remembered by their ids. That is exact, and it also covers an event whose first entry id was never
+stored in its row. For older ones, a range of entry ids is enough: a repaired entry names the entries that it had
+before.
 
-An example, with entry ids as plain numbers. A reader begins behind 100 and reads the 5,000 entries 101 to 5100. It then
+An example, with entry ids as plain numbers. A reader begins after 100 and reads the 5,000 entries 101 to 5100. It then
 knows the events of 2149 to 5100 by their ids, and of the rest only the range 101 to 2148. Redis adds 5101, which the
 reader never gets, and then loses everything. The poller sends these events again:
 
 - The event of 5000 is a repeat, because its id is remembered.
 - The event of 700 is a repeat. Its id is forgotten, but it names 700 as its former entry, and that is in the range.
 - The event of 50 counts as a repeat, because it is older than the reader.
-- The event of 5101 is news: its id is unknown, and no range has 5101.
+- The event of 5101 is new: its id is unknown, and no range has 5101.
 
 Each loss closes a span and opens the next. One range for all would include 5101, which was never read.
 """
@@ -27,15 +28,15 @@ from zzol_relay.base.redis.entry import Entry, former_ids
 
 _ORIGIN = ORIGIN.encode()
 _GENERATION = 2048
-"""At least so many of the newest events are remembered by their ids, and at most twice as many."""
+"""At least this many of the newest events are remembered by their ids, and at most twice as many."""
 _MARKS_OF_LOSSES = 4 * _GENERATION
-"""The closed spans together remember at most so many events by their ids. The older spans keep only their ranges."""
+"""The closed spans together remember at most this many events by their ids. The older spans keep only their ranges."""
 _SPANS = 32
 """With more closed spans, the two oldest become one. What was lost unread between them then counts as read."""
 
 
 class _Span(msgspec.Struct, array_like=True):
-    """What was read between two losses: all entries behind ``begin`` up to ``floor``, and then the events in ``older``
+    """What was read between two losses: all entries after ``begin`` up to ``floor``, and then the events in ``older``
     (up to the entry ``middle``) and in ``newer`` (up to ``end``). A mark is a hash of an event's id.
 
     In the example above::
@@ -80,7 +81,7 @@ class _Span(msgspec.Struct, array_like=True):
 
 
 class SeenEvents(msgspec.Struct, array_like=True):
-    """The recorded events that a reader of one shard has had. A projection saves this with its states."""
+    """The recorded events that a reader of one shard has seen. A projection saves this with its states."""
 
     closed: list[_Span]
     open: _Span
@@ -89,7 +90,7 @@ class SeenEvents(msgspec.Struct, array_like=True):
 
     @classmethod
     def up_to(cls, entry_id: str) -> SeenEvents:
-        """Begin behind this id. Events that were first published before it are not news."""
+        """Begin after this id. Events that were first published before it are not new."""
         history = _Span(begin="0-0", floor=entry_id, middle=entry_id, end=entry_id)
         return cls(closed=[history], open=_Span.empty_at(entry_id))
 
@@ -98,9 +99,9 @@ class SeenEvents(msgspec.Struct, array_like=True):
         self.lost_to = max(lost_to, self.lost_to, "0-0", key=entry_order)
 
     def is_repeat(self, entry: Entry, *, by_row: bool = False) -> bool:
-        """Whether we have had this event. Call it with each entry, in order.
+        """Whether we have seen this event. Call it with each entry, in order.
 
-        After the database went back, an event may be recorded again with the same id. With ``by_row`` that is news, as
+        After a lossy failover, an event may be recorded again with the same id. With ``by_row`` that is new, as
         its sequence or its time differs. Projections go by the id alone: they keep what they applied the first time.
         """
         # This runs for every entry that a process reads, so it takes the fields without a call.
@@ -115,7 +116,7 @@ class SeenEvents(msgspec.Struct, array_like=True):
         if by_row:
             name += fields.get(b"sequence", b"") + fields.get(b"time", b"")
         if b"reusedsequence" not in fields:
-            # Each replay by an operator is news.
+            # Each replay by an operator is new.
             name += fields.get(b"replay", b"")
         # Without a key, a direct event may have the same id and time. So the origin makes the mark of a recorded one.
         has_only_origin = b"sequence" not in fields and _ORIGIN in fields

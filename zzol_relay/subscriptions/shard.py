@@ -1,21 +1,21 @@
-"""Our place in one shard. It delivers each new entry once and in order, whatever happens to Redis.
+"""The read position in one shard. It delivers each new entry once and in order, whatever happens to Redis.
 
-We know our position, so we go on there after a reconnect. If Redis comes back empty or older than it was, that position
-means nothing. Then we read the shard again from its beginning and leave out what we have delivered before.
+We know our position, so we resume there after a reconnect. If Redis comes back empty or older than it was, that
+position means nothing. Then we read the shard again from its beginning and leave out what we have delivered before.
 
 Each such loss begins a new epoch of the shard (``epochs.lua``), even if another process notices it first.
-``reader`` asks for the epoch after every read. So we report a loss before we deliver anything that came after it.
+``reader`` queries the epoch after every read. So we report a loss before we deliver anything that came after it.
 The same holds for entries that were trimmed before we read them.
 
 An example, with entry ids as plain numbers. We have read up to 50, and a check finds a new epoch (``_enter_epoch``):
 
-- Redis was restarted and still has 50. We go on behind 50. Listeners are told that later entries may be lost.
+- Redis was restarted and still has 50. We resume after 50. Listeners are notified that later entries may be lost.
 - Redis is a copy that ends at 40. We read from the beginning, leave out all up to 40, and deliver what is added.
 - Redis is empty. We read from the beginning, and deliver what is added, even if it gets an id below 50.
-- The stream has other shards now, and the entries up to 60 were moved here. We go on behind 60.
+- The stream has other shards now, and the entries up to 60 were moved here. We resume after 60.
 
-Trimming is found by counting, because ids have gaps. We have ``counted`` 700 entries. Redis says that 1,000 were ever
-added and 200 are left. So the oldest 800 are trimmed, and we have missed 100.
+Trimming is found by counting, because ids have gaps. We have ``counted`` 700 entries. Redis reports that 1,000 were
+ever added and 200 are left. So the oldest 800 are trimmed, and we have missed 100.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ _FIELDS = ("birth", "lost_to", "retention_ms", "shards", "moved", "moved_count",
 _REMEMBERED = 4096
 """Entries remembered per shard, some 150 bytes each."""
 _PATIENCE = 5.0
-"""After a pause of so many seconds, or of half the retention, we make sure that nothing unread was trimmed."""
+"""After this time without a read, or half the retention, we make sure that nothing unread was trimmed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SubscriptionState:
-    """How the reader of one shard is doing.
+    """The position, lag and health of one shard's reader.
 
     ``position``: the id of the last entry read, '' if Redis was never reached. ``lag_entries`` and ``lag_ms``: how far
     the end of the stream was ahead at the last check, at most 5 s ago (``lag_entries`` is None if unknown).
@@ -148,7 +148,7 @@ class DeliveredEntries:
         self._skip_until = ""
 
     def start(self, position: str) -> None:
-        """Begin behind ``position``; nothing was delivered yet."""
+        """Begin after ``position``; nothing was delivered yet."""
         self.floor = position
         self._read_again_until = ""
         self._skip_until = ""
@@ -158,7 +158,7 @@ class DeliveredEntries:
         """The shard is now read again from its beginning. The reader had come to ``position``.
 
         ``restored``: the stream is an older copy of itself, so everything up to the floor is known. Otherwise it began
-        empty, and whatever is not remembered is new. Entries up to ``older_than`` are no news in any case.
+        empty, and whatever is not remembered is new. Entries up to ``older_than`` are skipped in any case.
         """
         self._read_again_until = max(position, self._read_again_until, older_than, key=entry_order)
         self._skip_until = max(self.floor, older_than, key=entry_order) if restored else ""
@@ -253,13 +253,13 @@ class LiveShard:
 
     @property
     def patience(self) -> float:
-        """For so many seconds after a read that reached the end, no unread entry can be trimmed."""
+        """For this many seconds after a read that reached the end, no unread entry can be trimmed."""
         own_retention = self._retention or math.inf
         stored_retention = (self.check.retention_ms or math.inf) / 1000
         return min(_PATIENCE, own_retention / 2, stored_retention / 2)
 
     def state(self, read_at: float, deaf_after: float) -> SubscriptionState:
-        """How we are doing. ``read_at`` is when Redis last answered a read of this shard. Any thread may ask."""
+        """The reader's position and lag. ``read_at`` is when Redis last replied to a read of the shard. Thread-safe."""
         shard = self.check
         position = self.position
         counted = self.counted
@@ -314,13 +314,13 @@ class LiveShard:
         self._end_attempt("")
 
     def failed(self, error: str, retry_in: float) -> None:
-        """An attempt to check or read the shard has failed."""
+        """Report a failed attempt to check or read the shard."""
         self.behind = True
         self._observe(LoopFailed(self._loop_name, error, retry_in))
         self._end_attempt(error)
 
     def succeeded(self, seconds: float = 0.0) -> None:
-        """A read has worked, with or without entries."""
+        """Report a successful read, with or without entries."""
         self._observe(LoopSucceeded(self._loop_name, seconds))
 
     def is_in(self, epoch: bytes | None) -> bool:
@@ -337,7 +337,7 @@ class LiveShard:
         return self.behind or rows == full or length < full
 
     def after_gap(self, rows: Sequence[Any], info: Any) -> Sequence[Any]:
-        """Report entries that were trimmed unread. Returns the rows behind them. ``info`` is XINFO after the read.
+        """Report entries that were trimmed unread. Returns the rows after them. ``info`` is XINFO after the read.
 
         We have counted 700, the read has brought 100 rows, and 30 of them have been trimmed since. If 730 entries are
         trimmed in all, those rows explain it, and we deliver all 100. If 750 are, 20 are gone that we never saw. Then
@@ -368,7 +368,7 @@ class LiveShard:
         return kept
 
     def deliver(self, rows: Sequence[Any]) -> bool:
-        """Move behind the rows of a read, and deliver those that are new.
+        """Advance past the rows of a read, and deliver those that are new.
 
         Returns False if it has stopped before an entry of an unknown format. Check the shard then.
         """
@@ -429,7 +429,7 @@ class LiveShard:
 
     async def _begin(self, shard: _Check, ask: Ask) -> None:
         if self._begins_in_the_past or self.error:
-            # The shard was not in use when the subscription started, or Redis was away. Begin at that moment, by
+            # The shard was not in use when the subscription started, or Redis was unavailable. Begin at that moment, by
             # Redis's clock.
             ((seconds, microseconds),) = await ask(("TIME",))
             waited = time.monotonic() - self._wanted_since
@@ -454,7 +454,7 @@ class LiveShard:
     def _begin_at(self, shard: _Check, *, position: str, counted: int | None, began: str = "") -> None:
         self.position = position
         self.counted = counted
-        # No entry has another id.
+        # Only the id at the end is known to be that of a real entry.
         self._acknowledged = position if position == shard.last else ""
         self.behind = position != shard.last
         self._epoch = shard.epoch
@@ -507,7 +507,7 @@ class LiveShard:
         self.counted = None if shard.added is None else shard.trimmed
         loss = DataLossDetected(self.key, loss_reason(shard.cause))
         if shard.cause in (EpochCause.RESTART, EpochCause.UNDONE):
-            # Nothing proves that Redis has lost entries, so only the listeners are told.
+            # Nothing proves that Redis has lost entries, so only the listeners are notified.
             self._lost(loss)
         else:
             _log.warning("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})
@@ -516,11 +516,11 @@ class LiveShard:
             self._missed(unread)
 
     def _trimmed_unread(self, shard: _Check) -> int:
-        """At least so many unread entries were trimmed since the shard came back as an older copy.
+        """A lower bound of the unread entries that were trimmed since the shard came back as an older copy.
 
         The count can hide them: we have counted 900, the copy had 500, and 600 are trimmed by now. So we look at the
         times too. The loss was at second 10, the stream now reaches from second 40 to 100, and the retention is 60 s.
-        What was added between 10 and 40 is gone. We cannot know how much that was, and say 1.
+        What was added between 10 and 40 is gone. We cannot know how much that was, and report 1.
         """
         unread = 0
         if shard.birth == self._birth and self.counted is not None:

@@ -1,6 +1,6 @@
 """Subscriptions: every process that subscribes to a stream gets each of its new entries.
 
-asyncio. A shard is read once for all its subscriptions, and only while one of them wants it.
+Runs on asyncio. A shard is read once for all its subscriptions, and only while one of them wants it.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Feed:
         self.readers = readers or LiveReaders(settings)
         self.shards: dict[str, LiveShard] = {}
         self.subscriptions: tuple[Subscription, ...] = ()
-        """They get each batch in this order: the order of their starts."""
+        """The subscriptions in the order of their starts, which is the order of delivery."""
         self.loop: asyncio.AbstractEventLoop | None = None
         """The loop of the subscriptions."""
         self.has_projection = False
@@ -81,7 +81,7 @@ class Feed:
         del self._followers[subscription]
 
     def reshard(self, shards: int) -> None:
-        """The stream has so many shards now. Any thread may call this."""
+        """Switch to a new number of shards. Thread-safe."""
         if shards != len(self.keys):
             self.keys = stream_keys(self.settings.key_prefix, self.stream, shards)
             if self.loop is not None:
@@ -105,7 +105,7 @@ class Feed:
             self.readers.remove(self.shards.pop(key))
 
     def _follow(self) -> None:
-        # Those first that need new shards from their beginning: the others would open them at their end.
+        # Subscriptions that need new shards from their beginning go first: the others would open them at their end.
         for follower in sorted(self._followers.values(), key=lambda each: each.on_demand):
             follower.follow()
         for shard in self.shards.values():
@@ -123,7 +123,7 @@ class Feed:
 class Subscription:
     """Calls each listener with every entry that is added after ``start()``, once and in order for each shard.
 
-    It survives restarts, failovers and outages of Redis, and goes on behind the last entry it read. If Redis lost
+    It survives restarts, failovers and outages of Redis, and resumes after the last entry it read. If Redis lost
     entries (because it was emptied, restored from an older copy, or failed over to a replica that was behind), the
     subscription reports ``DataLossDetected`` and reads the shard again from its beginning. It leaves out entries that
     it has delivered before. When the poller sends lost events again, you get only those that you have missed. Events
@@ -212,7 +212,7 @@ class Subscription:
         return any(shard.read_was_full and not shard.error for shard in self._open.values())
 
     async def open(self, key: str) -> None:
-        """Deliver every entry of this shard behind ``position(key)``, from the moment this returns.
+        """Deliver every entry of this shard after ``position(key)``, from the moment this returns.
 
         If the shard is being read already, this begins where its reader is, otherwise at its end. You may call it
         twice, also concurrently, and you may cancel it. Raises ``BrokerUnavailableError``.
@@ -380,7 +380,7 @@ class Subscription:
         self._feed.observe(ListenerFailed(self.stream, repr(error)))
 
 
-# Only the library asks these questions. As methods they would be public, like ``Subscription`` itself.
+# Only the library calls these functions. As methods they would be public, like ``Subscription`` itself.
 
 
 def has_projection(subscription: Subscription) -> bool:

@@ -1,9 +1,9 @@
 """Declared events: each type of event has a Pydantic model, from the commit to the browser.
 
 1. ``declarations``: ``EventTypes`` knows the types of each stream, and the inputs of the hubs.
-2. ``data_type`` reads JSON as a model, and words the errors. ``model_rules`` refuses models that would lose data.
+2. ``data_type`` reads JSON as a model, and formats the errors. ``model_rules`` refuses models that would lose data.
 3. ``writing`` checks an event's data. ``pruning`` removes the keys that are not in the type's ``shapes``, and
-   ``read_back`` finds values that change on the way. ``objects`` finds the declared class of each object, and
+   ``read_back`` finds values that change in a round trip. ``objects`` finds the declared class of each object, and
    ``serializer_input`` the undeclared keys that a serializer may have written.
 4. ``handlers`` gives the model to a consumer that asks for it.
 5. ``inputs`` reads what clients send, with ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.

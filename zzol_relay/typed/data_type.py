@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
 _OLDEST_PYDANTIC = (2, 12)
-"""The first that can ignore extra fields in a single call."""
+"""The first version that can ignore extra fields in a single call."""
 _UNKNOWN_KEY = ("extra_forbidden", "unexpected_keyword_argument")
 """The errors of a model and of a dataclass with ``extra="forbid"``."""
 _MAX_PROBLEMS = 3
@@ -42,7 +42,7 @@ def members_of(annotation: Any) -> tuple[Any, ...]:
 
 
 class DataType:
-    """``where`` begins the message of a ``ConfigurationError``. The annotation None stands for no data."""
+    """Validates JSON against an annotation, where None means no data. ``where`` prefixes a ``ConfigurationError``."""
 
     def __init__(self, annotation: Any, where: str) -> None:
         self.annotation = annotation
@@ -77,7 +77,7 @@ class DataType:
 
     @functools.cached_property
     def read_input(self) -> Callable[[bytes], Any]:
-        """Reads what a client has sent. The error is for that client, so it has the words of the model's validators.
+        """Reads what a client has sent. The error is for that client, so it has the validators' own messages.
 
         It is built when a hub asks for it, so that neither the first input nor a program without inputs pays for that.
         """

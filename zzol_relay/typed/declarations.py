@@ -22,10 +22,10 @@ class EventTypes:
 
     def __init__(self) -> None:
         self.events: dict[str, dict[str, DataType]] = {}
-        """By stream and type."""
+        """The declared events, by stream and type."""
         self._writers: dict[str, dict[str, TypeWriter]] = {}
         self.inputs: dict[str, list[DataType]] = {}
-        """By stream. Several hubs may serve a stream."""
+        """The declared inputs, by stream. Several hubs may serve a stream."""
         self.forwarded: dict[str, dict[str, list[DataType]]] = {}
         """By stream and type, the inputs that become events of a type that is not declared."""
         self._first_readers: dict[str, str] = {}
@@ -59,7 +59,7 @@ class EventTypes:
         self._writers[stream] = other._writers[stream]
 
     def models_of(self, stream: str) -> dict[str, Any]:
-        """As they were passed to ``declare``."""
+        """The stream's models, as they were passed to ``declare``."""
         return {name: each.annotation for name, each in self.events[stream].items()}
 
     def check(self, event: Event, data: bytes) -> bytes:
@@ -98,7 +98,7 @@ class EventTypes:
         return check_private_field(stream, self.events[stream], field)
 
     def input_reader(self, stream: str, model: Any, forward_type: str | None) -> Callable[[bytes], Any] | None:
-        """What reads the inputs of a hub in this stream, or None if they are not checked.
+        """The function that reads the inputs of a hub in this stream, or None if they are not checked.
 
         ``model`` is from the hub's ``inputs``, or None. ``forward_type`` is that of its ``Forward``, if it has one.
         """

@@ -17,9 +17,9 @@ import orjson
 from zzol_relay.base.events.pydantic_models import is_model
 
 Fields = Collection[tuple[type, str]]
-"""Each is a class and the name of one of its fields."""
+"""Pairs of a class and the name of one of its fields."""
 EXTRAS = "__pydantic_extra__"
-"""Stands for the further keys of a model with ``extra="allow"``."""
+"""Stands for the extra keys of a model with ``extra="allow"``."""
 
 _NON_ASCII = bytes(range(128, 256))
 _FOLD = bytes.maketrans(
@@ -34,7 +34,7 @@ _HUGE = 1e200
 """A validator that multiplies such a number may get infinity."""
 _SEPARATOR = re.compile(r"[\W_]+")
 _BETWEEN_STRINGS = "é"
-"""It is no separator, and no part of a name."""
+"""Joins strings for one search. It matches neither ``_SEPARATOR`` nor ``_NON_FINITE_SPELLING``."""
 _STRING = re.compile(rb'("(?:[^"\\]++|\\.)*+")')
 _SCALARS = (str, int, float, complex, Decimal)
 _MISSPELL = str.maketrans("nNeE", "mMdD")
@@ -42,7 +42,7 @@ _MISSPELL = str.maketrans("nNeE", "mMdD")
 
 
 def require_finite(value: Any) -> Any:
-    """A validator for Pydantic."""
+    """Refuse NaN and infinities, as a Pydantic validator."""
     if has_non_finite(value):
         from pydantic_core import PydanticKnownError
 
@@ -51,20 +51,20 @@ def require_finite(value: Any) -> Any:
 
 
 def has_non_finite(value: object, except_in: Fields = ()) -> bool:
-    """A ``Decimal`` counts if it is infinite as a float. The defaults of a model do not count."""
+    """Whether it contains NaN or an infinity, defaults aside. A ``Decimal`` counts if it is infinite as a float."""
     if isinstance(value, Decimal):
         return _is_non_finite(value)
     return any(map(_is_non_finite, _values_in(value, except_in)))
 
 
 def may_name_non_finite(text: bytes) -> bool:
-    """A quick look at JSON. If it says no, ``names_non_finite`` says no too."""
+    """A cheap prefilter. If it returns False, so does ``names_non_finite``."""
     folded = text.translate(_FOLD, _SEPARATORS)
     return any(hint in folded for hint in _HINTS)
 
 
 def names_non_finite(text: bytes) -> bool:
-    """Whether a value in the JSON may stand for such a number. If not, the application has made the number itself."""
+    """Whether a value in the JSON may be parsed as NaN or infinity. If not, the application made the number."""
     # As pairs, so that a key that comes twice hides nothing.
     values = set(_values_in(json.loads(text, object_pairs_hook=list)))
     strings = {each for each in values if isinstance(each, str)}
@@ -74,7 +74,7 @@ def names_non_finite(text: bytes) -> bool:
 
 
 def misspelled(text: bytes) -> bytes:
-    """The JSON with other letters in each string that may stand for such a number."""
+    """The JSON with other letters in each string that may be parsed as NaN or infinity."""
     parts = _STRING.split(text)
     strings = {each: orjson.loads(each) for each in set(parts[1::2])}
     suspects = {each: value for each, value in strings.items() if _may_be_non_finite(value)}
@@ -83,7 +83,7 @@ def misspelled(text: bytes) -> bytes:
 
 
 def non_finite_in(value: object) -> list[tuple[int, str]]:
-    """Each such number as text, with its place among all values."""
+    """Each non-finite number as text, with its position among all values."""
     return [(place, str(each)) for place, each in enumerate(_values_in(value)) if _is_non_finite(each)]
 
 

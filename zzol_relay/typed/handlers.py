@@ -99,7 +99,7 @@ def _handling(
 
 
 class _WithModel:
-    """Consumers look at ``func`` and ``__wrapped__`` for the handler's package and signature."""
+    """Calls a handler with the model. Consumers read its package and signature from ``func`` and ``__wrapped__``."""
 
     def __init__(self, handler: Handler, by_type: Mapping[str, DataType], asked: DataType, upcasts: bool) -> None:
         self.__wrapped__ = handler
@@ -198,7 +198,7 @@ def _is_plain(annotation: Any) -> bool:
 
 
 def _annotation(handler: Handler, position: int, where: str) -> Any:
-    """Only this one is evaluated. The names in the others may be imported for type checkers alone."""
+    """Evaluate only the event's annotation. The names in the others may be imported for type checkers alone."""
     try:
         written = list(inspect.signature(handler).parameters.values())[position].annotation
     except (TypeError, ValueError, IndexError):

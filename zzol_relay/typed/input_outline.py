@@ -1,8 +1,8 @@
-"""Refuses a large input whose outline is wrong, before Pydantic sees it.
+"""Refuses a large input whose outline (its keys and container types) is wrong, before Pydantic sees it.
 
 Pydantic copies an object into the error for each field that the object lacks, and makes an error for each unknown key.
 An input with 150 levels that all lack a field would be copied 150 times. This check copies nothing, and runs no code of
-the application. It refuses only what Pydantic is sure to refuse, and passes all that it cannot judge.
+the application. It refuses only what Pydantic is sure to refuse, and passes all that it cannot evaluate.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from zzol_relay.typed.core_schema import (
 from zzol_relay.typed.input_schema import InputSchema
 
 _SMALL = 512
-"""Bytes. Copies of such an input cost little."""
+"""An input up to this size is not checked, because copies of it cost little."""
 _FEW = 24
-"""Values. Pydantic is quicker with such a part than this check is."""
+"""Pydantic validates a collection up to this size faster than this check does."""
 _SHALLOW = 16
-"""Levels. Up to here, a look at each item of a collection costs right inputs more than it saves on wrong ones."""
+"""Up to this depth, checking each item of a collection costs valid inputs more than it saves on invalid ones."""
 _ENOUGH = 3
-"""Problems. The client is told no more."""
+"""The error for the client lists no more than this."""
 
 
 class Problem(NamedTuple):
@@ -46,7 +46,7 @@ class _Question(NamedTuple):
 
 
 _Check = Generator[_Question, list[Problem], list[Problem]]
-"""It yields a question about a part, and is sent the part's problems. Calls would exceed Python's recursion limit."""
+"""A check that yields subchecks and receives their problems. Recursive calls would exceed Python's recursion limit."""
 
 
 def outline_problems(schema: InputSchema, text: bytes) -> list[Problem]:
@@ -66,7 +66,7 @@ class _Outline:
         self._opens_collections = opens_collections
 
     def answer(self, first: _Question) -> list[Problem]:
-        """Each question is answered once, although each member of a union may ask it."""
+        """Run a check and its subchecks. Results are memoized, because the members of a union may repeat one."""
         answers: dict[tuple[int, int], list[Problem]] = {}
         open_checks = [((0, 0), self._check(*first))]
         answer: Any = None

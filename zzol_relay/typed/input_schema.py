@@ -1,7 +1,7 @@
-"""Copies the core schema of a model, so that it is safe for what strangers send. The model itself stays as it is.
+"""Copies the core schema of a model, so that it is safe for untrusted input. The model itself stays as it is.
 
-The copy accepts only finite numbers, unless the model says ``allow_inf_nan=True``. It stops at the first wrong item of
-a collection, and has the unions of ``input_unions``.
+The copy accepts only finite numbers, unless the model says ``allow_inf_nan=True``. It stops at the first invalid item
+of a collection, and has the unions of ``input_unions``.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ _ARRAYS = ("list", "tuple", "set", "frozenset", "deque")
 
 
 class _Place(NamedTuple):
-    """What surrounds a part of a schema."""
+    """The context that a schema node inherits from its ancestors."""
 
     config: int = 0
     """The ``id`` of the config that applies here."""
     keeps_all_errors: bool = False
-    """A wrap validator of the application sees the errors, and may use them to drop all wrong items."""
+    """A wrap validator of the application sees the errors, and may use them to drop all invalid items."""
     allows_non_finite: bool = False
-    """What that config says."""
+    """The ``allow_inf_nan`` of that config."""
 
 
 class InputSchema:
@@ -63,7 +63,7 @@ class InputSchema:
 
     @property
     def allowing_non_finite(self) -> Fields:
-        """The fields that ask for such numbers, or whose config does."""
+        """The fields that allow NaN and infinities, or whose config does."""
         return {
             (owner["cls"], name)
             for owner in self._parts
@@ -104,7 +104,7 @@ class InputSchema:
                 type.__setattr__(each, "__pydantic_complete__", True)
 
     def _outer_config(self) -> Any:
-        """Some settings, such as ``cache_strings``, are read only from the outermost config."""
+        """The root's config. Some settings, such as ``cache_strings``, are read only from the outermost config."""
         return self.resolve(self.root).get("config")
 
     def _copy(self, part: Schema, place: _Place) -> Schema:
@@ -135,7 +135,7 @@ class InputSchema:
         return value
 
     def _copy_definition(self, ref: str, place: _Place) -> Schema:
-        """It is defined where it is first used, because a type alias takes the config of the model around it."""
+        """Copy a definition to where it is first used, because a type alias takes the config of the model around it."""
         definition = self._definitions[ref]
         if "config" in definition:
             place = place._replace(config=0, allows_non_finite=False)

@@ -33,7 +33,7 @@ _MAX_WORK_PER_BYTE = 256
 
 
 class TooAmbiguousError(Exception):
-    """It is no ``ValueError``, so Pydantic stops at once and tries no other member."""
+    """The input has used up its work budget. This is not a ``ValueError``, so Pydantic tries no other member."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -51,7 +51,7 @@ class Tags(NamedTuple):
 
     key: str
     members: dict[str, int]
-    """By each value of the field, the place of its model in the union."""
+    """By each value of the field, the position of its model in the union."""
     names: dict[int, str]
     has_default: bool
 
@@ -62,7 +62,7 @@ class _TagField(NamedTuple):
 
 
 def tags_of(members: list[Schema], resolve: Callable[[Schema], Schema]) -> Tags | None:
-    """None unless the tag of an object rules out all members but one."""
+    """Find a field whose value rules out all members but one. None if there is no such tag."""
     models: dict[int, Schema] = {}
     for place, member in enumerate(map(resolve, members)):
         while member["type"] == "function-after":
@@ -84,7 +84,7 @@ def tags_of(members: list[Schema], resolve: Callable[[Schema], Schema]) -> Tags 
 
 
 def chosen_by_tag(tags: Tags, members: dict[int, Schema], union: Schema) -> Schema:
-    """``union`` gets all that the tag does not decide, such as an object that relies on a default."""
+    """Build a tagged union. It falls back to ``union`` if the tag does not decide, as when it has a default."""
     labels = {place: f"{HIDDEN}{place}{HIDDEN}{name}" for place, name in tags.names.items()}
     by_tag = {value: labels[place] for value, place in tags.members.items()}
     without_tag = _ALL if tags.has_default else _NONE
@@ -106,7 +106,7 @@ def chosen_by_tag(tags: Tags, members: dict[int, Schema], union: Schema) -> Sche
 
 
 def refusing_once(union: Schema, identity: object) -> Schema:
-    """A value that the union has refused is refused again without a look. It needs ``one_input``."""
+    """Wrap a union so that it caches the values that it has refused. The cache needs ``one_input``."""
     from pydantic_core import PydanticCustomError
 
     def choose(value: object) -> str:
@@ -151,7 +151,7 @@ def shown_path(path: tuple[int | str, ...]) -> tuple[int | str, ...]:
 
 
 def _tag_fields(model: Schema) -> dict[str, _TagField]:
-    """By their key in JSON. Empty if code of the application could change the object before its fields are read."""
+    """The possible tags by JSON key. Empty if the application could change the object before its fields are read."""
     is_plain = model["type"] == "model" and not model.get("custom_init") and model["schema"]["type"] == "model-fields"
     if not is_plain:
         return {}
@@ -171,7 +171,7 @@ def _tag_fields(model: Schema) -> dict[str, _TagField]:
 
 
 def _fingerprint(value: Any) -> bytes | None:
-    """Unlike ``==``, it tells 1 from 1.0 and True. None for an object that a validator has made."""
+    """A cache key that, unlike ``==``, distinguishes 1, 1.0 and True. None for an object that a validator has made."""
     try:
         # Later versions of the format depend on which values are the same object.
         return marshal.dumps(value, 2)

@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from pydantic_core import ErrorDetails, SchemaValidator
 
 _MAX_ERRORS = 200
-"""Pydantic describes all errors or none, and each costs as much as many right values."""
+"""Pydantic describes all errors or none, and each costs as much as many valid values."""
 _MAX_STRINGS = 500
-"""To misspell a string costs as much as a hundred right values."""
+"""To misspell a string costs as much as a hundred valid values."""
 _NOT_FINITE = "NaN and infinities are not allowed"
 
 
@@ -54,7 +54,7 @@ class InputReader:
         return result
 
     def _read_if_harmless(self, any_numbers: SchemaValidator, text: bytes, refusal: Misfit) -> Any:
-        """Reads an input whose numbers that are not finite all come from the application.
+        """Reads an input whose non-finite numbers all come from the application.
 
         "Adnan" looks like such a number, and so does many a UUID. They are harmless if the same numbers come without
         them.

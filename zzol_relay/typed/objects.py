@@ -66,7 +66,7 @@ _Batch = tuple[list[Shape | None], list[Any]]
 
 
 def matches_in(shape: Shape | None, data: Any, max_consumed: int = 0) -> Iterator[Match]:
-    """In a union, an object matches its nearest base class. Without one, it matches every member.
+    """Pair each object with its declared class. In a union, that is its nearest base, or else every member.
 
     It consumes up to ``max_consumed`` items of each iterator. Further items are ``UNKNOWN``.
     """
@@ -150,7 +150,7 @@ def records_in(*shapes: Shape) -> list[Record]:
 
 
 def subclasses_of(cls: type) -> Iterator[type]:
-    """Of a model or a dataclass, at any depth."""
+    """The subclasses of a model or a dataclass, at any depth."""
     if is_model_class(cls) or dataclasses.is_dataclass(cls):
         subclasses: list[type] = type.__subclasses__(cls)
         for each in subclasses:
@@ -197,7 +197,7 @@ def nearest_base(records: Iterable[Record], value: Any) -> Record | None:
 
 
 def excluded_keys(record: Record, value: Any) -> set[str]:
-    """A row or a subclass may write an excluded field under an alias of its own."""
+    """The keys of the excluded fields, including the aliases that a row or a subclass has for them."""
     if not record.excluded or not is_object(value):
         return record.excluded
     return _excluded(record, _aliases_by_name(value))
@@ -241,7 +241,7 @@ def _field_serializers(cls: type) -> list[Any]:
 
 @functools.lru_cache(1024)
 def has_field_serializer(cls: type, name: str) -> bool:
-    """Such a method gets ``self``, so it can write the objects of other fields."""
+    """Whether the field has a serializer method. That gets ``self``, so it can write the objects of other fields."""
     return any({name, "*"} & {*each.info.fields} for each in _field_serializers(cls))
 
 
@@ -286,7 +286,7 @@ def field_value(record: Record, holder: Any, key: str) -> Any:
 
 
 def stored_value(holder: Any, name: str, key: str) -> Any:
-    """It runs no property, and loads nothing from a database."""
+    """Read a field without running a property or loading anything from a database."""
     if isinstance(holder, Mapping):
         return holder.get(key, holder.get(name))
     if hasattr(holder, "__dict__"):

@@ -16,7 +16,7 @@ class MissedFieldError(ConfigurationError):
 
 
 def check_private_field(stream: str, types: Mapping[str, DataType], private: str) -> str | None:
-    """Raises ``ConfigurationError`` if the rule would not hide the field. Returns a doubt to warn of, if it has one."""
+    """Raises ``ConfigurationError`` if the rule would not hide the field. Returns a warning if that is uncertain."""
     for name, data_type in types.items():
         _check_private_name(data_type.fields, private, f"the type {name!r} of {stream!r}")
     keys = {name: written_keys(each.adapter.core_schema, private) for name, each in types.items()}
@@ -42,13 +42,13 @@ def check_private_field(stream: str, types: Mapping[str, DataType], private: str
 
 
 def may_prove_right(types: Mapping[str, DataType], private: str) -> bool:
-    """Whether a doubt is only that no type has the field. It then ends when some data has the field."""
+    """Whether the warning is only that no type has the field. It then clears when some data has the field."""
     keys = [written_keys(each.adapter.core_schema, private) for each in types.values()]
     return not any(key.path == (private,) for of_type in keys for key in of_type)
 
 
 def _suspects(keys: Sequence[Key], private: str) -> list[Key]:
-    """The keys of one type that may be by user and that the rule misses, the most likely first."""
+    """The keys of one type that may hold per-user data and that the rule misses, the most likely first."""
     has_field = any(key.path == (private,) for key in keys)
     missed = [key for key in keys if (key.is_dict or key.is_any) and key.path != (private,)]
     nested = [key for key in missed if key.name == private]
@@ -72,7 +72,7 @@ def _cure(key: Key, private: str) -> str:
 
 
 def _check_private_name(fields: Sequence[Field], private: str, where: str) -> None:
-    """The rule ``per_user`` looks at the JSON. With any other name of the field, every client would get all of it."""
+    """Require that ``per_user`` names the JSON key. With any other name, every client would get the whole field."""
     written = [field for field in fields if not field.excluded]
     if any(field.alias == private for field in written):
         return

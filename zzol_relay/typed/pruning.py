@@ -1,6 +1,6 @@
 """Removes from JSON the keys that its declared type does not have. All else keeps its text, also long numbers.
 
-What the data was made of decides. With ``User(name)`` declared:
+The result depends on the Python type of the data. With ``User(name)`` declared:
 
     a row or a subclass with name and pin       {"name":"ann"}
     the dict {"name": "ann", "pin": 1}          {"name":"ann","pin":1}, unless User has extra="forbid"
@@ -64,10 +64,10 @@ _encode = msgspec.json.Encoder().encode
 
 
 class _Mode(NamedTuple):
-    """What holds for a value, because of what it lies in."""
+    """The pruning context that a value inherits from its containers."""
 
     removes: bool = False
-    """It lies in an object, or in a model with ``extra="forbid"``."""
+    """Whether undeclared keys are removed: the value is inside an object, or in a model with ``extra="forbid"``."""
     is_own: bool = False
     """The declared class has written it, so its serializers have run."""
     given: SerializerInput | None = None
@@ -97,7 +97,7 @@ class Pruning:
         """The fields that were written without their serializer or alias. ``*`` stands for a model serializer."""
 
     def of(self, data: object, text: bytes) -> bytes:
-        """``text`` is the JSON of ``data``."""
+        """Return the pruned form of ``text``, which is the JSON of ``data``."""
         pruned = self._value(self._shapes.root, data, _decode_value(text), _Mode())
         return text if pruned is None else bytes(pruned)
 
@@ -216,7 +216,7 @@ class Pruning:
         return mode
 
     def _note_bypassed(self, record: Record, cls: type, keys: Collection[str]) -> None:
-        """``keys`` were written by ``cls``, in a position where ``record`` is declared."""
+        """Record the serializers and aliases of ``record`` that ``cls`` bypassed when it wrote ``keys``."""
         if record.has_serializer and model_serializers(cls) != model_serializers(record.cls):
             self.bypassed[record.cls.__name__, "*"] = None
         for key in keys:
@@ -231,7 +231,7 @@ class Pruning:
         return _changed(values, changes)
 
     def _is_added_by_model_dump(self, key: str, record: Record, original: Any) -> bool:
-        """The declared class may override ``model_dump``. What that adds is its own, as with a serializer."""
+        """Whether the declared class adds the key by overriding ``model_dump``. That counts as a serializer."""
         is_declared_model = type(original) is record.cls and is_model(original)
         if not is_declared_model:
             return False
@@ -289,7 +289,7 @@ class Pruning:
         return mode._replace(given=SerializerInput(matches, declared_nowhere))
 
     def _in_unknown_form(self, text: Raw, mode: _Mode) -> Raw | None:
-        """A serializer may have put a subclass anywhere in what it has made."""
+        """Prune a serializer's output of unknown shape, which may have the fields of a subclass anywhere."""
         opening = memoryview(text)[0]
         given = mode.given
         if given is None or not (given.undeclared_keys or given.has_unknown_keys) or opening not in (_OBJECT, _ARRAY):
@@ -333,7 +333,7 @@ class _ForReader(Pruning):
 
 
 def without_forbidden_keys(shapes: Shapes, text: bytes) -> bytes:
-    """For a reader. A newer release may have added a field, and a class writes computed fields that it cannot read."""
+    """Remove the keys that a reader's model forbids: fields of a newer release, and its own computed fields."""
     return _ForReader(shapes).of(None, text)
 
 
@@ -381,7 +381,7 @@ def _by_member(choice: Choice, values: list[Any]) -> dict[Shape | None, list[Any
 
 
 def values_like(mapping: Mapping[Any, Any], other: Mapping[Any, Any]) -> Collection[Any]:
-    """Its values in the order of the other's keys. By position if the keys differ, as a number and its text do."""
+    """The values in the key order of ``other``. By position if the keys differ, as a number and its text do."""
     return [mapping[key] for key in other] if mapping.keys() == other.keys() else mapping.values()
 
 
@@ -403,7 +403,7 @@ def _aligned(originals: Any, count: int) -> Iterable[Any]:
 
 
 def _changed(values: dict[str, Raw], changes: Mapping[str, Raw | None]) -> Raw | None:
-    """In ``changes``, None removes a key."""
+    """Encode the object with ``changes``, in which None removes a key. Returns None if there are none."""
     if not changes:
         return None
     return Raw(_encode({key: value for key, value in {**values, **changes}.items() if value is not None}))
@@ -456,7 +456,7 @@ def _member_in_serializer(choice: Choice, given: SerializerInput, text: Raw) -> 
 
 
 def _member_of_contents(choice: Choice, original: Any, text: Raw) -> Shape | None:
-    """For ``list[User] | list[Admin]``, where a reader may take subclasses of ``User`` for admins."""
+    """Choose by the items' classes. In ``list[User] | list[Admin]``, a subclass of User may be read as an Admin."""
     member = _member_for_reader(choice, text)
     if not choice.choose_alone or member is None or is_plain(original) or all(_are_instances(member, original)):
         return member
@@ -495,7 +495,7 @@ def _member_of_class(choice: Choice, original: Any) -> Record | None:
 
 
 def _closest_member(choice: Choice, text: Raw) -> Shape | None:
-    """For a union that cannot be validated without the rest of its model."""
+    """Choose the most similar member of a union that cannot be validated without the rest of its model."""
     if memoryview(text)[0] == _OBJECT and (records := list(_records_among(choice))):
         keys = _decode_object(text).keys()
         return max(records, key=lambda each: len(keys & each.slots.keys()))

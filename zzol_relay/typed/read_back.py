@@ -40,12 +40,12 @@ class Change(NamedTuple):
 
 
 def changes_in(recorded: Any, read: Any, shapes: Shapes) -> Iterator[Change]:
-    """``read`` is what a reader has made of the JSON of ``recorded``. ``shapes`` are those of its type."""
+    """Yield the fields that differ between ``recorded`` and ``read``, which a reader has parsed from its JSON."""
     return _changes(recorded, read, shapes, open_values=set())
 
 
 def _changes(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) -> Iterator[Change]:
-    """``open_values`` has the ids of what ``recorded`` lies in. A validator may have linked a child to its parent."""
+    """Compare recursively. ``ancestor_ids`` ends cycles: a validator may have linked a child to its parent."""
     if id(recorded) in open_values:
         return
     if is_base_model(type(read)) or is_same_model(recorded, read):
@@ -91,7 +91,7 @@ def _is_unchanged(before: Any, after: Any) -> bool:
 
 
 def _cure(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any_sequence: bool) -> str | None:
-    """What to do if a value has changed. The fields of objects in it are judged by themselves."""
+    """What to do if a value has changed. The fields of objects in it are checked separately."""
     if is_base_model(type(after)):
         return _FOR_ROWS if hasattr(before, "_sa_instance_state") else _FOR_BASE_MODEL
     if is_object(before) and is_object(after):
@@ -118,13 +118,13 @@ def _cure(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any
 
 
 def _is_whole_row(before: Any, after: Any) -> bool:
-    """As in a field of the type ``dict`` or ``Any``. SQLAlchemy gives each row this attribute."""
+    """Whether a SQLAlchemy row was written with all its columns, as in a field of the type ``dict`` or ``Any``."""
     is_row = isinstance(after, Mapping) and is_object(before) and hasattr(before, "_sa_instance_state")
     return is_row and len(after) >= len(_fields(before.__class__))
 
 
 def _pairs(before: Any, after: Any) -> Iterator[tuple[Any, Any]]:
-    """The values at the same places of two collections of one length."""
+    """The values at the same positions of two collections of one length."""
     if isinstance(before, Mapping) and isinstance(after, Mapping) and len(before) == len(after):
         return zip(before.values(), values_like(after, before), strict=True)
     if isinstance(before, _SEQUENCES) and isinstance(after, _SEQUENCES) and len(before) == len(after):
@@ -139,7 +139,7 @@ def _has_same_form(before: Any, after: Any) -> bool:
 
 
 def _is_equal(before: Any, after: Any) -> bool:
-    """True also if nobody can tell."""
+    """Whether the values are equal, or cannot be compared."""
     cls: Any = type(before)
     has_no_comparison = cls.__eq__ is object.__eq__ and not issubclass(cls, Enum)
     if has_no_comparison and type(after) is cls:
@@ -155,7 +155,7 @@ def _is_equal(before: Any, after: Any) -> bool:
 
 
 def _written_fields(value: Any, declared: type) -> list[str]:
-    """Of a subclass, only those that the declared class has."""
+    """The fields that the object writes. For a subclass, only those that the declared class has."""
     cls: type = type(value)
     if cls is not declared and isinstance(value, declared):
         return [name for name in _fields(cls) if name in _fields(declared)]
@@ -164,7 +164,7 @@ def _written_fields(value: Any, declared: type) -> list[str]:
 
 @functools.lru_cache(1024)
 def _fields(cls: Any) -> list[str]:
-    """Without those that are meant to be left out."""
+    """The names of the class's fields, except the excluded ones."""
     fields = getattr(cls, "__pydantic_fields__", None)
     if fields is not None:
         return [name for name, field in fields.items() if not field.exclude]

@@ -90,7 +90,7 @@ def _objects_in(part: object) -> list[Schema]:
 
 
 def _require_tag(part: Schema, definitions: Schema) -> None:
-    """A discriminated union reads the tag before it knows the model, so the tag's default does not help.
+    """Mark a union's tag as required. It is read before the model is known, so its default does not help.
 
     The union requires it, and not the model: elsewhere, the same model may do without its tag.
     """
@@ -106,14 +106,14 @@ def _require_tag(part: Schema, definitions: Schema) -> None:
 
 
 def _is_tagged_union(part: Schema) -> bool:
-    """A default or a ``json_schema_extra`` may have the same keys with other values."""
+    """Whether it is a discriminated union. A default or ``json_schema_extra`` may have the same keys."""
     members, discriminator = part.get("oneOf"), part.get("discriminator")
     has_members = isinstance(members, list) and all(isinstance(each, dict) for each in members)
     return has_members and isinstance(discriminator, dict) and "propertyName" in discriminator
 
 
 def _write_tuple_as_draft_7(part: Schema) -> None:
-    """Pydantic writes the ``prefixItems`` of draft 2020-12. Many generators make ``[unknown, unknown]`` of those."""
+    """Replace the ``prefixItems`` of draft 2020-12, which many generators turn into ``[unknown, unknown]``."""
     if part.get("type") == "array" and "prefixItems" in part:
         if "items" in part:
             part["additionalItems"] = part["items"]

@@ -23,7 +23,7 @@ from zzol_relay.typed.shapes import Record
 
 
 class SerializerInput:
-    """The serializer may have reordered the objects, so their positions are unknown."""
+    """The objects passed to one serializer. It may have reordered them, so their positions are unknown."""
 
     def __init__(self, matches: Iterable[Match], declared_nowhere: set[str]) -> None:
         self._objects: list[tuple[Any, set[str]]] = []
@@ -62,7 +62,7 @@ class SerializerInput:
         return set(written) if isinstance(written, dict) else set()
 
     def _add_unknown(self, record: Record) -> None:
-        """An exhausted iterator may have had any subclass."""
+        """Add the keys of every subclass, because an exhausted iterator may have yielded any of them."""
         self._strict.add(record)
         self.undeclared_keys |= record.excluded
         for cls in subclasses_of(record.cls):
@@ -73,7 +73,7 @@ class SerializerInput:
                 self.has_unknown_keys = True
 
     def may_be_private(self, key: str, record: Record | None = None) -> bool:
-        """For an undeclared key in the serializer's output. ``record`` is declared at its position."""
+        """Whether an undeclared key in the output may be private. ``record`` is declared at its position."""
         if self.has_unknown_keys or key in self.undeclared_keys:
             return True
         if record is None:

@@ -1,6 +1,6 @@
-"""Where the JSON of a declared type has objects with fields, and which keys those may have.
+"""Shapes describe where the JSON of a declared type has objects with fields, and which keys those may have.
 
-It is read once from Pydantic's core schema. The shape None stands for JSON without such objects, such as a list of
+They are read once from Pydantic's core schema. The shape None stands for JSON without such objects, such as a list of
 numbers, or a field of the type ``Any``.
 """
 
@@ -33,7 +33,7 @@ from zzol_relay.typed.core_schema import (
 )
 
 _NAMED_TUPLES = ("named-tuple", "call")
-"""It depends on the version of Pydantic."""
+"""The kind of a ``NamedTuple``'s node depends on the version of Pydantic."""
 _KNOWN_KINDS = frozenset().union(
     CLASS_KINDS,
     _NAMED_TUPLES,
@@ -48,7 +48,7 @@ _KNOWN_KINDS = frozenset().union(
 
 
 class Slot(NamedTuple):
-    """What stands under one key of a ``Record``. ``name`` is its attribute in Python."""
+    """The field under one key of a ``Record``. ``name`` is its attribute in Python."""
 
     name: str
     shape: Shape | None
@@ -65,7 +65,7 @@ class Record:
     extra: str
     """``ignore``, ``forbid`` or ``allow``."""
     slots: dict[str, Slot] = dataclasses.field(default_factory=dict)
-    """By each key that it reads or writes."""
+    """The fields, by each key that the class reads or writes."""
     computed: set[str] = dataclasses.field(default_factory=set)
     """The keys of ``slots`` that it writes, and does not read."""
     excluded: set[str] = dataclasses.field(default_factory=set)
@@ -103,7 +103,7 @@ class Entries:
 
 @dataclasses.dataclass(eq=False)
 class Choice:
-    """A union. ``choose`` tells which of the ``members`` a reader takes for some JSON, or None if that is unknown."""
+    """A union. ``choose`` returns which of the ``members`` a reader takes for some JSON, or None if that is unknown."""
 
     members: Sequence[Shape | None]
     choose: Callable[[bytes], int | None]
@@ -138,7 +138,7 @@ Shape = Record | Items | Entries | Choice | Serialized | Quoted | Reference
 
 
 class Shapes:
-    """``root`` is the shape of the whole data, and ``records`` are all that it has."""
+    """The shapes of one declared type. ``root`` is that of the whole data, and ``records`` lists its classes."""
 
     def __init__(self, core_schema: Any, annotation: Any) -> None:
         self.records: list[Record] = []
@@ -166,7 +166,7 @@ class Shapes:
         return Serialized(shape) if has_serializer and not is_record else shape
 
     def _note_serializers(self, parts: Sequence[Schema]) -> bool:
-        """For the parts of a value with records. Returns whether one has a serializer of the application."""
+        """Update the serializer flags from the nodes of a value with records. Returns whether one is custom."""
         has_serializer = any(map(_has_serializer, parts))
         self.has_serializers |= has_serializer
         self.writes_only_declared &= not any(map(_writes_subclasses, parts))
@@ -214,7 +214,7 @@ class Shapes:
         return self._references[name]
 
     def _field(self, cls: type, name: str, schema: Schema) -> Shape | None:
-        """Where the schema has lost the type of the field, its annotation tells."""
+        """The shape of a field. It comes from the annotation if the schema has lost the field's type."""
         if any(map(_takes_any_sequence, self._parts(schema, without=("model", "dataclass")))):
             self.sequence_fields.add((cls, name))
         parts = list(self._parts(schema, without=CLASS_KINDS + _NAMED_TUPLES))
@@ -243,7 +243,7 @@ class Shapes:
         return value_nodes(schema, self._definitions, skip)
 
     def _named_tuple(self, part: Schema) -> Choice | None:
-        """It is read from an array, and also from an object."""
+        """The shape of a ``NamedTuple``, which is read from an array or from an object."""
         if part["type"] == "call":
             cls, fields = part["function"], part["arguments_schema"].get("arguments_schema", ())
         else:

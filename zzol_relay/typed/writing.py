@@ -1,4 +1,4 @@
-"""``TypeWriter``: checks the data of one declared type, and makes it what was declared."""
+"""``TypeWriter``: checks the data of one declared type, and removes the keys that were not declared."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class _PrunedList(_Pruned, list[Any]):
 
 
 class TypeWriter:
-    """Any thread may use it. Each warning comes once."""
+    """Validates and prunes the events of one type. Thread-safe. Each warning is logged once."""
 
     def __init__(self, stream: str, name: str, data_type: DataType) -> None:
         self._where = {"stream": stream, "type": name}
@@ -127,7 +127,7 @@ class TypeWriter:
         return marked
 
     def _has_only_declared_keys(self, data: object, text: bytes, read: Any) -> bool:
-        """The quick way for most events: what the declared model itself writes has no undeclared keys."""
+        """The fast path for most events: what the declared model itself writes has no undeclared keys."""
         shapes = self._shapes
         if type(data) is dict and is_declared_dict(shapes.root, data):
             return True
@@ -145,7 +145,7 @@ class TypeWriter:
             return False
 
     def _has_undeclared_objects(self, data: object, text: bytes) -> bool:
-        """The iterators in ``data`` are exhausted, so those that the model reads from ``text`` stand for them."""
+        """Whether an object may write undeclared keys. Exhausted iterators are read again from ``text``."""
         if any(keys_of_objects(data, self._shapes.classes)):
             return True
         matches = list(matches_in(self._shapes.root, data))
@@ -154,7 +154,7 @@ class TypeWriter:
         return any(each.value is UNKNOWN for each in matches) and self._builds_undeclared_objects(text)
 
     def _builds_undeclared_objects(self, text: bytes) -> bool:
-        """A validator, a default or a computed field may do that."""
+        """Whether a validator, a default or a computed field builds objects with undeclared keys."""
         matches = matches_in(self._shapes.root, self._read_or_not(text), max_consumed=len(text))
         return any(each.value is UNKNOWN or each.is_extended for each in matches)
 
@@ -182,7 +182,7 @@ class TypeWriter:
         return {*pruning.removed, *pruning.sent} - excluded - with_other_objects
 
     def _readable(self, data: object, text: bytes, read: Any, pruning: Pruning) -> tuple[Pruning, bytes]:
-        """A validator needs keys that are no fields: it makes ``name`` of ``first`` and ``last``, for example.
+        """Keep an event readable whose validator needs undeclared keys, such as ``first`` and ``last`` for a name.
 
         Without them, the event would be lost to its handlers. So the model's own JSON is sent. If the model cannot read
         that either, the keys that it needs count as declared, unless they are excluded, or the fields of a subclass.
@@ -266,7 +266,7 @@ class TypeWriter:
         return Pruning(self._shapes).of(read, text)
 
     def _own_json(self, read: Any) -> bytes | None:
-        """None if the model cannot write it, or cannot read it back."""
+        """The model's own JSON, pruned. None if the model cannot write it, or cannot read it back."""
         with suppress(InvalidEventError):
             rewritten = Pruning(self._shapes).of(read, encode_data(read, sys.maxsize))
             if self._read_or_not(rewritten) is not _UNREADABLE:
@@ -324,7 +324,7 @@ class TypeWriter:
                 ' model, or give it extra="allow". To end this warning, pass the declared model as the data',
                 extra=self._where | {"keys": _listed(pruning.removed)},
             )
-        # Each new key may be a secret that has left. But the keys of a dict may also be data, and have no end.
+        # Each new key may be a secret that has leaked. But the keys of a dict may also be data, and so unbounded.
         new = [key for key in pruning.sent if len(self._warned) < _MAX_WARNED_KEYS and self._is_first(("sent", key))]
         if new:
             _log.warning(
@@ -334,7 +334,7 @@ class TypeWriter:
             )
 
     def _is_first(self, warning: object) -> bool:
-        """Without a lock, which a fork could leave locked."""
+        """Whether this warning is new. It uses no lock, which a fork could leave locked."""
         mine = object()
         return self._warned.setdefault(warning, mine) is mine
 

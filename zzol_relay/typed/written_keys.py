@@ -1,4 +1,4 @@
-"""The keys of the JSON that a model writes, each with its place. They are read from Pydantic's core schema."""
+"""The keys of the JSON that a model writes, each with its path. They are read from Pydantic's core schema."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Key(NamedTuple):
     is_dict: bool
     is_any: bool
     is_certain: bool
-    """False if a serializer of the application may write something else, or if its keys are probably no users."""
+    """False if a serializer of the application may write something else, or if its keys are probably not user ids."""
 
     @property
     def name(self) -> str:
@@ -44,7 +44,7 @@ class _Value(NamedTuple):
 
 
 def written_keys(core_schema: Any, private: str) -> list[Key]:
-    """The upper keys come first. It leaves out what is inside the field ``private`` of the top level."""
+    """List the keys breadth-first, except those inside the top-level field ``private``."""
     walk = _Walk()
     keys = []
     seen: set[tuple[int, bool]] = set()
@@ -153,5 +153,5 @@ def _fields_of(owner: _Value) -> Iterator[tuple[str, _Value]]:
 
 
 def _has_fixed_keys(schema: Schema) -> bool:
-    """Such as ``dict[Literal["pair", "flush"], float]``."""
+    """Whether the type limits the dict's keys, as in ``dict[Literal["pair", "flush"], float]``."""
     return schema.get("keys_schema", {}).get("type") in ("literal", "enum")

@@ -11,13 +11,13 @@ from sqlalchemy import ColumnElement, Connection, Delete, Dialect, Table, delete
 from zzol_relay.base.batches import batched
 
 MAX_KEYS = 500
-"""In one ``IN (...)``. From 1,000 on, MariaDB makes a subquery of the list, and may then read other rows."""
+"""Keys per ``IN (...)``. From 1,000 on, MariaDB makes a subquery of the list, and may then read other rows."""
 
 
 def delete_by_key(
     connection: Connection, table: Table, keys: Iterable[Sequence[Any]], *still: ColumnElement[bool]
 ) -> int:
-    """Delete those of these rows that still meet the conditions. Returns how many that were."""
+    """Delete those of these rows that still meet the conditions. Returns the row count."""
     statements = deletes_by_key(connection.dialect, table, keys, *still)
     return sum(connection.execute(statement).rowcount for statement in statements)
 
@@ -41,7 +41,7 @@ def deletes_by_key(
 
 
 def _through_primary_key(dialect: Dialect, table: Table) -> Delete:
-    """If the keys are a large part of the table, a server would rather read all of it.
+    """A DELETE that forces the primary key. For a large part of the table, a server would prefer a full scan.
 
     A DELETE waits for each locked row that it reads, so it would wait for every running handler. Only the form for
     several tables takes a hint: ``DELETE t FROM t FORCE INDEX (PRIMARY)``.

@@ -24,7 +24,7 @@ class OldRows:
         self._order = [*indexed, *(column for column in table.primary_key if column.name not in indexed)]
 
     def page(self, last: Row[Any] | None, size: int) -> Select[Any]:
-        """The query for the rows behind ``last``, which is the last row of the page before."""
+        """The query for the rows after ``last``, which is the last row of the page before."""
         page: Select[Any] = select(*self._order).where(self.is_old)
         if last is not None:
             page = page.where(_behind(self._order, last))

@@ -1,4 +1,4 @@
-"""Keeps the ``Pace`` in the ``progress`` of the cleanup's lease, beside the limits of the sweeps."""
+"""Keeps the ``Pace`` in the ``progress`` of the cleanup's lease, beside the cutoffs of the sweeps."""
 
 from __future__ import annotations
 

@@ -26,9 +26,9 @@ from zzol_relay.recovery.losses.sql.verification import CheckProgress, Verificat
 _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
 """PUBLISHED first, because nearly all rows are published."""
 _CLOCKS_DIFFER = timedelta(minutes=10)
-"""The clock of Redis, which gives entries their ids, may be so far ahead of the database's."""
+"""The clock of Redis, which gives entries their ids, may be this far ahead of the database's."""
 _START_OF_CONSUMER = "/start-"
-"""In the channel of the checkpoints that ``consumers/sql/groups.py`` writes."""
+"""Marks the channel of the start positions, which are checkpoints that ``consumers/sql/groups.py`` writes."""
 
 _KeysOf = Callable[[str, int], Sequence[str]]
 _Page = tuple[Sequence[Row[Any]], int]
@@ -44,7 +44,7 @@ def longest_hold(settings: Settings, keep: float = 0.0) -> float:
 
 
 class CleanupStore:
-    """For one cleanup. Each method deletes batch by batch, and yields the count of each batch. ``job`` decides when.
+    """The deletions of one cleanup run. Each method deletes in batches, and yields the row count of each.
 
     Each method must be safe if an earlier one has failed.
     """
@@ -90,7 +90,7 @@ class CleanupStore:
     def _still_in_outbox(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
         """The inbox rows whose events a repair could send again.
 
-        Their age does not tell: a repair makes an outbox row young again, and the outbox may be swept hours earlier.
+        Age does not decide that: a repair resets an outbox row's age, and the outbox may be swept hours earlier.
         Its sweep may also have failed.
         """
         outbox = self._db.tables.outbox
@@ -179,7 +179,7 @@ class CleanupStore:
         return self._batches(OldRows(t, "ended", is_old), self._delete_page_in_one_trip)
 
     def delete_failures(self) -> Iterator[int]:
-        """Delete the notes of failed attempts that are older than ``inbox_retention``."""
+        """Delete the records of failed attempts that are older than ``inbox_retention``."""
         t = self._db.tables.failure
         is_old = t.c.last_at <= from_now(-self._settings.inbox_retention)
         return self._batches(OldRows(t, "last", is_old), self._delete_page)
@@ -194,7 +194,7 @@ class CleanupStore:
         is_inactive = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
         is_a_start = t.c.channel.contains(_START_OF_CONSUMER)
         hold = longest_hold(self._settings, max(self._durable.keeps().values(), default=0.0))
-        # Twice as long, because a repair makes an outbox row young again.
+        # Twice as long, because a repair resets an outbox row's age.
         earlier_events_are_gone = t.c.updated_at <= _before(self._db.now(), 2 * hold)
         is_needless = ~is_a_start | earlier_events_are_gone if self._has_swept_outbox else ~is_a_start
         is_old = is_inactive & is_needless

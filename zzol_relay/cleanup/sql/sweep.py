@@ -1,8 +1,8 @@
 """Deletes the old rows of a table whose streams keep them for different times, without reading what stays.
 
 All streams share one index by time. Say that ``chat`` keeps its rows for a year, and the others for a day. A sweep from
-the oldest row to yesterday would read a year of chat to delete nothing. So each sweep leaves its limits for the next
-one, which reads only what has passed a limit since: the day before yesterday, and all that is older than a year.
+the oldest row to yesterday would read a year of chat to delete nothing. So each sweep saves its cutoff times for the
+next one, which reads only what has passed a cutoff since: the day before yesterday, and all that is older than a year.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from zzol_relay.cleanup.sql.by_key import delete_by_key
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 
 Limits = Mapping[str, datetime]
-"""By stream, the time up to which its rows go. It always has ``OTHER_STREAMS``."""
+"""By stream, the time up to which its rows are deleted. It always has ``OTHER_STREAMS``."""
 OTHER_STREAMS = ""
 
 _FRESH = 1.0
-"""Seconds after which a sweep reads its limits again, because a stream may have got a longer ``keep``."""
+"""Seconds after which a sweep reads its cutoffs again, because a stream may have got a longer ``keep``."""
 
 
 class Span(NamedTuple):
@@ -34,7 +34,7 @@ class Span(NamedTuple):
 
 
 class _Page(NamedTuple):
-    """The rows that one transaction has read, the old ones among them that are still needed, and how many went."""
+    """The rows that one transaction has read, the old ones that are still needed, and how many it deleted."""
 
     rows: Sequence[Row[Any]]
     needed: Collection[Row[Any]]
@@ -42,8 +42,8 @@ class _Page(NamedTuple):
 
 
 def spans(done: Limits, wanted: Limits) -> list[Span]:
-    """The times that a sweep has to read, in order, if the last one came as far as ``done``."""
-    # Nothing stays before the earliest limit, so it costs nothing to begin at the oldest row.
+    """The time ranges that a sweep has to read, in order, if the last one came as far as ``done``."""
+    # Nothing stays before the earliest cutoff, so it costs nothing to begin at the oldest row.
     needed = [Span(BEGINNING, min(wanted.values()))]
     needed += (Span(_limit(done, stream), _limit(wanted, stream)) for stream in {*done, *wanted})
     merged: list[Span] = []
@@ -57,10 +57,10 @@ def spans(done: Limits, wanted: Limits) -> list[Span]:
 
 @dataclasses.dataclass
 class Sweep:
-    """The rows are as old as their column ``at``. ``index`` has them in that order, for each of ``parts``.
+    """One pass over a table. The column ``at`` gives a row's age, and ``index`` sorts each of ``parts`` by it.
 
-    ``name`` is the table's without the prefix. ``read_limits`` says which rows go now. ``still_needed`` picks those of
-    them that stay all the same. The next sweep reads these again.
+    ``name`` is the table's without the prefix. ``read_limits`` selects the rows to delete. ``still_needed`` picks those
+    of them that stay all the same. The next sweep reads these again.
     """
 
     database: Database
@@ -128,7 +128,7 @@ class Sweep:
         return {OTHER_STREAMS: BEGINNING} | {stream: datetime.fromisoformat(at) for stream, at in saved.items()}
 
     def _save(self, limits: Limits) -> None:
-        """This needs no fence: what any finished sweep has deleted stays deleted."""
+        """Save the cutoffs. This needs no fence: what any finished sweep has deleted stays deleted."""
         lease = self.database.tables.lease
 
         def work(connection: Connection) -> None:

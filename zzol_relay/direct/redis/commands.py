@@ -33,13 +33,13 @@ _log = get_logger("zzol_relay.direct")
 _TRIM = read_script(__package__, "trim.lua")
 _KEEPS_LONGER = -1
 _TRIM_EVERY = 100
-"""Entries of a shard after which it is trimmed at the latest. Redis drops whole blocks of as many."""
+"""A shard is trimmed at least once per this many entries. Redis drops whole blocks of that size."""
 
 
 class Answer(Protocol):
-    """Gets the entry id of an event, or a ``BrokerError``. A future is one. The methods must not raise.
+    """Receives the entry id of an event, or a ``BrokerError``. A future is one. The methods must not raise.
 
-    An event whose answer is ``done`` before it is sent is left out.
+    An event whose ``Completion`` is ``done`` before it is sent is left out.
     """
 
     def done(self) -> bool: ...
@@ -49,7 +49,7 @@ class Answer(Protocol):
 
 @dataclasses.dataclass(slots=True)
 class Prepared:
-    """A checked event on its way: its stream key, the fields of its entry, and the ``size`` of its data in bytes.
+    """A validated event, ready to send: its stream key, the fields of its entry, and the ``size`` of its data in bytes.
 
     ``once`` is its id if Redis must add it only once, or else ''. It has waited in a pipeline ``since`` this time.
     """
@@ -63,10 +63,10 @@ class Prepared:
     answer: Answer | None = None
     since: float = 0.0
     trim: tuple[Any, ...] | None = None
-    """With this command, it is no event. It only holds the place of that command's reply in a pipeline."""
+    """A trim command. If set, this is not an event, but a placeholder for that command's reply in a pipeline."""
 
     def add_fields(self, more: Fields) -> Prepared:
-        """They stand before ``data``, which comes last. Tags and the infos of a sender can be large, so they count."""
+        """Insert fields before ``data``, which comes last. Tags and sender infos can be large, so their size counts."""
         self.fields[-2:-2] = more
         self.size += sum(map(len, more[1::2]))
         return self
@@ -184,7 +184,7 @@ class DirectCommands:
         return ("XADD", prepared.key, "*", *prepared.fields)
 
     def trim_behind(self, prepared: Prepared) -> tuple[Any, ...] | None:
-        """Now and then, a command for the same pipeline that drops old entries. Give its reply to ``note_trim``.
+        """A trim command for the same pipeline, if one is due. Pass its reply to ``on_trim_reply``.
 
         It is a script, because only Redis knows for sure whether the deployment wants to keep them.
         """
@@ -194,7 +194,7 @@ class DirectCommands:
         return ("EVAL", _TRIM, "2", prepared.key, ShardKeys(prepared.key).shard, str(retention))
 
     def note_trim(self, prepared: Prepared, reply: object, entry: str) -> None:
-        """A user that may only add entries trims with its next, by its own retention. ``entry`` has Redis's time."""
+        """Handle a trim's reply. After NOPERM, the next XADD trims by our own retention. ``entry`` has Redis's time."""
         if entry and isinstance(reply, Exception) and error_code(reply) == "NOPERM":
             now = int(entry.partition("-")[0])
             self._horizons[prepared.key] = str(max(0, now - prepared.stream.trim_ms))
@@ -202,7 +202,7 @@ class DirectCommands:
             self._warn_of_ignored_retention(prepared)
 
     def _warn_of_ignored_retention(self, prepared: Prepared) -> None:
-        """Only for a process without tables. ``status`` reports the disagreements of the others."""
+        """Warn once, in a process without tables. For the others, ``status`` reports conflicting settings."""
         stream = prepared.stream
         is_left_out = stream.retention is DEFAULT_STREAM_RETENTION
         if is_left_out or self._layouts.has_read_settings or stream.name in self._warned_streams:

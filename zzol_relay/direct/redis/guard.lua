@@ -1,7 +1,7 @@
--- The lock of a guard, and its memory of an effect that has succeeded.
+-- The lock of a guard, and the marker of an effect that has succeeded.
 --
 -- KEYS  1 the lock
---       2 memory of the effect
+--       2 completion marker of the effect
 -- ARGV  1 action
 --         enter    replies DONE if the effect has succeeded before, BUSY if another caller holds the lock, else FIRST
 --         renew    extend the lock

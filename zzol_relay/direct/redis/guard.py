@@ -1,7 +1,8 @@
 """``relay.guard()``: runs an effect such as a mail or an API call only once, with the help of a lock in Redis.
 
-asyncio. A guard is weaker than a consumer's inbox, because the effect and the memory of it are two steps. For changes
-in your database use a consumer. If the other side accepts an idempotency key, send it the event's id as well.
+Runs on asyncio. A guard is weaker than a consumer's inbox, because the effect and its completion marker are two steps.
+For changes in your database use a consumer. If the other side accepts an idempotency key, send it the event's id as
+well.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ from zzol_relay.base.telemetry import GuardFinished, Observer
 _log = get_logger("zzol_relay.guard")
 
 _FIRST_PAUSE = 0.05
-"""Seconds until the lock is tried again. Doubles with each attempt, up to ten times as long."""
+"""The delay until the lock is tried again. Doubles with each attempt, up to ten times as long."""
 _GUARD = read_script(__package__, "guard.lua")
 
 
 class _Action(enum.Enum):
-    """What ``guard.lua`` is asked to do."""
+    """The operations of ``guard.lua``."""
 
     ENTER = "enter"
     RENEW = "renew"
@@ -47,7 +48,7 @@ class _Action(enum.Enum):
 
 
 class _Reply(enum.Enum):
-    """What ``guard.lua`` answers."""
+    """The replies of ``guard.lua``."""
 
     FIRST = "FIRST"
     BUSY = "BUSY"

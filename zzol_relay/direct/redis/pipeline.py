@@ -1,12 +1,12 @@
 """Sends direct events from asyncio over one connection.
 
-Everything that one turn of the event loop publishes goes out as one pipeline, in one write. Several pipelines may wait
-for their replies. They share the connection, which keeps the order of the calls. An event is never sent twice.
+Everything that one iteration of the event loop publishes goes out as one pipeline, in one write. Several pipelines may
+wait for their replies. They share the connection, which keeps the order of the calls. An event is never sent twice.
 
-The inputs of clients differ in two ways. A busy loop gathers those of several turns (``_GATHER``), and a flood of them
-leaves in the middle of its turn (``_ENOUGH``).
+The inputs of clients differ in two ways. A busy loop gathers those of several iterations into one batch
+(``_LINGER_SECONDS``), and a flood of them is sent in the middle of an iteration (``_MAX_GATHERED_EVENTS``).
 
-Sending and answering are plain callbacks. A task does only what has to wait: it connects, and checks the shards.
+Sending and reply handling are plain callbacks. A task does only what has to wait: it connects, and checks the shards.
 """
 
 from __future__ import annotations
@@ -38,14 +38,15 @@ _MAX_EVENTS = 1000
 _MAX_BYTES = 4 * 1024 * 1024
 _MAX_PIPELINES = 4
 _STALLED = 0.025
-"""No pipeline follows one that has no answer after so many seconds. If Redis hangs, the callers of events that were not
-sent learn that they can try again safely. The time in which the loop works does not count: in a turn of 100 ms, it has
-not looked for the answer."""
+"""No pipeline follows one that has no reply after this time. If Redis hangs, the callers of events that were not
+sent learn that they can try again safely. The time in which the loop works does not count: in an iteration of 100 ms,
+it has not polled for the reply."""
 _ENOUGH = 200
-"""So many inputs are not gathered further, and do not wait for the end of the turn. Redis stores them while the loop
-reads the rest, so their rooms get them a turn earlier. That matters when turns are long, as an overload begins."""
+"""A batch of this many inputs is sent before the loop iteration ends. Redis stores them while the loop
+reads the rest, so their rooms get them an iteration earlier. That matters when iterations are long, as an overload
+begins."""
 _GATHER = 0.004
-"""While the event loop is busy, events that may be gathered leave so many seconds after the last pipeline at the
+"""While the event loop is busy, events that may be gathered are sent this long after the last pipeline at the
 earliest. A round trip to Redis, and the read that follows it, cost more than the event. Sharing them saves a fifth of
 the CPU time, and adds up to 3 ms to the median latency. A loop with time to spare does not make that trade."""
 _SHORTEST_TIMER = 0.001
@@ -62,7 +63,7 @@ class _Sent(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class QueueBudget:
-    """What waits in all pipelines of a publisher. ``dropped`` counts failed events of ``publish_soon``."""
+    """Counts and limits the queued events of a publisher. ``dropped`` counts failed events of ``publish_soon``."""
 
     max_events: int
     max_bytes: int
@@ -80,7 +81,7 @@ class QueueBudget:
         self.bytes += size
 
     def remove(self, size: int) -> None:
-        """Uncount an event that waits no more."""
+        """Subtract an event that has left the queue."""
         self.events -= 1
         self.bytes -= size
 
@@ -118,7 +119,7 @@ class DirectPipeline:
         self._keys: object = None
         self._pending: deque[Prepared] = deque()
         self._sent: deque[_Sent] = deque()
-        # Those that have arrived for the oldest pipeline.
+        # The replies that have arrived for the oldest pipeline.
         self._replies: list[Any] = []
         self._flush_is_due = False
         self._last_sent = 0.0
@@ -207,7 +208,7 @@ class DirectPipeline:
         self._send_pending()
 
     def _send_pending(self) -> None:
-        """Send what is queued, if that is possible now. Otherwise the next reply or the task goes on."""
+        """Send what is queued, if that is possible now. Otherwise the next reply or the task continues."""
         connection = self._connection
         keys = self._commands.keys
         if connection is None or connection.failed or keys.is_stale() or self._keys is not keys.by_stream:
@@ -286,7 +287,7 @@ class DirectPipeline:
         self._go_on()
 
     def _watch(self, was_overdue: _Sent | None = None) -> None:
-        """Give up if the oldest pipeline is overdue. One timer that looks now and then costs less than one for each."""
+        """Give up if the oldest pipeline is overdue. One shared timer costs less than one per pipeline."""
         self._watchdog = None
         if not self._sent:
             return
@@ -309,14 +310,14 @@ class DirectPipeline:
         if self._closed:
             self._wake.set()
 
-    # What has to wait
+    # The background task
 
     async def _run(self) -> None:
         try:
             # An eager task begins before the first event is queued.
             await self._wake.wait()
             while self._pending or self._sent or not self._closed:
-                # What is under way comes first, or events could overtake it on another connection.
+                # Pipelines in flight finish first, or events could overtake them on another connection.
                 if self._pending and not self._sent:
                     await self._connect_and_send()
                 else:
@@ -384,7 +385,7 @@ class DirectPipeline:
         return connection
 
     def _disconnect(self, reason: str) -> None:
-        """Every event that was sent has its answer afterwards."""
+        """Close the connection, and resolve every event in flight with its reply or as uncertain."""
         connection = self._connection
         self._connection = None
         if connection is not None:
@@ -400,7 +401,7 @@ class DirectPipeline:
         self._fail(events[len(replies) :], "uncertain", reason)
 
     async def _test_write(self) -> None:
-        """Connect anew, to a new primary if there is one, and try to write. Raises if that fails."""
+        """Reconnect, to a new primary if there is one, and try to write. Raises if that fails."""
         while self._sent:
             # Their replies say for certain whether they were written.
             await asyncio.sleep(_STALLED)
@@ -413,7 +414,7 @@ class DirectPipeline:
             self._disconnect("the test write failed")
             raise
 
-    # Answering
+    # Notifying the callers
 
     def _describe(self, error: BaseException) -> str:
         return f"no answer within {self._timeout:g} s" if isinstance(error, TimeoutError) else describe(error)

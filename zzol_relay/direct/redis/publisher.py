@@ -78,7 +78,7 @@ class DirectPublisher:
     ) -> None:
         """Queue an event whose parts the caller has checked: see ``DirectCommands.prepare_json``.
 
-        Raises ``EventError`` or ``BrokerUnavailableError`` if it is refused at once. Otherwise ``answer`` is told.
+        Raises ``EventError`` or ``BrokerUnavailableError`` if it is refused at once. Otherwise ``answer`` is resolved.
         With ``gather``, the event waits a few milliseconds to share its round trip, if the event loop is busy.
         """
         prepared = self._commands.prepare_json(channel, type, data, more)
@@ -160,12 +160,12 @@ class SyncDirectPublisher:
         return entry
 
     def close(self) -> None:
-        """Refuse further events, wait up to ``redis_timeout`` for those under way, and close every connection."""
+        """Refuse further events, wait up to ``redis_timeout`` for those in flight, and close every connection."""
         self._closed = True
         deadline = time.monotonic() + self._timeout
         taken = [self._places.acquire(timeout=max(0.0, deadline - time.monotonic())) for _ in range(self._connections)]
         self._servers.close()
-        # Threads that still wait for a place get one now, and are refused.
+        # Threads that still wait for a slot get one now, and are refused.
         for _ in filter(None, taken):
             self._places.release()
 

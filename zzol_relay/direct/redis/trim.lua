@@ -13,7 +13,7 @@
 
 local KEEPS_LONGER = -1
 
--- The time of the oldest entry that a group still needs. 0 if this user may not ask.
+-- The time of the oldest entry that a group still needs. 0 if this user may not query that.
 local function needed_from()
   local groups = redis.pcall('XINFO', 'GROUPS', KEYS[1])
   local oldest = groups.err and 0 or math.huge

@@ -1,6 +1,6 @@
 """Copies the entries of a stream into the drafts of its new shards, a page at a time. Synchronous.
 
-The old shards are merged by id. An entry keeps its milliseconds. The number behind them rises only if entries of two
+The old shards are merged by id. An entry keeps its milliseconds. The number after the dash rises only if entries of two
 shards meet in the same millisecond. If one old shard has 100-0 and 100-1, and another has 100-0, a new shard that gets
 all three has 100-0, 100-1 and 100-2.
 """
@@ -36,7 +36,7 @@ class _Found(NamedTuple):
 
 
 class EntryMover:
-    """After an error, delete the drafts and make a new one. ``moved`` is the highest id that it has written."""
+    """One copy run. After an error, delete the drafts and start another. ``moved`` is the highest id written."""
 
     def __init__(self, servers: Servers, sources: Sequence[str], targets: Sequence[str], dedup_window: float) -> None:
         self._servers = servers
@@ -91,7 +91,7 @@ class EntryMover:
                 yield _Found(entry_order(entry_id.decode()), key, fields)
 
     def _page(self, key: str, until: str, count: int) -> Any:
-        """As bytes, because other programs may write anything."""
+        """Read a page of entries as bytes, because other programs may write anything."""
         pool = self._servers.of(key).connection_pool
         connection = get_connection(pool)
         try:
@@ -136,7 +136,7 @@ class EntryMover:
                 raise BrokerError("Redis has no room for a second copy of the stream; raise its maxmemory")
 
     def _send(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """The first argument of each command is its key."""
+        """Send commands, and raise the first error. The first argument of each command is its key."""
         replies = self._servers.ask([(command[1], command) for command in commands])
         for reply in replies:
             if isinstance(reply, Exception):

@@ -16,7 +16,7 @@
 --   plan         shows that this shard is done
 --   shards       the number of shards that its contents are sorted for
 --   layout       the same, for processes without a database (see layout_notes.lua, also for layout_at and guesses)
---   moved        entries up to this id are history: live readers begin behind it
+--   moved        entries up to this id are history: live readers begin after it
 --   moved_count  how many entries the stream had ever had at that id
 --   moved_in     the new epoch, or '' if the stream stays. As long as that epoch lasts, no moved entry is lost.
 --   ended        the last id of its former contents. A reader that had not come so far has missed entries.
@@ -74,7 +74,7 @@ for i = 5, #KEYS, 2 do
   replace(KEYS[i], KEYS[i + 1])
 end
 
--- Readers are told by the new epoch. Only a guess that goes on needs another one.
+-- Readers learn of the change from the new epoch. Only a guessed shard count that stays in use needs another one.
 local time, guesses = redis.call('TIME'), cjson.decode(redis.call('HGET', KEYS[2], 'guesses') or '{}')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 for guessed, ends in pairs(guesses) do
@@ -85,7 +85,7 @@ redis.call('HSET', KEYS[2], 'layout_at', string.format('%.0f', now), 'guesses', 
 local ms, number = string.match(moved, '^(%d+)-(%d+)$')
 local lost_to = redis.call('HGET', KEYS[2], 'lost_to') or moved
 lost_to = below(lost_to, moved) and moved or lost_to
--- The cause is "restart": readers doubt their positions, and nobody is alerted.
+-- The cause is "restart": readers recheck their positions, and nobody is alerted.
 redis.call(
   'HSET', KEYS[2], 'epoch', epoch, 'cause', epoch .. ' restart', 'plan', plan, 'shards', ARGV[1], 'layout', ARGV[1],
   'moved', moved, 'moved_count', count, 'ended', ended, 'lost_to', lost_to,

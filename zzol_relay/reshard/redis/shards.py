@@ -1,6 +1,6 @@
 """What a change of a stream's number of shards reads and writes in Redis. Synchronous.
 
-The new contents of a shard are written to drafts beside it. One script then puts them in its place.
+The new contents of a shard are written to drafts (staging keys) beside it. One script then puts them in its place.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _FIND_MOVED = read_script(__package__, "find_moved.lua")
 _RESHARD = read_script(__package__, "reshard.lua")
 
 DRAFT = ":draft"
-"""Behind the key of a shard: the draft of its stream. The keys of its other drafts begin with that."""
+"""The key suffix of the draft of a shard's stream. The keys of its other drafts begin with that."""
 _PROJECTION = ":projection:"
 _AT_ONCE = 200
 
@@ -77,7 +77,7 @@ class Saved(NamedTuple):
 
 
 class ShardMover(Fences):
-    """Raises ``BrokerUnavailableError`` while Redis is away, and ``BrokerError`` if it refuses a command."""
+    """Stages and installs shards. Raises ``BrokerUnavailableError`` in an outage, and ``BrokerError`` if refused."""
 
     def rehearse(self, key: str) -> None:
         """Try the commands of ``install`` on other keys. If Redis refused one there, it would not undo the others."""
@@ -97,7 +97,7 @@ class ShardMover(Fences):
         self.ask(key, *commands)
 
     def look(self, keys: Sequence[str]) -> dict[str, ShardView]:
-        """If Redis was emptied or restarted, this begins a new epoch."""
+        """Read the state of each shard. If Redis was emptied or restarted, this begins a new epoch."""
         return {key: self._look(key) for key in keys}
 
     def _look(self, key: str) -> ShardView:
@@ -177,7 +177,7 @@ class ShardMover(Fences):
         return {name.removeprefix("state:"): state for name, state in fields.items() if name.startswith("state:")}
 
     def draft(self, key: str, plan: ReshardPlan, states: States | None, end: str) -> None:
-        """Write the drafts of the snapshots, and note that the shard is ready for ``install``.
+        """Write the drafts of the snapshots, and mark the shard as ready for ``install``.
 
         Projections that ``states`` lacks lose their hash. With None they all keep it. ``end`` is the id up to which
         the shard's entries were copied; with '' it keeps them.

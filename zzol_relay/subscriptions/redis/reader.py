@@ -4,8 +4,8 @@ XREAD cannot span the slots of a cluster, so there each shard has a connection o
 the replies mean. This module keeps three rules for it:
 
 - Each shard is checked on each new connection before it is read, and every few seconds after that.
-- Entries are delivered only if their shard's epoch, asked after the read on the same connection, has not changed.
-- If trimming can have overtaken the reader, the shard is also asked whether it has.
+- Entries are delivered only if their shard's epoch, queried after the read on the same connection, has not changed.
+- If trimming can have overtaken the reader, the shard is also checked for a gap.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _CHECK_INTERVAL = 5.0
 _CHECKS_AT_ONCE = 16
 """Nothing is delivered during a check. So the reader checks this many shards, and then reads again."""
 _MAX_RECONNECT_DELAY = 0.5
-"""Players watch, so waiting longer would cost more than another attempt does."""
+"""Players are waiting, so a longer backoff would cost more than another attempt does."""
 _RECONNECT_SPREAD = 0.01
 """Average seconds between the readers of a process when they all reconnect."""
 _ERRORS_OF_ONE_SHARD = ("WRONGTYPE", "NOPERM", REFUSED)
@@ -89,7 +89,7 @@ class LiveReaders:
                 self._ending.add(task)
 
     def check_soon(self, shard: LiveShard) -> None:
-        """Do not wait for the regular check. A connection of a cluster ends its blocking read first."""
+        """Check the shard ahead of schedule. In a cluster, the blocking read runs to its end first."""
         self._readers[shard].check_soon(shard)
 
     def separate(self, shards: Sequence[LiveShard]) -> None:
@@ -110,7 +110,7 @@ class LiveReaders:
         return {key: end for ends in found for key, end in ends.items()}
 
     def states(self) -> tuple[SubscriptionState, ...]:
-        """How each shard is doing. Any thread may ask."""
+        """The position, lag and health of each shard. Thread-safe."""
         states = []
         for shard, reader in self._readers.copy().items():
             read_at = 0.0 if shard in reader.refused else reader.read_at
@@ -124,7 +124,7 @@ class _Reader:
     def __init__(self, readers: LiveReaders, key: str) -> None:
         self.shards: dict[LiveShard, None] = {}
         self.refused: set[LiveShard] = set()
-        """Redis answers these with an error. They are checked but not read, because they would fail the whole read."""
+        """Shards for which Redis returns an error. They are only checked, because they would fail the whole read."""
         self.read_at = 0.0
         self._readers = readers
         self._key = key
@@ -257,7 +257,7 @@ class _Reader:
                 _log.warning("cannot wake the reader; a new shard waits for it", extra={"error": describe(error)})
 
     async def _ask_aside(self, commands: Sequence[Command]) -> list[Any]:
-        """Use a connection of a moment, because the read occupies ours."""
+        """Send commands over a temporary connection, because the read occupies ours."""
         with contextlib.closing(await self._connector.open()) as connection:
             return checked(await connection.ask(commands, self._timeout))
 
@@ -337,7 +337,7 @@ class _Reads:
         self.until = 0.0
 
     def on_replies(self, replies: list[Any]) -> bool:
-        """Take the replies to a read, or to the question for its epochs. Returns whether more commands were sent."""
+        """Take the replies to a read, or to the query for its epochs. Returns whether more commands were sent."""
         checked(replies)
         if self._connection.replaced():
             raise RedisError("another server has become the primary")
