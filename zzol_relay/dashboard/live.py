@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable
 
 from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.log import get_logger
-from zzol_relay.operations.deployment_state import Sample
+from zzol_relay.operations.sample import Sample
 
 _log = get_logger("zzol_relay.dashboard")
 

@@ -6,8 +6,8 @@ import dataclasses
 
 from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.operator import OperatorTools
+from zzol_relay.operations.sample import Sample
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

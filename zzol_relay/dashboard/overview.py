@@ -21,10 +21,10 @@ from zzol_relay.dashboard.live import Crowded
 from zzol_relay.dashboard.menu import DeadLetterCounts
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.hub.wire.asgi_server import ServerSide
-from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.diagnosis import diagnose, group_alike, is_well, process_state
 from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import StreamLength
+from zzol_relay.operations.sample import Sample
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
 
 NO_STREAMING = "zzol_relay.no_streaming"

@@ -9,9 +9,9 @@ from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.requirements.server_requirements import Caution, Check
 from zzol_relay.base.settings import Settings
 from zzol_relay.cleanup.sql.store import longest_hold
-from zzol_relay.operations.deployment_state import Sample
 from zzol_relay.operations.disagreements import deployment_agreement, deployment_settings
 from zzol_relay.operations.formatting import first_five, format_duration
+from zzol_relay.operations.sample import Sample
 
 
 def missing_worker(sample: Sample, settings: Settings) -> list[Check]:

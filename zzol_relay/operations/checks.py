@@ -17,11 +17,12 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.base.requirements.server_requirements import Check, not_checked
 from zzol_relay.base.settings import Settings
 from zzol_relay.operations.cautions import missing_worker, short_memory
-from zzol_relay.operations.deployment_state import Sample, Sampler
+from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.formatting import first_five
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.operations.redis.diagnostics import RedisState, early_shards, unknown_formats
+from zzol_relay.operations.sample import Sample
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
 DELIVERY_LINES = ("formats", "old shards", "stream keys", "shared streams", "settings", "waiting events")

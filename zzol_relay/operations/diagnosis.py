@@ -25,7 +25,7 @@ from zzol_relay.operations.slow_handlers import slow_handlers
 from zzol_relay.operations.sql.statistics import MAX_BLOCK_CHECKS, MAX_RETRIES, MAX_WAITING
 
 if TYPE_CHECKING:
-    from zzol_relay.operations.deployment_state import Sample
+    from zzol_relay.operations.sample import Sample
 
 
 Level = Literal["critical", "warning", "notice"]

@@ -20,7 +20,7 @@ from zzol_relay.operations.compared_settings import MAY_DIFFER
 from zzol_relay.operations.formatting import format_duration, format_size
 
 if TYPE_CHECKING:
-    from zzol_relay.operations.deployment_state import Sample
+    from zzol_relay.operations.sample import Sample
 
 _GROUP_BEHIND = 300.0
 """A group that nobody declares is named after so many seconds, or after its stream's retention if that is shorter."""
