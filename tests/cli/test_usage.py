@@ -36,6 +36,14 @@ def test_help_has_each_command_in_one_group():
     assert "\nSee and solve problems:\n  status " in groups
 
 
+@pytest.mark.parametrize("group", ["", *(each.name for each in app.registered_groups)])
+def test_help_truncates_no_command_summary_at_80_columns(group):
+    answer = run_cli(*group.split(), "--help", COLUMNS="80")
+    summaries = re.findall(r"^  [a-z][a-z-]+  +(.+)$", answer.out, re.MULTILINE)
+    assert summaries
+    assert [summary for summary in summaries if summary.endswith("...")] == []
+
+
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -28,7 +28,7 @@ def check(
 ) -> None:
     """Check how MySQL and Redis are set up.
 
-    It says what to change if the relay needs something else. It checks versions, schema, privileges, isolation,
+    Each failed check comes with a fix. It checks versions, schema, privileges, isolation,
     binary log, clocks, eviction, persistence, server roles, the stored procedures and the publish script. It changes
     nothing. The exit code is 1 if a check fails. A line that it could not check says "not checked".
     """

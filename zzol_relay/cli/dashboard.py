@@ -33,7 +33,7 @@ def dashboard(
     """Serve the dashboard until SIGTERM or SIGINT.
 
     It needs a password. Set ZZOL_DASHBOARD_PASSWORD, or ZZOL_DASHBOARD_PASSWORD_FILE to the name of a file that holds
-    it. ZZOL_DASHBOARD_READONLY_PASSWORD is for people who may only look, ZZOL_DASHBOARD_TOKEN for scripts. If other
+    it. ZZOL_DASHBOARD_READONLY_PASSWORD gives read-only access, and ZZOL_DASHBOARD_TOKEN is for scripts. If other
     machines can reach it, put a proxy with TLS in front of it.
     """
     options = options_of(context)

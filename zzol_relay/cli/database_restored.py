@@ -12,10 +12,11 @@ from zzol_relay.recovery.failover.sql.store import TimelineStore
 
 
 def database_restored(context: typer.Context, by: Actor = None) -> None:
-    """Say that the database was restored, or has lost commits in a failover.
+    """Report a database restore or a lossy failover.
 
-    A worker notices that by itself, unless Redis has lost its data too, or the database has another address now. Each
-    durable stream gets a new epoch, so its clients load their state again. It needs no Redis, and you can run it twice.
+    A worker detects lost commits automatically, unless Redis has lost its data too, or the database has another address
+    now. Each durable stream gets a new epoch, so its clients load their state again. It needs no Redis, and you can run
+    it twice.
     """
     options = options_of(context)
     # Checks the URLs.

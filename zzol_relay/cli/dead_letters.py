@@ -146,7 +146,7 @@ def show(
     payload: Payload = False,
     json: Json = False,
 ) -> None:
-    """Show one dead letter, and how many events of its channel wait behind it.
+    """Show one dead letter, and how many events wait behind it.
 
     The payload may contain personal data. It is printed only with --payload, and its values are <data> in the error.
     "zzol-relay find EVENT_ID" shows where a consumer's handler has failed.
@@ -169,8 +169,8 @@ def show(
         print_pairs([(name, _text(value)) for name, value in fields.items()])
 
 
-@app.command("replay", help="Try dead letters again. Those of the outbox get all their attempts, a consumer's get one.")
-@app.command("discard", help="Give up dead letters for good. Asks for confirmation.")
+@app.command("replay", help="Replay dead letters. Those of the outbox get all their attempts, a consumer's get one.")
+@app.command("discard", help="Discard dead letters permanently. Asks for confirmation.")
 def move(
     context: typer.Context,
     ids: Annotated[
@@ -256,7 +256,7 @@ def audit(
     limit: Limit = 100,
     json: Json = False,
 ) -> None:
-    """Show who replayed, discarded, paused or republished what, newest first."""
+    """Show the audit log, newest first. It lists who replayed, discarded, paused or republished what."""
     with open_relay(options_of(context)) as relay:
         found = relay.dead_letters.audit(limit)
     if json:

@@ -20,9 +20,9 @@ OlderThan = Annotated[
 NewerThan = Annotated[
     float | None, typer.Option(parser=parse_duration, metavar="DURATION", help="Only if dead for less than this.")
 ]
-InGroup = Annotated[int | None, typer.Option("--group", metavar="NO", help="Only this error, as 'errors' lists it.")]
-Limit = Annotated[int, typer.Option(min=1, max=10_000, help="Print so many at most.")]
-After = Annotated[int, typer.Option(min=0, metavar="NO", help="Go on after the row with this number.")]
+InGroup = Annotated[int | None, typer.Option("--group", metavar="NO", help="Only this error group; see 'errors'.")]
+Limit = Annotated[int, typer.Option(min=1, max=10_000, help="Maximum number of rows to print.")]
+After = Annotated[int, typer.Option(min=0, metavar="NO", help="Continue after the row with this number.")]
 Count = Annotated[bool, typer.Option("--count", help="Print only how many match.")]
 All = Annotated[bool, typer.Option("--all", help="All that match the filters. Asks for confirmation.")]
 Payload = Annotated[bool, typer.Option("--payload", help="Print the event's data too.")]

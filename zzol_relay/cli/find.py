@@ -35,7 +35,7 @@ def find(
     json: Json = False,
     payload: Annotated[bool, typer.Option("--payload", help="With an event id: also print its data.")] = False,
 ) -> None:
-    """Show what became of an event, or list events.
+    """Show an event's history, or search for events.
 
     TEXT is an event id, a channel (room:ABCD), a key alone (ABCD), a type or a correlation id. Without it, you get the
     newest events. Recorded events are kept for the retention (24 h), and direct events while their stream has them.

@@ -19,7 +19,7 @@ def forget_per_user(
     stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False)],
     by: Actor = None,
 ) -> None:
-    """Forget a stream's stored rule per_user.
+    """Delete a stream's stored per_user rule.
 
     Run it after you have removed the rule on purpose. Hubs without the rule are then no longer reported. The exit code
     is 1 if no rule is stored, or if a running process still has it.

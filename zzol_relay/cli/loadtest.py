@@ -55,26 +55,26 @@ def loadtest(
     target: Annotated[list[str] | None, Option(metavar="URL", help="Your server. You can repeat it.")] = None,
     run: Annotated[list[str] | None, Option(metavar="COMMAND", help=_RUN_HELP)] = None,
     setup: Annotated[
-        list[str] | None, Option(metavar="COMMAND", help="With --run: make your tables. You can repeat it.")
+        list[str] | None, Option(metavar="COMMAND", help="With --run: create your tables. You can repeat it.")
     ] = None,
     ws_path: Annotated[str, Option(metavar="PATH", help="With --run: the path of your WebSocket.")] = "/ws",
     token_key: Annotated[str | None, Option(help="Secret that signs tokens. Safer: ZZOL_TOKEN_KEY.")] = None,
     stream: Annotated[str | None, Option(metavar="NAME", help="Default: one of the file, or else room.")] = None,
-    api: Annotated[str, Option(metavar="URL", help="Tap through this HTTP API: http://127.0.0.1:8000/api.")] = "",
+    api: Annotated[str, Option(metavar="URL", help="Publish via this HTTP API: http://127.0.0.1:8000/api.")] = "",
     api_key: Annotated[str | None, Option(help="Key of the HTTP API. Safer: ZZOL_API_KEY.")] = None,
-    rooms: Annotated[int, Option(min=1, help="Channels.")] = 20,
+    rooms: Annotated[int, Option(min=1, help="Number of rooms (channels).")] = 20,
     players: Annotated[int, Option("--players", "--subscribers", min=1, help="Players in each room.")] = 5,
-    publishers: Annotated[int | None, Option(min=0, help="How many players of a room tap. Default: all.")] = None,
-    rate: Annotated[float, Option(min=0.01, help="Taps or turns a second of each of them.")] = 2.0,
-    size: Annotated[int, Option(min=60, help="Bytes of a message, roughly.")] = 130,
-    drops: Annotated[float, Option(min=0, help="How often in a minute each player drops out and comes back.")] = 2.0,
+    publishers: Annotated[int | None, Option(min=0, help="Publishing players per room. Default: all.")] = None,
+    rate: Annotated[float, Option(min=0.01, help="Messages or play() calls per second, per publisher.")] = 2.0,
+    size: Annotated[int, Option(min=60, help="Approximate message size in bytes.")] = 130,
+    drops: Annotated[float, Option(min=0, help="Reconnects per player per minute.")] = 2.0,
     transactions: Annotated[
-        float | None, Option(min=0, help="Transactions a second that record an event. Default: 20 with a database.")
+        float | None, Option(min=0, help="Transactions per second that record an event. Default: 20 with a database.")
     ] = None,
-    seconds: Annotated[float, Option(min=1, help="How long the load lasts. A step of a search: 10.")] = 20.0,
-    patience: Annotated[float, Option(min=1, help="Seconds to wait for a join, and for missing events.")] = 10.0,
-    protobuf: Annotated[bool, Option("--protobuf", help="Speak Protobuf instead of JSON.")] = False,
-    processes: Annotated[int, Option(min=1, help="Processes for the players.")] = 1,
+    seconds: Annotated[float, Option(min=1, help="Load duration. Per step of --find-capacity: 10.")] = 20.0,
+    patience: Annotated[float, Option(min=1, help="Timeout in seconds for joins and missing events.")] = 10.0,
+    protobuf: Annotated[bool, Option("--protobuf", help="Use Protobuf instead of JSON.")] = False,
+    processes: Annotated[int, Option(min=1, help="Number of load generator processes.")] = 1,
     servers: Annotated[
         int | None, Option(min=1, help="Private: how many servers. Default: 2; 1 on SQLite or with --run.")
     ] = None,
@@ -101,18 +101,19 @@ def loadtest(
         int | None, Option(min=1, help=f"With --find-capacity. A target needs it. Private: {_MAX_PRIVATE_ROOMS:,}.")
     ] = None,
 ) -> None:
-    """Put simulated players on your deployment, and check that nothing is lost, duplicated or out of order.
+    """Run a load test with simulated players. Verifies that no event is lost, duplicated or out of order.
 
     To test your own game, give a Python file with the functions join(player) and play(player), and the address of the
-    game's WebSocket as --target. Or let --setup and --run start the game on a private database and Redis, and break
-    these with --fault standard. Your commands must take their addresses from ZZOL_DATABASE_URL and ZZOL_REDIS_URL.
-    A backend without a relay listens at ZZOLTEST_BACKEND_PORT, and finds the database in ZZOLTEST_DB_HOST, _PORT,
+    game's WebSocket as --target. Or let --setup and --run start the game on a private database and Redis, and inject
+    faults with --fault standard. Your commands must take their addresses from ZZOL_DATABASE_URL and ZZOL_REDIS_URL. A
+    backend without a relay listens at ZZOLTEST_BACKEND_PORT, and finds the database in ZZOLTEST_DB_HOST, _PORT,
     _DATABASE, _USERNAME and _PASSWORD.
 
-    Without a file, the players only tap. Name the deployment with --config, or with --target and its token key.
-    The players use channels of their own. Without either, this starts a private deployment, which --fault can break.
+    Without a file, the players only publish small messages ("taps"). Name the deployment with --config, or with
+    --target and its token key. The players use channels of their own. Without either, this starts a temporary, private
+    deployment. The options marked "Private", such as --fault, apply to it.
 
-    Use --threshold to guard a release, and --find-capacity to learn how many players your game holds.
+    Use --threshold to gate a release, and --find-capacity to learn how many players your game supports.
 
     The exit code is 0 if it passes, 1 if it fails, 2 or 3 if it cannot start, and 130 if you interrupt it.
     """

@@ -12,13 +12,13 @@ from zzol_relay.cli.failures import Exit
 
 Kind = Annotated[PauseKind, typer.Argument(metavar="consumer|stream|all", show_default=False)]
 Name = Annotated[str, typer.Argument(metavar="[NAME]", show_default=False)]
-Actor = Annotated[str | None, typer.Option("--by", metavar="NAME", help="Your name. Default: your user name here.")]
+Actor = Annotated[str | None, typer.Option("--by", metavar="NAME", help="For the audit log. Default: your login.")]
 
 
 def pause(
     context: typer.Context,
     kind: Kind,
-    reason: Annotated[str, typer.Option(help="Why. Everybody sees it until the pause is lifted.", show_default=False)],
+    reason: Annotated[str, typer.Option(help="Shown to all operators until you resume.", show_default=False)],
     name: Name = "",
     by: Actor = None,
     force: Annotated[bool, typer.Option("--force", help="Even if no running process declares this name.")] = False,
@@ -33,7 +33,7 @@ def pause(
 
 
 def resume(context: typer.Context, kind: Kind, name: Name = "", by: Actor = None) -> None:
-    """Lift a pause. The exit code is 1 if there is no such pause."""
+    """Resume a consumer, a stream, or everything. The exit code is 1 if there is no such pause."""
     with open_relay(options_of(context)) as relay:
         lifted = relay.pauses.resume(kind, name, actor=by)
         print("resumed" if lifted else "there is no such pause")

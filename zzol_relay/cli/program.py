@@ -37,7 +37,7 @@ from zzol_relay.cli.undone import app as undone
 from zzol_relay.cli.worker import cleanup, recover, worker
 from zzol_relay.version import __version__
 
-_HELP = """Operate zzol-relay: create its tables, run workers, and see and solve problems.
+_HELP = """Operate zzol-relay: create its tables, run workers, monitor and troubleshoot.
 
 Each setting comes from an option below, from the variable ZZOL_<NAME>, from the file that ZZOL_<NAME>_FILE names, or
 from --config. Use a file or variable for passwords: every user of the machine can see a command line.
@@ -47,7 +47,7 @@ Exit codes:
   0  done
   1  failed, or nothing found
   2  wrong usage or settings
-  3  the database or Redis does not answer
+  3  the database or Redis is unavailable
   4  the tables are missing or too old: run "zzol-relay migrate"
 """
 

@@ -28,13 +28,13 @@ def republish(
     ] = None,
     stream: Annotated[str | None, typer.Option(help="Only events of this stream.")] = None,
     include_trimmed: Annotated[
-        bool, typer.Option("--include-trimmed", help="Also events that Redis has removed because of their age.")
+        bool, typer.Option("--include-trimmed", help="Also events that Redis has trimmed because of their age.")
     ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only count the events that would be sent.")] = False,
     yes: Yes = False,
     json: Json = False,
 ) -> None:
-    """Send lost events again that the worker has left to you.
+    """Republish lost events that no worker could repair.
 
     You need it only if status says so. Channels keep their order. Nothing is sent twice, so you can repeat it.
     It counts the missing events first and asks for confirmation. The exit code is 1 if Redis refused some.

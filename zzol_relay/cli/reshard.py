@@ -15,10 +15,10 @@ def reshard(
     context: typer.Context,
     stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False)],
     shards: Annotated[int, typer.Argument(metavar="SHARDS", show_default=False)],
-    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="How long to wait for readers.")] = 60.0,
+    timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for readers to catch up.")] = 60.0,
     by: Actor = None,
 ) -> None:
-    """Change the number of a stream's shards while the application runs.
+    """Change a stream's shard count while the application runs.
 
     The stream is paused until its readers have handled all events. Recorded events wait, and direct events are refused.
     Redis needs room for a second copy of the stream. If the command is interrupted, run it again.

@@ -16,8 +16,8 @@ from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.operations.formatting import format_relative
 
 _DISCARD_HELP = (
-    "Give up events for good. Asks for confirmation.\n\n"
-    "--all spares the events that wait for a release or through an outage."
+    "Discard events permanently. Asks for confirmation.\n\n"
+    "--all skips the events that wait for a newer release, or for an outage to end."
 )
 
 app = typer.Typer(
@@ -40,7 +40,7 @@ def list_(
     limit: Limit = 100,
     json: Json = False,
 ) -> None:
-    """List what is being retried, with the last error and the next attempt."""
+    """List retries, with their last error and next attempt."""
     wanted = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
     with open_relay(options_of(context)) as relay:
         found = relay.retries.list(wanted, limit=limit + 1)
@@ -70,7 +70,7 @@ def errors(context: typer.Context, consumer: OfConsumer = None, json: Json = Fal
         print_groups(groups, json, count_all=lambda: relay.retries.count(wanted))
 
 
-@app.command("now", help="Make the next attempt now. It counts like any other.")
+@app.command("now", help="Retry now, without the backoff. It counts as an attempt.")
 @app.command("discard", help=_DISCARD_HELP)
 def move(
     context: typer.Context,

@@ -28,10 +28,10 @@ def settings(
     json: Json = False,
     everything: Annotated[bool, typer.Option("--all", help="With --json: also streams, rules and limits.")] = False,
 ) -> None:
-    """Show the current settings and where each one comes from. Passwords are masked.
+    """Show the current settings and their sources. Passwords are masked.
 
     Rows that begin with "serve." are the rules and limits of --config. Rows that begin with "deployment." are the
-    values that hold for all processes. They are left out if the database does not answer.
+    effective values for all processes. They are omitted if the database is unavailable.
     """
     options = options_of(context)
     own = _of_this_command(options)

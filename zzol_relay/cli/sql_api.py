@@ -11,7 +11,9 @@ from zzol_relay.base.settings import Stream
 from zzol_relay.base.settings_file import require_variables
 from zzol_relay.cli.context import make_relay, options_of
 
-app = typer.Typer(help="Let any language record events with CALL zzol_record(...).", no_args_is_help=True)
+app = typer.Typer(
+    help="Manage the stored procedures. Any language can then CALL zzol_record(...).", no_args_is_help=True
+)
 
 
 @app.command("install")
@@ -21,12 +23,12 @@ def install(
         list[str] | None,
         typer.Option(metavar="NAME[=SHARDS]", help="Add a stream, by default with one shard. You can repeat this."),
     ] = None,
-    change: Annotated[bool, typer.Option("--change", help="Allow other shards for a known stream.")] = False,
+    change: Annotated[bool, typer.Option("--change", help="Allow a new shard count for a known stream.")] = False,
     sql: Annotated[bool, typer.Option("--sql", help="Print the SQL without connecting to the database.")] = False,
 ) -> None:
-    """Create or update the stored procedures, and add streams: those of --stream and of --config.
+    """Create or update the stored procedures. Adds the streams of --stream and of --config.
 
-    Always run it as the same database user. Callers go on working and keep their grants.
+    Always run it as the same database user. Callers keep working and keep their grants.
     """
     options = options_of(context)
     if sql and change:

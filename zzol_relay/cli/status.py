@@ -31,7 +31,7 @@ def status(
     """Show problems, the backlog and all processes.
 
     Each problem comes with advice and a command; the dashboard shows the same problems. The exit code is 3 if the
-    database or Redis does not answer.
+    database or Redis is unavailable.
     """
     options = options_of(context)
     with open_relay(options) as relay:

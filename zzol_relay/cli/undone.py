@@ -17,8 +17,8 @@ from zzol_relay.operations.formatting import format_time, parse_duration, parse_
 from zzol_relay.recovery.failover.sql.undone_list import UndoneEvent
 
 app = typer.Typer(
-    help="List, export and discard undone events.\n\n"
-    "They were sent, and then the database lost their commits in a failover or a restore. They may be the only trace"
+    help="Manage sent events whose commits were lost.\n\n"
+    "The database lost the commits of these undone events in a failover or a restore. They may be the only trace"
     " of those transactions. NO is the number that list shows.",
     no_args_is_help=True,
     rich_markup_mode=None,
@@ -101,7 +101,7 @@ def export(
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
 ) -> None:
-    """Print all undone events with their data, one JSON object on each line.
+    """Print all undone events with their data, as JSON Lines.
 
     Those of one failover or restore come oldest first, and each channel is in order. The data may be personal.
     """

@@ -51,18 +51,18 @@ def worker(
         str, typer.Option(help="Address for --probe-port. Everybody who can reach it can read them.")
     ] = "127.0.0.1",
 ) -> None:
-    """Run the fallback scheduler, and your consumers if you name your application.
+    """Run the fallback scheduler, and optionally consumers.
 
-    The fallback scheduler publishes the events that were not sent right after their commit. It also takes over events
-    from workers that have died, and cleans up every day. You can run as many workers as you like. A worker also starts
-    and keeps running without the database or Redis, and continues as soon as they are back. Only missing or outdated
-    tables end it (exit code 4).
+    The fallback scheduler (the outbox poller) publishes the events that were not sent right after their commit. It also
+    takes over events from workers that have died, and cleans up every day. You can run as many workers as you like. A
+    worker also starts and keeps running without the database or Redis, and continues as soon as they are back. Only
+    missing or outdated tables end it (exit code 4).
 
     "zzol-relay worker game.consumers:relay" imports game/consumers.py from the current folder, and runs its relay with
     its consumers and webhooks. Name a module that declares or imports all your consumers, because no others run. That
     relay brings its own settings. Without an application, no consumer runs.
 
-    On SIGTERM or SIGINT, it finishes the events that it is working on or gives them back, and ends with exit code 0.
+    On SIGTERM or SIGINT, it finishes the events that it is working on or releases them, and ends with exit code 0.
     If this takes more than 10 s, for example because the database hangs, it ends with exit code 1. An application gets
     its shutdown_timeout and 2 s more. A second signal ends it immediately.
     """
@@ -114,8 +114,8 @@ def recover(context: typer.Context) -> None:
 def cleanup(context: typer.Context) -> None:
     """Delete old events now. Workers do this every day.
 
-    It deletes published and discarded events, what consumers have noted about them, and other old rows, and prints
-    how many rows that were. It uses the deployment's retentions, unless you give it others.
+    It deletes published and discarded events, their inbox rows, and other old rows, and prints
+    the number of deleted rows. It uses the deployment's retentions, unless you give it others.
     """
     with open_relay(options_of(context)) as relay:
         deleted = relay.cleanup()

@@ -51,7 +51,7 @@ def init(
     alerts: Annotated[bool, typer.Option("--alerts", help="Add alert rules for Prometheus, and runbooks.")] = False,
     grafana: Annotated[bool, typer.Option("--grafana", help="Add the dashboard for Grafana.")] = False,
 ) -> None:
-    """Write a configuration with new keys, and files to deploy it.
+    """Generate a configuration, keys and deployment files.
 
     It overwrites nothing, and connects to nothing. relay.toml gets the URLs, schema and prefixes that are set now, as
     in: zzol-relay --database-url mysql://app@127.0.0.1/game init
