@@ -24,7 +24,7 @@ def test_in_any_order_of_steps(seed):
     unread, pending, handled, running, answers = list(stream)[::-1], {}, [], [], []
 
     def read():
-        for _ in range(min(lanes.free, len(unread), 7)):
+        for _ in range(min(lanes.buffer.free, len(unread), 7)):
             id_ = unread.pop()
             pending[id_] = Received("k", id_, Entry(id_, ()))
             lanes.add(stream[id_], pending[id_])
@@ -47,14 +47,14 @@ def test_in_any_order_of_steps(seed):
         if answers:
             answers.pop()()
         elif chance.random() < 0.5:
-            if wanted := lanes.to_load("k"):
+            if wanted := lanes.buffer.to_load("k"):
                 fetched = [pending[id_] for ids in wanted.values() for id_ in ids]
-                answers.append(lambda: lanes.load("k", wanted, fetched))
-        elif span := lanes.to_find("k"):
+                answers.append(lambda: lanes.buffer.load("k", wanted, fetched))
+        elif span := lanes.buffer.to_find("k"):
             low, high = map(entry_order, span)
             page = [one for one in pending.values() if low <= entry_order(one.id) <= high][:PAGE]
             last = page[-1].id if len(page) == PAGE else span[1]
-            answers.append(lambda: lanes.found("k", span[0], last, [(stream[one.id], one) for one in page]))
+            answers.append(lambda: lanes.buffer.found("k", span[0], last, [(stream[one.id], one) for one in page]))
 
     def retry():
         lanes.retry_now({chance.choice(names)})
@@ -62,8 +62,8 @@ def test_in_any_order_of_steps(seed):
     expected = [id_ for id_, name in stream.items() if name != "stuck"]
     for _ in range(100_000):
         chance.choice([read, take, finish, refill, retry])()
-        assert lanes._loaded <= 2 * capacity
-        assert len(lanes._held) <= 21 * capacity
+        assert lanes.buffer._loaded <= 2 * capacity
+        assert len(lanes.buffer._held) <= 21 * capacity
         if len(handled) == len(expected):
             break
     assert sorted(handled, key=stream.get) == sorted(expected, key=stream.get)
@@ -71,7 +71,7 @@ def test_in_any_order_of_steps(seed):
 
 def failing_lanes(names, monkeypatch, *, slow):
     """Lanes of four workers, in which each of these lanes has failed once."""
-    monkeypatch.setattr("zzol_relay.consumers.lanes._SLOW_FAILURE", 0 if slow else 600)
+    monkeypatch.setattr("zzol_relay.consumers.lane_state._SLOW_FAILURE", 0 if slow else 600)
     lanes = Lanes(capacity=100, depth=10, batch=10, workers=4)
     for number, name in enumerate(names):
         lanes.add(name, Received("k", f"1-{number}", Entry(f"1-{number}", ())))

@@ -40,7 +40,7 @@ def test_failing_channels_hold_up_no_other(channels, events, capacity, start_con
     relay = start_consumer(fail_unless_healthy, consumer_capacity=capacity, **NEVER)
     effects.wait_for(1)
     (runner,) = relay._process.consumers._running.values()
-    assert len(runner._lanes._held) <= 20 * capacity
+    assert len(runner._lanes.buffer._held) <= 20 * capacity
 
 
 @pytest.mark.extended

@@ -14,10 +14,11 @@ from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import until
 from zzol_relay import Settings
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.pages import Linger, PageSize
 from zzol_relay.consumers.redis.group import Group, Received
-from zzol_relay.consumers.shard_reader import ShardReader
+from zzol_relay.consumers.shard_reader import Shard, ShardReader
 from zzol_relay.core.telemetry import ConsumerBehind
 from zzol_relay.embedded import RedisServer
 
@@ -96,7 +97,9 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
 
     bookmark = mock.AsyncMock(is_suspect=False)
     linger = Linger(0.0, PageSize(1, shares=False))
-    shard = ShardReader(consumer, ours, 0, "us", lanes, linger, room, lambda: False, settings, facts, None, bookmark)
+    context = ConsumerContext(consumer, settings, facts, lanes)
+    flow = mock.Mock(wait_until_free=room, is_paused=lambda: False)
+    shard = ShardReader(context, Shard(0, ours, bookmark, None), "us", linger, flow)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

@@ -106,7 +106,7 @@ def start_consumer(engine: Engine, make_relay: Any, monkeypatch: pytest.MonkeyPa
 
     ``declare`` are arguments of ``Relay.consumer``. All pauses are short.
     """
-    for name in ("runner._PAUSE", "runner._REPLAY_INTERVAL", "execution._RETRY_STOPPED"):
+    for name in ("runner._PAUSE", "runner._REPLAY_INTERVAL", "failure_policy._RETRY_STOPPED"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._PAUSE", 0.1)
 

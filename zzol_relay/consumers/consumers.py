@@ -34,6 +34,7 @@ from zzol_relay.consumers.activity import ActivityWindow
 from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.crash_isolation import CrashIsolation
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.handler_timer import HandlerTimer
@@ -42,7 +43,8 @@ from zzol_relay.consumers.mistakes import warn_of_flask_session, warn_of_impossi
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.repaired import RepairedEntries
 from zzol_relay.consumers.replays import UnfinishedTries
-from zzol_relay.consumers.runner import ConsumerRunner
+from zzol_relay.consumers.runner import BatchExecutor, ConsumerRunner
+from zzol_relay.consumers.shard_reader import Shard
 from zzol_relay.consumers.sql.bookmarks import BookmarkStore
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.consumers.sql.groups import GroupStore
@@ -322,12 +324,10 @@ class Consumers(Part):
             repaired=RepairedEntries(as_declared, store, memory),
             undone=UndoneCheck(saved, bookmarks, self._deployment.databases.all, self._redis_id, memory),
         )
-        observe = self._activity[consumer.name].observe
-        execution: Execution
+        context = ConsumerContext(consumer, settings, self._activity[consumer.name].observe, lanes)
+        execution: BatchExecutor
         if consumer.webhook:
-            execution = WebhookExecution(
-                consumer, self._database, lanes=lanes, books=books, settings=settings, observe=observe
-            )
+            execution = WebhookExecution(context, self._database, books)
         else:
             share = self._share
             span_of: SpanOf = self._timers[consumer.name].measure
@@ -337,27 +337,14 @@ class Consumers(Part):
                 engine = self.async_engine()
                 share = PoolShare(engine.pool)
             execution = Execution(
-                consumer,
+                context,
                 engine,
-                lanes=lanes,
                 books=books,
-                settings=settings,
                 share=share,
-                observe=observe,
                 is_paused=lambda: self._pauses.of("consumer", consumer.name) is not None,
                 span_of=span_of,
             )
+        shards = [Shard(number, group, bookmarks[group.key], store) for number, group in enumerate(groups)]
         return ConsumerRunner(
-            consumer=consumer,
-            groups=groups,
-            bookmarks=bookmarks,
-            lanes=lanes,
-            execution=execution,
-            isolation=self._isolation,
-            failures=failures,
-            store=store,
-            pauses=self._pauses,
-            refresh_deployment=self._deployment.refresh,
-            settings=settings,
-            observe=observe,
+            context, shards, execution, isolation=self._isolation, failures=failures, deployment=self._deployment
         )

@@ -1,22 +1,14 @@
-"""Runs a consumer's transactions, and decides what happens to entries that fail.
+"""Runs a consumer's transactions. ``failure_policy`` decides what happens to entries that fail.
 
 ``def`` handlers run on threads, ``async def`` handlers on the event loop; the code around them is the same. Each batch
 has one transaction. If a handler fails, the entries before it are committed. If the whole
 transaction fails, each entry is tried in one of its own, so that only the entry that is to blame is charged.
-
-| An entry's handler | Costs an attempt | Stands in ``retries`` |
-|---|---|---|
-| raises, or exceeds its ``timeout`` | yes | yes, and in the end it is a dead letter |
-| raises ``RetryLater`` | no | yes |
-| meets an outage, or causes what looks like one | no | yes, if the database answers the relay |
-| cannot begin | no | no: the event has no part in that |
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import random
 import time
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterator
@@ -30,26 +22,23 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from zzol_relay.base.database.connections.errors import error_code, is_missing_table, is_read_only, is_retryable
+from zzol_relay.base.database.connections.errors import error_code, is_read_only, is_retryable
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_for_good, prepare_pool
 from zzol_relay.base.database.sqlalchemy_versions import await_
-from zzol_relay.base.errors import ConfigurationError, InvalidEventError, PausedError, RejectedError, RetryLater
+from zzol_relay.base.errors import ConfigurationError, RejectedError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import without_data
 from zzol_relay.base.reporting.repeated_tracebacks import RepeatedTracebacks
 from zzol_relay.base.reporting.tracebacks import hiding
-from zzol_relay.base.retry_policy import backoff, is_last_attempt
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.telemetry import ConsumerDeadLettered, Observer
 from zzol_relay.base.untraced import untraced
 from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
 from zzol_relay.consumers.bookkeeping import Bookkeeping
-from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failure_notes import FailureNotes, is_unavailable
-from zzol_relay.consumers.handler_calls import HandlerCalls, OutOfOrderError, keep_thread_alive
-from zzol_relay.consumers.lanes import Lanes
+from zzol_relay.consumers.failure_policy import FailurePolicy
+from zzol_relay.consumers.handler_calls import HandlerCalls, keep_thread_alive
 from zzol_relay.consumers.mistakes import ResultCheck
 from zzol_relay.consumers.pages import SHARED_TIME, PageSize, Taken
 from zzol_relay.consumers.redis.group import Received
@@ -60,7 +49,7 @@ from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.sql.routing import Routing
-from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
+from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transaction import Transaction, received_again
 from zzol_relay.consumers.watch import SpanOf, Watch
 
@@ -72,11 +61,6 @@ _log.logger.addFilter(RepeatedTracebacks())
 _FIRST_ALONE = 2
 """The first delivery that can be noted beforehand, and made alone. The one before it only says that it was read."""
 _DEADLOCK = 1213
-_DEADLOCKS = 5
-_RETRY_STOPPED = 2.0
-"""Seconds until a lane that cannot go on is tried again."""
-_SHORTEST_WAIT = 0.1
-"""Seconds. With ``RetryLater(after=0)``, a worker would do nothing else."""
 
 
 class OutageError(Exception):
@@ -94,21 +78,19 @@ class Execution:
     """
 
     locks_replays = True
-    """Whether a replayed dead letter is locked while it is handled, so that each process may look for one."""
 
     def __init__(
         self,
-        consumer: Consumer,
+        context: ConsumerContext,
         engine: Engine | AsyncEngine,
         *,
-        lanes: Lanes,
         books: Bookkeeping,
-        settings: Settings,
         share: PoolShare,
-        observe: Observer,
         is_paused: Callable[[], bool] = lambda: False,
         span_of: SpanOf | None = None,
     ) -> None:
+        consumer = context.consumer
+        settings = context.settings
         if consumer.is_async != isinstance(engine, AsyncEngine):
             needs = "an AsyncEngine" if consumer.is_async else "an Engine"
             got = "an Engine" if consumer.is_async else "an AsyncEngine"
@@ -117,11 +99,9 @@ class Execution:
                 f" {needs}, and this relay was given {got}; change the handler, or create the relay with {needs}"
             )
         self._consumer = consumer
-        self._lanes = lanes
+        self._lanes = context.lanes
         self._books = books
         self._settings = settings
-        self._random = random.Random()
-        self._deadlocks: dict[str, int] = {}
         self._is_sqlite = engine.dialect.name == "sqlite"
         self._bind: Any = read_committed(engine)
         self._engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
@@ -129,7 +109,7 @@ class Execution:
         self._share = share
         self._threads: ThreadPoolExecutor | None = None
         self._notes = FailureNotes(consumer, books, settings.consumer_concurrency)
-        self._observe = observe
+        self._policy = FailurePolicy(context, self._notes, self._without_session, is_sqlite=self._is_sqlite)
         self._is_paused = is_paused
         self._span_of = span_of
         self._results = ResultCheck(consumer)
@@ -170,7 +150,7 @@ class Execution:
         first = taken.begun[0]
         if first.alone and first.entries[0].deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
             taken.put_back()
-            return [await self._give_up(first)]
+            return [await self._policy.give_up(first)]
         failures: list[tuple[Received, Exception]] = []
         watch = Watch(self._span_of)
         try:
@@ -183,10 +163,10 @@ class Execution:
         taken.put_back()
         for result in results:
             if result.handled:
-                self._deadlocks.pop(result.batch.lane, None)
+                self._policy.reset_conflicts(result.batch.lane)
         for received, failure in failures:
             done = results[-1]
-            last = await self._after_failure(Batch(done.batch.lane, (received,), alone=True), failure)
+            last = await self._policy.after_failure(Batch(done.batch.lane, (received,), alone=True), failure)
             results[-1] = last
             # In the order of their commits.
             last.handled = done.handled + last.handled
@@ -208,7 +188,7 @@ class Execution:
             try:
                 await self._try_replay(found, rejected, passed_over, watch)
                 for dead in found:
-                    self._deadlocks.pop(f"replay {dead.id}", None)
+                    self._policy.reset_conflicts(f"replay {dead.id}")
                 if not found:
                     self.waiting_replays.begin_round(await self._notes.due(self.waiting_replays.event_ids()))
                 return bool(found)
@@ -218,17 +198,17 @@ class Execution:
                 # Record it in a new transaction: this one was rolled back with the handler's changes.
                 rejected[found[0].id] = without_data(self._notes.data(received_again(found[0])), str(error))
             except Exception as error:
-                if watch.has_begun and await self._let_replay_wait(found[0], error):
+                if watch.has_begun and await self._policy.let_replay_wait(found[0], error, self.waiting_replays):
                     return True
                 if is_unavailable(error) or not found:
                     raise OutageError(repr(error)) from error
-                if is_retryable(error) and self._may_repeat(f"replay {found[0].id}"):
+                if is_retryable(error) and self._policy.may_repeat(f"replay {found[0].id}"):
                     return False
                 about = {"consumer": self._consumer.name, "dead_letter": found[0].id}
                 about |= self._notes.event_fields(received_again(found[0]))
                 logged = hiding(error, self._notes.data(received_again(found[0])))
                 _log.warning("replaying a dead letter failed", extra=about, exc_info=logged)
-                await self._fail_replay(found[0], error)
+                await self._policy.fail_replay(found[0], error)
                 return True
 
     async def _try_replay(
@@ -265,30 +245,6 @@ class Execution:
     async def _end_tries(self, found: list[ConsumerDeadLetter]) -> None:
         for dead in found:
             await self._books.replay_tries.end(dead)
-
-    async def _fail_replay(self, dead: ConsumerDeadLetter, error: Exception) -> None:
-        received = received_again(dead)
-        text = self._notes.text(received, error)
-        await self._notes.note(received, error, None)
-        await self._notes.put_back(dead, text)
-        self._observe(ConsumerDeadLettered(self._consumer.name, dead.entry_id, text))
-
-    async def _let_replay_wait(self, dead: ConsumerDeadLetter, error: Exception) -> bool:
-        """Let the replays of other channels go on, if this error costs no attempt and the database answers."""
-        received = received_again(dead)
-        reason = ""
-        if isinstance(error, RetryLater):
-            pause = _pause_for(error)
-            reason = self._notes.text(received, error)
-            await self._notes.note(received, error, pause)
-        elif is_unavailable(error):
-            pause = _RETRY_STOPPED
-            if not await self._notes.note_outage(received, error, pause):
-                return False
-        else:
-            return False
-        self.waiting_replays.add(dead, pause, reason)
-        return True
 
     async def _in_transaction(self, work: Callable[[Transaction[Any]], T], watch: Watch | None = None) -> T:
         return await self._run_transaction(work, watch or Watch(), tracing=nullcontext)
@@ -341,7 +297,7 @@ class Execution:
 
     async def _without_session(self, work: Callable[[Transaction[Any]], T]) -> T:
         """Run work that calls no handler. The session's class or listeners may be the reason why the entry failed."""
-        uses_sessions = self._consumer.begin is None and self._consumer.webhook is None
+        uses_sessions = self._consumer.begin is None
         if not uses_sessions:
             return await self._in_transaction(work)
         if self._consumer.is_async:
@@ -440,7 +396,7 @@ class Execution:
                     break
                 taken.begin_next()
             earlier_seconds = handlers.seconds
-            result = transaction.handle(decoded, _RETRY_STOPPED, self._must_stop)
+            result = transaction.handle(decoded, self._policy.blocked_delay, self._must_stop)
             result.seconds = (handlers.seconds - earlier_seconds) / max(1, result.counts["applied"])
             result.seconds += decoded.seconds_per_upcast
             results.append(result)
@@ -451,15 +407,6 @@ class Execution:
             is_cut_short = handlers.needs_commit or transaction.failure is not None
             self.page_size.after_page(len(results), time.monotonic() - began, per_handler, is_cut_short=is_cut_short)
         return results
-
-    async def _give_up(self, batch: Batch) -> BatchResult:
-        (received,) = batch.entries
-        error = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
-        result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, error))
-        if result.trouble is Trouble.DEAD:
-            about = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
-            _log.error("entry is a dead letter", extra={**about, "error": error, **self._notes.event_fields(received)})
-        return result
 
     def _may_share(self, transaction: Transaction[HandlerCalls], deadline: float) -> bool:
         """Whether one more lane may begin."""
@@ -477,7 +424,7 @@ class Execution:
         # Before the first handler, any lane of the page may be to blame.
         is_only_entry = len(batches) == 1 and len(batches[0].entries) == 1 and (has_begun or not taken.ahead)
         if is_only_entry:
-            return [await self._after_failure(batches[0], error, has_begun=has_begun, is_rolled_back=True)]
+            return [await self._policy.after_failure(batches[0], error, has_begun=has_begun, is_rolled_back=True)]
         if has_begun:
             self._warn_of_deadlock(error)
         # Try each entry alone to find out which one is to blame.
@@ -497,126 +444,6 @@ class Execution:
                 " channels or your application change too, declare the consumer with own_transaction=True",
                 extra={"consumer": self._consumer.name},
             )
-
-    def _may_repeat(self, name: str) -> bool:
-        """Count a conflict with another transaction. False if there were so many that they count as an attempt."""
-        count = self._deadlocks.get(name, 0) + 1
-        self._deadlocks[name] = count
-        # SQLite allows one writer. Another writer is not the entry's fault.
-        if count <= _DEADLOCKS or self._is_sqlite:
-            return True
-        del self._deadlocks[name]
-        return False
-
-    async def _after_failure(
-        self,
-        batch: Batch,
-        error: Exception,
-        *,
-        for_good: bool = False,
-        least_pause: float = 0.0,
-        has_begun: bool = True,
-        is_rolled_back: bool = False,
-    ) -> BatchResult:
-        """Decide what happens to the only entry of this batch, which has failed.
-
-        ``for_good``: it gets no retry. ``has_begun`` is False if the transaction failed before it came to the entry.
-        ``is_rolled_back``: the transaction has failed as a whole, and not only the handler.
-        """
-        (received,) = batch.entries
-        if isinstance(error, LaneHeldError):
-            return BatchResult(batch, Trouble.HELD, alone=True)
-        if isinstance(error, PausedError):
-            # The handler publishes to a paused stream. That costs no attempt, and other lanes go on.
-            await self._notes.note(received, error, _RETRY_STOPPED)
-            return BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)
-        if isinstance(error, RetryLater):
-            return await self._wait(batch, error)
-        if is_unavailable(error):
-            longest_pause = self._settings.reconnect_delay_max
-            if has_begun and await self._notes.note_outage(received, error, longest_pause):
-                # The database answers, so this entry may be the cause.
-                return BatchResult(batch, Trouble.OUTAGE, repr(error), alone=True)
-            if not has_begun and is_missing_table(error):
-                # This does not end by itself as an outage does.
-                await self._notes.note(received, error, longest_pause)
-            trouble = Trouble.OUTAGE_FOR_ALL if is_rolled_back else Trouble.OUTAGE
-            return BatchResult(batch, trouble, repr(error), alone=batch.alone)
-        if is_retryable(error) and self._may_repeat(batch.lane):
-            pause = self._random.uniform(0.002, 0.02) * min(self._deadlocks[batch.lane], _DEADLOCKS)
-            return BatchResult(batch, alone=True, retry_in=pause)
-        self._deadlocks.pop(batch.lane, None)
-        about: dict[str, Any] = {
-            "consumer": self._consumer.name,
-            "entry_id": received.id,
-            "stream_key": received.key,
-            "deliveries": received.deliveries,
-        }
-        event = self._notes.event_fields(received)
-        if isinstance(error, RejectedError):
-            reason = without_data(self._notes.data(received), str(error))
-            _log.info("event rejected", extra={**about, "reason": reason, **event})
-            return await self._record(batch, lambda transaction: transaction.reject(batch, reason))
-        text = self._notes.text(received, error)
-        logged = hiding(error, self._notes.data(received))
-        is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
-        # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
-        is_hopeless = for_good or is_no_event or isinstance(error, OutOfOrderError)
-        if is_hopeless or is_last_attempt(received.deliveries, self._settings.max_attempts):
-            await self._notes.note(received, error, None)
-            result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
-            if result.trouble is Trouble.DEAD:
-                _log.error("entry is a dead letter", extra={**about, **event}, exc_info=logged)
-            else:
-                _log.warning(
-                    "handling an entry failed", extra={**about, "again_in": result.retry_in, **event}, exc_info=logged
-                )
-            if result.trouble is Trouble.HELD and isinstance(error, HandlerTimeoutError):
-                # Its own statement still holds the channel. Count the attempt, or it would time out for ever.
-                return BatchResult(batch, Trouble.FAILED, text, alone=True, retry_in=_RETRY_STOPPED)
-            return result
-        base = self._settings.retry_delay
-        cap = self._settings.retry_delay_max
-        pause = max(least_pause, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
-        if not await self._notes.note(received, error, pause):
-            # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
-            return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
-        _log.warning("handling an entry failed", extra={**about, "again_in": round(pause, 3), **event}, exc_info=logged)
-        return BatchResult(batch, Trouble.FAILED, text, alone=True, retry_in=pause)
-
-    async def _wait(self, batch: Batch, error: RetryLater) -> BatchResult:
-        (received,) = batch.entries
-        pause = _pause_for(error)
-        if not await self._notes.note(received, error, pause):
-            # It was discarded meanwhile. The next transaction finds that in the inbox.
-            pause = _SHORTEST_WAIT
-        reason = self._notes.text(received, error)
-        about = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
-        _log.info("an event waits, as its handler has asked", extra={**about, "again_in": pause, "reason": reason})
-        return BatchResult(batch, Trouble.ASKED_TO_WAIT, reason, alone=True, retry_in=pause)
-
-    async def _record(self, batch: Batch, work: Callable[[Transaction[Any]], BatchResult]) -> BatchResult:
-        """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
-        try:
-            return await self._without_session(work)
-        except LaneHeldError:
-            return BatchResult(batch, Trouble.HELD, alone=True)
-        except Exception as error:
-            (received,) = batch.entries
-            if is_unavailable(error):
-                # For example, the dead letter is larger than max_allowed_packet.
-                answers = await self._notes.note_outage(received, error, self._settings.reconnect_delay_max)
-                trouble = Trouble.OUTAGE if answers else Trouble.OUTAGE_FOR_ALL
-                return BatchResult(batch, trouble, repr(error), alone=True)
-            if not is_retryable(error):
-                about = {"consumer": self._consumer.name, "entry_id": received.id}
-                _log.error("could not record the outcome of an entry; it is tried again", extra=about, exc_info=error)
-                await self._notes.note(received, error, _RETRY_STOPPED)
-            return BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)
-
-
-def _pause_for(error: RetryLater) -> float:
-    return max(error.after, _SHORTEST_WAIT)
 
 
 @contextmanager

@@ -12,29 +12,26 @@ import functools
 import secrets
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol
 
 from zzol_relay.base.background.loops import LoopHealth, restart
 from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.background.tasks import end_tasks, wait_for_event
+from zzol_relay.base.context import DeploymentCache
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
-from zzol_relay.base.deployment.pauses import KnownPauses
 from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed, Observer
+from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
 from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
-from zzol_relay.consumers.bookmark import Bookmark
-from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.crash_isolation import CrashIsolation
-from zzol_relay.consumers.execution import Execution
-from zzol_relay.consumers.lanes import Lanes
 from zzol_relay.consumers.mistakes import SkippedVersions
-from zzol_relay.consumers.pages import Linger, Taken
+from zzol_relay.consumers.pages import Linger, PageSize, Taken
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
-from zzol_relay.consumers.shard_reader import ShardReader
-from zzol_relay.consumers.sql.groups import GroupStore
+from zzol_relay.consumers.replays import WaitingReplays
+from zzol_relay.consumers.shard_reader import Shard, ShardReader
 from zzol_relay.consumers.stalls import HeldLanes, Progress
 
 _log = get_logger("zzol_relay.consumer")
@@ -45,59 +42,61 @@ _MAX_ERROR = 200
 """Length of the error text that ``failing()`` returns."""
 
 
+class BatchExecutor(Protocol):
+    """Delivers a consumer's events: ``Execution`` to a handler, or ``WebhookExecution`` to a URL."""
+
+    page_size: PageSize
+    waiting_replays: WaitingReplays
+    locks_replays: bool
+    """Whether a replayed dead letter is locked while it is handled, so that every process may poll for one."""
+
+    @property
+    def concurrency(self) -> int:
+        """How many batches can run at the same time."""
+
+    def start(self) -> None: ...
+
+    async def stop(self) -> None: ...
+
+    async def run(self, taken: Taken) -> list[BatchResult]:
+        """Handle one batch. Everything in the results is committed."""
+
+    async def replay_next(self) -> bool:
+        """Handle the next dead letter that an operator has replayed. False if none is ready."""
+
+
 class ConsumerRunner:
     """Runs one consumer on one event loop, from ``start()`` to ``stop()``."""
 
     def __init__(
         self,
+        context: ConsumerContext,
+        shards: Sequence[Shard],
+        execution: BatchExecutor,
         *,
-        consumer: Consumer,
-        groups: Sequence[Group],
-        bookmarks: Mapping[str, Bookmark],
-        lanes: Lanes,
-        execution: Execution,
         isolation: CrashIsolation,
         failures: FailedAttempts,
-        store: GroupStore,
-        pauses: KnownPauses,
-        refresh_deployment: Callable[[], None],
-        settings: Settings,
-        observe: Observer,
+        deployment: DeploymentCache,
     ) -> None:
+        consumer = context.consumer
         self.name = consumer.name
-        self._groups = {group.key: group for group in groups}
-        self._bookmarks = bookmarks
-        self._lanes = lanes
+        self._groups = {shard.group.key: shard.group for shard in shards}
+        self._bookmarks = {shard.group.key: shard.bookmark for shard in shards}
+        self._lanes = context.lanes
         self._execution = execution
         # A webhook runs no application code, so its events cannot crash the process.
         self._isolation = None if consumer.webhook else isolation
         self._failures = failures
-        self._pauses = pauses
-        self._refresh_deployment = refresh_deployment
-        self._settings = settings
-        self._observe = observe
+        self._pauses = deployment.pauses
+        self._deployment = deployment
+        self._settings = context.settings
+        self._observe = context.observe
         self._thread = OwnThreads("consumer-upkeep")
         self._linger = Linger(consumer.linger, execution.page_size)
         self._watching = asyncio.Lock()
         # Tokens sort by age: the oldest member keeps its shards when others join.
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
-        self._shards = tuple(
-            ShardReader(
-                consumer=consumer,
-                group=group,
-                number=number,
-                token=token,
-                lanes=lanes,
-                linger=self._linger,
-                wait_until_free=self._wait_until_free,
-                is_paused=self._is_paused,
-                settings=settings,
-                observe=observe,
-                store=store,
-                bookmark=bookmarks[group.key],
-            )
-            for number, group in enumerate(groups)
-        )
+        self._shards = tuple(ShardReader(context, shard, token, self._linger, flow=self) for shard in shards)
         self._batch_done = asyncio.Event()
         self._to_refill = {key: asyncio.Event() for key in self._groups}
         self._to_ack = {key: asyncio.Event() for key in self._groups}
@@ -112,7 +111,7 @@ class ConsumerRunner:
         self._readers: list[asyncio.Task[None]] = []
         self._others: list[asyncio.Task[None]] = []
         self._busy = 0
-        self._held = HeldLanes(lanes.holds)
+        self._held = HeldLanes(self._lanes.buffer.holds)
         self._progress = Progress()
         self._skipped = SkippedVersions(consumer)
         # Shared by the workers, because an outage stops them all.
@@ -132,12 +131,12 @@ class ConsumerRunner:
     def failing(self) -> Failing | None:
         """The event that has failed most often and will be tried again. Thread-safe."""
         # Entries that another process has taken over are reported there.
-        failing = [failing for key, (_, failing) in self._failing.copy().items() if self._lanes.holds(*key)]
+        failing = [failing for key, (_, failing) in self._failing.copy().items() if self._lanes.buffer.holds(*key)]
         return max(failing, key=lambda one: one.attempts, default=None)
 
     def waiting(self) -> str:
         """The reason of an event whose handler has asked to wait, or an empty text. Thread-safe."""
-        reasons = (each.error for key, (_, each) in self._waiting.copy().items() if self._lanes.holds(*key))
+        reasons = (each.error for key, (_, each) in self._waiting.copy().items() if self._lanes.buffer.holds(*key))
         return next(reasons, "") or self._execution.waiting_replays.reason()
 
     async def end_waits(self) -> None:
@@ -161,7 +160,7 @@ class ConsumerRunner:
 
     def filled_by(self) -> int:
         """How many channels wait, if they keep it from reading. Otherwise 0. Thread-safe."""
-        return self._lanes.filled_by
+        return self._lanes.buffer.filled_by
 
     def problem(self) -> str | None:
         """A sentence for operators, if events wait and the consumer makes no progress. Thread-safe."""
@@ -224,6 +223,14 @@ class ConsumerRunner:
                 )
             await shard.group.close()
 
+    def is_paused(self) -> bool:
+        return not self._pauses.were_read or self._pauses.of("consumer", self.name) is not None
+
+    async def wait_until_free(self) -> None:
+        self._batch_done.clear()
+        if self._lanes.buffer.free <= 0 or self.is_paused():
+            await wait_for_event(self._batch_done, _PAUSE)
+
     def _spawn(self, name: str, run: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         return asyncio.create_task(restart(run, self._health(name)), name=f"zzol-relay-{name}")
 
@@ -232,18 +239,10 @@ class ConsumerRunner:
         # No tracebacks: for an error of the application's engine, they would show the parameters of the statement.
         return LoopHealth(loop, _log, self._observe, pauses=pauses, explain=repr)
 
-    async def _wait_until_free(self) -> None:
-        self._batch_done.clear()
-        if self._lanes.free <= 0 or self._is_paused():
-            await wait_for_event(self._batch_done, _PAUSE)
-
-    def _is_paused(self) -> bool:
-        return not self._pauses.were_read or self._pauses.of("consumer", self.name) is not None
-
     async def _wait_while_paused(self) -> None:
         if not self._pauses.were_read:
-            await self._thread.run(self._refresh_deployment)
-        while self._is_paused():
+            await self._thread.run(self._deployment.refresh)
+        while self.is_paused():
             await asyncio.sleep(_PAUSE / 4)
 
     async def _next_page(self) -> list[Batch]:
@@ -300,7 +299,7 @@ class ConsumerRunner:
                 await stack.enter_async_context(self._isolation.exclusive())
                 (suspect,) = first.entries
                 # During the wait, another process may have taken over the shard.
-                if self._stopping or self._is_paused() or not self._lanes.holds(suspect.key, suspect.id):
+                if self._stopping or self.is_paused() or not self._lanes.buffer.holds(suspect.key, suspect.id):
                     return [BatchResult(first)]
             await self._count_redelivery(first)
             return await self._execution.run(taken)
@@ -373,7 +372,7 @@ class ConsumerRunner:
             _log.warning("something that the consumer needs is unavailable; entries wait", extra=about)
 
     def _ask_for_entries(self) -> None:
-        for key in self._lanes.needed_shards():
+        for key in self._lanes.buffer.needed_shards():
             self._to_refill[key].set()
 
     def _note_failure(self, batch: Batch, error: str) -> int:
@@ -420,7 +419,7 @@ class ConsumerRunner:
             await asyncio.sleep(min(_PAUSE, self._settings.consumer_gap_wait))
             self._lanes.end_long_waits()
             self._held.forget_lost()
-            if self._lanes.is_empty or self._is_paused():
+            if self._lanes.is_empty or self.is_paused():
                 self._progress.rest()
             self._ask_for_entries()
 
@@ -448,8 +447,8 @@ class ConsumerRunner:
         """End the delay of events that an operator has retried or discarded."""
         while True:
             await asyncio.sleep(_REPLAY_INTERVAL)
-            self._failing = {key: kept for key, kept in self._failing.items() if self._lanes.holds(*key)}
-            self._waiting = {key: kept for key, kept in self._waiting.items() if self._lanes.holds(*key)}
+            self._failing = {key: kept for key, kept in self._failing.items() if self._lanes.buffer.holds(*key)}
+            self._waiting = {key: kept for key, kept in self._waiting.items() if self._lanes.buffer.holds(*key)}
             waiting = {}
             for key, (lane, failing) in (self._failing | self._waiting).items():
                 # An entry that is not an event has no such id.

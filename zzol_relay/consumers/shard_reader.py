@@ -16,18 +16,18 @@ import contextlib
 import dataclasses
 import socket
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
+from typing import Protocol
 
 from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.formats import UnknownFormatError
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded, Observer
+from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded
 from zzol_relay.consumers.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.bookmark import Bookmark
-from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.lanes import Lanes, lane_of
+from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.lanes import lane_of
 from zzol_relay.consumers.pages import Linger
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.sql.groups import GroupStore
@@ -40,41 +40,48 @@ _TRIM_INTERVAL = 30.0
 _MAX_MEMBERS = 1000
 
 
-class ShardReader:
-    """Adds the entries of one shard to ``lanes``.
+@dataclasses.dataclass(frozen=True, slots=True)
+class Shard:
+    """A consumer's state on one shard: its group in Redis, and what the database stores about that group."""
 
-    ``token`` identifies this process among the members of the group. ``wait_until_free`` waits up to a second until the
-    lanes accept more entries.
+    number: int
+    group: Group
+    bookmark: Bookmark
+    store: GroupStore
+
+
+class FlowControl(Protocol):
+    """Backpressure from the consumer's workers to its readers."""
+
+    def is_paused(self) -> bool:
+        """Whether an operator has paused the consumer, or that is not known yet."""
+
+    async def wait_until_free(self) -> None:
+        """Wait up to a second until the lanes accept more entries."""
+
+
+class ShardReader:
+    """Adds the entries of one shard to their lanes (their channels' queues).
+
+    ``token`` identifies this process among the members of the group.
     """
 
-    def __init__(
-        self,
-        consumer: Consumer,
-        group: Group,
-        number: int,
-        token: str,
-        lanes: Lanes,
-        linger: Linger,
-        wait_until_free: Callable[[], Awaitable[None]],
-        is_paused: Callable[[], bool],
-        settings: Settings,
-        observe: Observer,
-        store: GroupStore,
-        bookmark: Bookmark,
-    ) -> None:
+    def __init__(self, context: ConsumerContext, shard: Shard, token: str, linger: Linger, flow: FlowControl) -> None:
+        consumer = context.consumer
+        settings = context.settings
+        group = shard.group
         self.group = group
-        self.bookmark = bookmark
+        self.bookmark = shard.bookmark
         self.loop = f"consumer {consumer.name} {group.key}"
         self._consumer = consumer
-        self._number = number
+        self._number = shard.number
         self._token = token
-        self._lanes = lanes
+        self._lanes = context.lanes
         self._linger = linger
-        self._wait_until_free = wait_until_free
-        self._is_paused = is_paused
+        self._flow = flow
         self._settings = settings
-        self._observe = observe
-        self._store = store
+        self._observe = context.observe
+        self._store = shard.store
         self._thread = OwnThreads("shard")
         self._pause = min(_PAUSE, settings.consumer_lease / 10)
         self._about = {"consumer": consumer.name, "stream_key": group.key}
@@ -167,7 +174,7 @@ class ShardReader:
                 return
             async with self._linger.read() if is_announced else contextlib.nullcontext():
                 # Redis would take 0 for no limit.
-                most = max(1, min(_MAX_READ, self._lanes.free))
+                most = max(1, min(_MAX_READ, self._lanes.buffer.free))
                 received = await self.group.read(self._token, self._lease_number, most)
                 if received is None:
                     return
@@ -179,7 +186,7 @@ class ShardReader:
                 last = await self.group.last_read()
             may_have_more = len(received) == most
             is_announced = not may_have_more and await self.group.wait(last)
-            if time.monotonic() - self._last_takeover > self._settings.consumer_idle and self._lanes.free > 0:
+            if time.monotonic() - self._last_takeover > self._settings.consumer_idle and self._lanes.buffer.free > 0:
                 # In this loop and not beside it: entries must be added in order.
                 await self._take_over(self._settings.consumer_idle)
             self._beat(time.monotonic() - started)
@@ -198,18 +205,18 @@ class ShardReader:
     async def _refill(self) -> bool:
         key = self.group.key
         stream = self._consumer.stream.name
-        wanted = self._lanes.to_load(key)
+        wanted = self._lanes.buffer.to_load(key)
         if wanted:
             fetched = await self.group.fetch([id_ for ids in wanted.values() for id_ in ids])
-            self._lanes.load(key, wanted, fetched)
-        span = self._lanes.to_find(key)
+            self._lanes.buffer.load(key, wanted, fetched)
+        span = self._lanes.buffer.to_find(key)
         if span:
             first, last = span
             pending = await self.group.pending(first, last, _MAX_READ)
             if len(pending) == _MAX_READ:
                 # The span may have more. The next search begins behind these.
                 last = pending[-1].id
-            self._lanes.found(key, first, last, [(lane_of(stream, one), one) for one in pending])
+            self._lanes.buffer.found(key, first, last, [(lane_of(stream, one), one) for one in pending])
         return bool(wanted or span)
 
     async def maintain(self) -> None:
@@ -338,12 +345,12 @@ class ShardReader:
             return skipped is not None and entry_order(id_) >= entry_order(skipped)
 
         def is_ours(id_: str) -> bool:
-            return self._lanes.holds(self.group.key, id_) or is_skipped(id_)
+            return self._lanes.buffer.holds(self.group.key, id_) or is_skipped(id_)
 
         # Within a lease, do not read the backlog of a waiting channel again and again.
-        skipped = self._lanes.first_skipped(self.group.key) if idle else None
+        skipped = self._lanes.buffer.first_skipped(self.group.key) if idle else None
         while await self._wait_for_lanes():
-            cursor, received = await self.group.claim(cursor, idle, min(_MAX_READ, self._lanes.free), is_ours)
+            cursor, received = await self.group.claim(cursor, idle, min(_MAX_READ, self._lanes.buffer.free), is_ours)
             # A restart of Redis costs no attempt.
             for index, one in enumerate(received):
                 if one.deliveries > self._deliveries.get(one.id, one.deliveries):
@@ -358,10 +365,10 @@ class ShardReader:
     async def _wait_for_lanes(self) -> bool:
         """Returns False if the lease has ended, or has to."""
         # An entry that was read counts as delivered, so a paused consumer reads none.
-        while self._may_go_on() and (self._lanes.free <= 0 or self._is_paused()):
+        while self._may_go_on() and (self._lanes.buffer.free <= 0 or self._flow.is_paused()):
             # The handlers may wait for the database. This loop is not stuck.
             self._beat()
-            await self._wait_until_free()
+            await self._flow.wait_until_free()
         return self._may_go_on()
 
     def _may_go_on(self) -> bool:

@@ -27,24 +27,22 @@ from sqlalchemy import Connection
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import outage_text
-from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import is_last_attempt
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.telemetry import Observer
 from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
 from zzol_relay.consumers.bookkeeping import Bookkeeping
-from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.execution import Execution, OutageError
-from zzol_relay.consumers.lanes import Lanes
-from zzol_relay.consumers.pages import Taken
+from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.execution import OutageError
+from zzol_relay.consumers.failure_notes import FailureNotes
+from zzol_relay.consumers.failure_policy import FailurePolicy
+from zzol_relay.consumers.pages import PageSize, Taken
 from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.replays import WaitingReplays
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneProgress
 from zzol_relay.consumers.transaction import Transaction, decode_or_none, received_again
-from zzol_relay.consumers.watch import Watch
 from zzol_relay.consumers.webhooks.inputs import RefusedInputs, player_of
 from zzol_relay.consumers.webhooks.requests import WebhookClient, WebhookError
 from zzol_relay.consumers.webhooks.sender import Blame, Failure, Stake, WebhookSender
@@ -92,25 +90,24 @@ class _Request:
 _Steps = Transaction[_Request]
 
 
-class WebhookExecution(Execution):
+class WebhookExecution:
     """Sends the requests of one webhook. Its transactions run on the relay's own ``database``."""
 
     locks_replays = False
 
-    def __init__(
-        self,
-        consumer: Consumer,
-        database: Database,
-        *,
-        lanes: Lanes,
-        books: Bookkeeping,
-        settings: Settings,
-        observe: Observer,
-    ) -> None:
+    def __init__(self, context: ConsumerContext, database: Database, books: Bookkeeping) -> None:
+        consumer = context.consumer
         assert consumer.webhook is not None
-        super().__init__(
-            consumer, database.engine, lanes=lanes, books=books, settings=settings, share=PoolShare(), observe=observe
-        )
+        self.page_size = PageSize(context.settings.consumer_batch, shares=not consumer.own_transaction)
+        # Always empty, because only a handler can postpone a replay.
+        self.waiting_replays = WaitingReplays()
+        self._consumer = consumer
+        self._settings = context.settings
+        self._lanes = context.lanes
+        self._books = books
+        self._notes = FailureNotes(consumer, books, self.concurrency)
+        self._policy = FailurePolicy(context, self._notes, self._in_transaction, is_sqlite=database.is_sqlite)
+        self._threads: ThreadPoolExecutor | None = None
         self._database = database
         # One more connection for replays.
         self._client = WebhookClient(consumer.name, consumer.webhook, self.concurrency + 1)
@@ -125,7 +122,8 @@ class WebhookExecution(Execution):
         self._threads = ThreadPoolExecutor(_THREADS, f"zzol-relay-webhook-{self._consumer.name}")
 
     async def stop(self) -> None:
-        await super().stop()
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
         await self._client.close()
 
     async def run(self, taken: Taken) -> list[BatchResult]:
@@ -149,10 +147,10 @@ class WebhookExecution(Execution):
         elif failure.blame in (Blame.UNREACHED, Blame.DOWN):
             raise OutageError(str(failure.error))
         else:
-            await self._fail_replay(dead, failure.error)
+            await self._policy.fail_replay(dead, failure.error)
         return True
 
-    async def _in_transaction(self, work: Callable[[_Steps], T], watch: Watch | None = None) -> T:
+    async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
         def run(connection: Connection) -> T:
             steps = Transaction(self._consumer, self._books, connection, _Request())
             result = work(steps)
@@ -259,7 +257,7 @@ class WebhookExecution(Execution):
 
     async def _after_invalid(self, batch: Batch, error: Exception) -> BatchResult:
         if len(batch.entries) == 1:
-            return await self._after_failure(batch, error)
+            return await self._policy.after_failure(batch, error)
         return BatchResult(batch, alone=True)
 
     async def _after_refusal(self, sent: list[_Part], failure: Failure, began: float) -> list[BatchResult]:
@@ -291,9 +289,9 @@ class WebhookExecution(Execution):
         """The only entry of the batch is to blame."""
         player = player_of(batch.entries[0])
         if player is None or not error.refuses_content:
-            return await self._after_failure(batch, error, least_pause=error.retry_after)
+            return await self._policy.after_failure(batch, error, least_pause=error.retry_after)
         # With retries, one player could stop a room's events for minutes with each input that the backend refuses.
-        result = await self._after_failure(batch, error, for_good=True)
+        result = await self._policy.after_failure(batch, error, for_good=True)
         self._refused.add(batch.lane, player, time.monotonic() - began)
         # The next input is probably bad too.
         result.limit = None if self._refused.flooding(batch) else 1

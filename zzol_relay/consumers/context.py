@@ -1,0 +1,22 @@
+"""What the parts of one running consumer share."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from zzol_relay.base.settings import Settings
+from zzol_relay.base.telemetry import Observer
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.lanes import Lanes
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ConsumerContext:
+    """One instance per ``ConsumerRunner``."""
+
+    consumer: Consumer
+    settings: Settings
+    """The relay's settings, with the consumer's own ``max_attempts``."""
+    observe: Observer
+    lanes: Lanes
+    """The queues of its channels."""
