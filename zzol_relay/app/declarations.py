@@ -43,14 +43,14 @@ class Declarations:
         return self._has_declared or not self._layouts.declared
 
     def follow(self, timeline: Timeline | None) -> None:
-        """After a setback, the database may have forgotten what this process has declared."""
+        """Declare again after a lossy failover (setback), in which the database may have lost the declarations."""
         setback = 0 if timeline is None else max(timeline.setbacks.values(), default=0)
         if self._last_setback is not None and setback > self._last_setback:
             self._has_declared = False
         self._last_setback = setback
 
     def declare(self) -> None:
-        """Store the streams of this process, once. Any thread may call this. Raises the database's errors."""
+        """Store the streams of this process, once. Thread-safe. Raises the database's errors."""
         with self._declaring:
             if self.are_stored:
                 return
@@ -93,7 +93,7 @@ class Declarations:
 
 
 def _shards_of_earlier_releases(processes: Sequence[Instance]) -> Mapping[str, int]:
-    """These processes cannot follow, so the others must use their numbers. The one that started first decides."""
+    """The shard counts of processes that cannot follow a reshard. All must use them; the oldest process wins."""
     earlier = [each for each in processes if not each.heartbeat.follows_layouts]
     return {
         name: shards

@@ -1,10 +1,11 @@
-"""Keeps a process in step with its deployment: the pauses, the number of each stream's shards, and its servers.
+"""Caches the deployment's state in a process: its pauses, the shard count of each stream, and its servers.
 
-A change of shards pauses the stream and then begins new epochs in Redis. A process uses an epoch only after it has read
-the pauses and the numbers, later than that epoch. So Redis refuses the recorded events of a process that has missed the
-change, however long it was frozen, and whatever Redis has lost meanwhile.
+An epoch is a shard's fencing token. A reshard pauses the stream and then begins new epochs in Redis. A process uses an
+epoch only if it has read the pauses and shard counts after that epoch. So Redis rejects the recorded events of a
+process that has missed the reshard, however long it was frozen, and whatever Redis has lost meanwhile.
 
-Before it uses an epoch, it also tells the shard of the database's last setback, which an older copy of Redis lacks.
+Before it uses an epoch, it also writes the time of the database's last lossy failover (setback) to the shard, because
+an older copy of Redis lacks it.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ class DeploymentView(Part):
         )
 
     def refresh(self) -> None:
-        """Read all of it again. Raises the database's errors."""
+        """Reload the deployment's state. Raises the database's errors."""
         epochs = self.publisher.latest_epochs()
         with self._reading:
             # First, because the poller takes the pauses as a sign that it knows its deployment.
@@ -124,7 +125,7 @@ class DeploymentView(Part):
                 with suppress(SQLAlchemyError, SchemaError):
                     self.declarations.declare()
                 shards = self._layout_store.shards()
-            # Read after the pauses, and used before them: when a change of shards lifts its pause, its number is known.
+            # Read after the pauses, and used before them: when a reshard lifts its pause, its number is known.
             self.shards.follow(shards, pauses, started)
             self.pauses.replace(pauses)
         self._use(epochs, state.timeline.value)
@@ -157,19 +158,24 @@ class DeploymentView(Part):
         self.shards.write_notes(self.publisher.epochs())
 
     def _use(self, epochs: Mapping[str, str], timeline: Timeline | None) -> None:
-        """If Redis is away, the next refresh tries again. Until then, it refuses events for their old epoch."""
+        """Let the publisher use these epochs.
+
+        If Redis is unavailable, the next refresh retries. Until then, Redis rejects events with the old epoch.
+        """
         new = [key for key, epoch in epochs.items() if epoch != self.publisher.epoch(key)]
         with suppress(BrokerUnavailableError):
             self._note_setbacks(new, timeline)
             self.publisher.use(epochs)
 
     def _note_setbacks(self, stream_keys: Iterable[str], timeline: Timeline | None) -> None:
-        """A shard in a new epoch may be a copy from before a setback, and then has the undone sequences again.
+        """Write the time of each stream's last lossy failover to these shards.
 
-        For example, its channel ends with the undone 4, and lacks the new 4. Unless it is told, it takes the new 5 at
-        once, and the repair sends the new 4 behind that. The worker tells it too, but only in its next round.
+        A shard in a new epoch may be a copy from before a lossy failover, and then has the undone sequences again.
 
-        This asks Redis only for streams that have had a setback lately. Raises ``BrokerUnavailableError``.
+        For example, its channel ends with the undone 4, and lacks the new 4. Without that time, it accepts the new 5 at
+        once, and the repair sends the new 4 after it. The worker writes the time too, but only in its next round.
+
+        This queries Redis only for streams that have had a lossy failover recently. Raises ``BrokerUnavailableError``.
         """
         if timeline is None:
             return

@@ -1,4 +1,4 @@
-"""How the library's own adapters and tools get behind a ``Relay``: Django, the commands, ``serve`` and ``testing``."""
+"""Access to a ``Relay``'s internals for the library's own adapters: Django, the commands, ``serve`` and ``testing``."""
 
 from __future__ import annotations
 

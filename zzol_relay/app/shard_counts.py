@@ -1,8 +1,8 @@
 """Keeps a process's number of shards for each stream the same as the deployment's.
 
-The database has the numbers. Redis has notes of them for processes that cannot reach the database, because direct
-events must work without it. If some of these may have gone to wrong shards, all shards of the stream get new epochs
-afterwards, and so their readers are told.
+The database is the source of truth. Redis caches the counts for processes that cannot reach the database, because
+direct events must work without it. If some of these may have gone to wrong shards, all shards of the stream get new
+epochs afterwards, which notifies their readers.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class ShardCounts:
         self._settings = settings
         self._layouts = layouts
         self._on_change = on_change
-        # A change of shards waits this long after its pause.
+        # A reshard waits this long after its pause.
         self._trust = 2 * settings.heartbeat_interval / 5
         self._notes = LayoutNotes(redis, settings.key_prefix, self._trust)
         self._compared: object = None
@@ -49,7 +49,10 @@ class ShardCounts:
         layouts.direct.expire(self._trust, lambda: self._notes.guess(self._declared_shards()))
 
     def follow(self, shards: Mapping[str, int], pauses: Sequence[Pause], started: float) -> None:
-        """``pauses`` were read at the time ``started`` of ``time.monotonic()``, and ``shards`` after them."""
+        """Apply the shard counts from the database.
+
+        ``pauses`` were read at the time ``started`` of ``time.monotonic()``, and ``shards`` after them.
+        """
         with self._changing:
             before, self._has_read = self._layouts.shards(), True
             self._layouts.follow(shards)
@@ -60,12 +63,12 @@ class ShardCounts:
             self._on_change()
 
     def note(self, name: str, shards: int) -> None:
-        """Tell processes without a database at once of a number that this process has just stored."""
+        """Cache a newly stored shard count in Redis, so that processes without a database see it at once."""
         self._notes.reading = Reading({name: shards}, time.monotonic())
         self._notes.compare({name: shards})
 
     def write_notes(self, epochs: Mapping[str, str]) -> None:
-        """Tell processes without a database the numbers of shards, and tell readers if one has guessed wrongly."""
+        """Cache the shard counts in Redis, and notify readers if a process without a database has used a wrong one."""
         reading, now = self._notes.reading, time.monotonic()
         is_fresh = now - reading.at < self._trust
         state = {name: (count, epochs.get(self._first_key(name))) for name, count in reading.shards.items()}
@@ -77,7 +80,7 @@ class ShardCounts:
         self._compared = state if correct == state.keys() else None
         self._compare_at = now + self._settings.heartbeat_interval
         for name, note in notes.items():
-            # The last events of the guess may still be on their way for a moment.
+            # The last events sent with the wrong count may still be in flight.
             if is_fresh and note.shards == reading.shards[name] and 0 < note.wrong_until < note.now - self._trust * 250:
                 self._tell_readers(name, note)
 

@@ -1,28 +1,28 @@
 """Record an event in the caller's transaction, publish it after the commit, and poll for what is left.
 
-An event's way from ``record()`` to its stream, file by file:
+An event's path from ``record()`` to its stream, file by file:
 
 1. ``recorder``: checks the event. ``outbox/sql/writer.py`` adds its row in your transaction, with a number from
    ``outbox/sql/sequences.py``. ``repeated_ids`` explains an id that was used before.
 2. ``transactions``: finds out whether that transaction was committed. ``sessions`` tells it how a Session has ended,
    and ``routed_sessions`` refuses one that has written your data on another connection. ``missing_commit`` warns of one
    that records after its last commit. Both track statements with ``writes``.
-3. ``after_commit``: publishes the event right then, and has its row marked a moment later. ``waiters`` lets the commit
-   wait for that.
+3. ``after_commit``: publishes the event right then, and has its row marked as published a moment later. ``waiters``
+   lets the commit wait for that.
 4. ``poller``: claims the rows that are left, and publishes them in batches. ``ordering`` says which may go, and
    ``outbox/sql/poller/claims.py`` changes the rows.
 5. ``delivery``: sends events to Redis and marks their rows, for both of them. It returns a ``delivery_result``.
 6. ``outbox/redis/publisher.py``: calls ``outbox/redis/publish.lua``, which adds each event once and in order.
-7. ``circuit_breaker``: stops both from trying while Redis is away.
+7. ``circuit_breaker``: suspends both while Redis is unavailable.
 
 When the poller runs, and what it takes:
 
 1. ``poller_lease``: chooses the one process that polls.
-2. ``waker``: tells it that rows are due.
+2. ``waker``: notifies it that rows are due.
 3. ``holds``: decides which rows wait: those of paused streams, broken shards and blocked channels.
 4. ``rescue``: takes back the claims of dead pollers.
 
-``outbox`` makes all of these, and lists their jobs. ``scheduled`` turns events for later into rows when they are due.
+``outbox`` makes all of these, and lists their jobs. ``scheduled`` moves delayed events to the outbox when they are due.
 
 The outbox imports no other feature. ``safeguards`` is the one place where ``recovery`` plugs in, for a Redis or a
 database that has lost data. Old rows are deleted by ``cleanup``.
@@ -35,13 +35,13 @@ the poller then leave it alone, and later events of its channel wait behind it. 
 **Design decisions.** Those of a single part are in its file, above all in ``after_commit``, ``poller`` and
 ``poller_lease``.
 
-- *Your code chooses between two ways to send.* The other one is ``direct``. A tap changes no table. A row and a
-  commit for each one would only make it slow.
+- *Your code chooses between two ways to send.* The other one is ``direct``. A player's tap changes no table. A row and
+  a commit for each one would only make it slow.
 - *No transaction is open while the relay talks to Redis.* The poller claims rows and commits, sends them, and marks
   them in a second transaction. Otherwise an outage of Redis would block the database's connections.
 - *The order comes from sequence numbers, not from row ids.* A row with a lower id can be committed later.
 - *Events are sent at least once, and duplicates are recognised* by the event's id: by Redis, and by ``consumers``.
 - *A sequence number that was used before is a suspicion.* The event waits while ``recovery/failover`` finds out
-  whether the database has gone back. It becomes a dead letter only if another deployment uses the stream.
+  whether the database has lost commits. It becomes a dead letter only if another deployment uses the stream.
 - *Leases and due times in the database follow the database's clock,* so the clocks of your hosts need not agree.
 """

@@ -3,7 +3,7 @@
 The thread that has committed sends its own events, over a connection to Redis that is open already. What it cannot do
 in one round trip is done by the dispatcher: a thread that waits for earlier events of a channel, opens connections, and
 serves event loops. Whatever cannot be published here is left to the poller at once. Another thread, the settler, marks
-the rows of many commits as published in one UPDATE, as often as ``mark_pace`` says.
+the rows of many commits as published in one UPDATE, as often as ``mark_throttle`` allows.
 
 The thread that commits also publishes, because a hand-over to another thread costs more than the call.
 ``mode="polling"`` leaves all events to the poller.
@@ -45,23 +45,26 @@ T = TypeVar("T")
 QUEUE_LIMIT = 10_000
 """How many events may wait for the dispatcher. The others are left to the poller."""
 _UNMARKED_LIMIT = 20_000
-"""How many rows may wait for the settler. The poller sends the others again, and Redis answers "duplicate"."""
+"""How many rows may wait for the settler. The poller sends the others again, and Redis replies "duplicate"."""
 BATCH = 500
 GATHER_FOR = 0.05
-"""Seconds to wait for more rows before an UPDATE, at least."""
+"""The minimum time to wait for more rows before an UPDATE."""
 _FIRST_PAUSE = 0.002
 _LONGEST_PAUSE = 0.032
 _SLOW = 0.05
-"""If Redis has not answered somebody for this long, further commits do not wait for it."""
+"""While any call to Redis has been in flight for this long, further commits do not wait for Redis."""
 _LARGE = 32 * 1024
-"""A thread does not send more bytes than this itself. Even a healthy Redis might not answer in time."""
+"""Larger commits go to the dispatcher, because even a healthy Redis might not reply in time."""
 _ENVELOPE = 500
 """About how many bytes are sent for an event beside its payload."""
 
 
 @dataclasses.dataclass(slots=True)
 class _Commit:
-    """``waiter`` is woken when each event of a commit was published or left to the poller. None if it does not wait."""
+    """A commit with ``left`` unfinished events.
+
+    ``waiter`` is woken when each event of a commit was published or left to the poller. None if it does not wait.
+    """
 
     left: int
     deadline: float
@@ -78,7 +81,10 @@ class _Waiting:
 
 
 class AfterCommit:
-    """``publish`` is for the threads that commit. The process id marks this process as the owner of its rows."""
+    """Publishes committed events, and runs the dispatcher and settler threads.
+
+    ``publish`` is for the threads that commit. The process id marks this process as the owner of its rows.
+    """
 
     def __init__(
         self,
@@ -185,7 +191,10 @@ class AfterCommit:
         return free
 
     def _hindrance(self, row: OutgoingEvent) -> DeferReason | None:
-        """Why the poller must send this event, if it must. Ask after its epoch was chosen: see ``DeploymentView``."""
+        """Why the poller must send this event, if it must.
+
+        Call it after its epoch was chosen: see ``DeploymentView``.
+        """
         reason = self._holds.reason_for(row)
         if reason:
             return reason
@@ -228,7 +237,8 @@ class AfterCommit:
                 if batch:
                     self._dispatch(batch)
             except Exception as error:
-                # The rows stay PENDING, so the poller will publish them. Later commits must not wait, so do not pause.
+                # The rows stay PENDING, so the poller will publish them. Later commits must not wait, so do not back
+                # off.
                 health.failed(error, rows=len(batch))
                 self._finish(batch, "error")
                 self._open_connection()
@@ -237,7 +247,7 @@ class AfterCommit:
                 health.succeeded(time.monotonic() - started)
 
     def _next_batch(self) -> list[_Waiting]:
-        """Empty if there was nothing to do for a while."""
+        """Wait for new events and due retries. Returns an empty list on timeout."""
         now = time.monotonic()
         next_repeat = min(
             (waiting.not_before for waiting in self._repeats), default=now + self._settings.heartbeat_interval
@@ -270,11 +280,11 @@ class AfterCommit:
             self._leave_to_poller(left, hindrance)
         # Threads commit in sequence order, but may reach the queue in another order.
         batch = sorted(batch, key=lambda waiting: channel_order(waiting.event))
-        # Not by the id of the row or of the event: after the database has gone back, two may have the same.
+        # Not by the id of the row or of the event: after the database has lost commits, two may have the same.
         waiting_for = {id(waiting.event): waiting for waiting in batch}
         result = self._send([waiting.event for waiting in batch])
         by_reason = {reason: [waiting_for.pop(id(row)) for row in rows] for reason, rows in result.deferred.items()}
-        # The poller will try these again and count that attempt. This one costs nothing.
+        # The poller will try these again and count that attempt. This one does not count.
         by_reason["error"] = [waiting_for.pop(id(row)) for row, _ in (*result.failed, *result.hopeless)]
         # All others are published.
         self._finish(list(waiting_for.values()))
@@ -285,7 +295,7 @@ class AfterCommit:
             self._try_again(behind_another)
 
     def _try_again(self, batch: list[_Waiting]) -> None:
-        """Look in the database for the earlier events. Repeat an event if it can still succeed in time.
+        """Query the predecessors of deferred events, and retry each event that can still succeed in time.
 
         Redis has deferred event 8 of a channel. If 7 is published, 8 goes again at once. If another process is sending
         7, then 8 goes again after 2, 4, 8 ms and so on, until ``commit_wait`` is over. Otherwise the poller sends both.
@@ -345,9 +355,9 @@ class AfterCommit:
         has_left_rows = False
         while not self._all_sent.is_set() or not self._unmarked.empty():
             rows = _take(self._unmarked, BATCH, self._settings.heartbeat_interval)
-            # What a full batch has left behind has waited already, and may be what somebody has hurried for.
+            # The overflow of a full batch has waited already, and a flush may have been requested for it.
             if 0 < len(rows) < BATCH and not has_left_rows:
-                # New rows do not end this wait: each wake-up takes the interpreter from the threads that commit.
+                # New rows do not end this wait: each wake-up takes the GIL from the threads that commit.
                 if not self._all_sent.wait(GATHER_FOR):
                     self.mark_pace.wait()
                 rows += _take(self._unmarked, BATCH - len(rows), 0.0)

@@ -34,7 +34,7 @@ class CircuitBreaker:
         self._cap = cap
         self._observe = observe
         self._on_close = on_close
-        # Also held while a change is reported, so that observers never hear of the end before the beginning.
+        # Also held while a change is reported, so that observers never see "closed" before "opened".
         self._lock = threading.RLock()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
@@ -50,7 +50,7 @@ class CircuitBreaker:
         return self.is_broken or self._is_set_aside
 
     def set_aside(self, is_set_aside: bool) -> None:
-        """Keep it open although Redis is available, because the deployment publishes to another one. Or end that."""
+        """Force the breaker open because the deployment publishes to another Redis, or lift that."""
         self._is_set_aside = is_set_aside
         if not is_set_aside:
             self._on_close()

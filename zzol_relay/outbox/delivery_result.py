@@ -23,10 +23,13 @@ class SentRow(NamedTuple):
 class DeliveryResult:
     """What happened to each event.
 
-    ``published``: in its stream. ``deferred``, by reason: try again, without counting an attempt. ``failed``:
-    refused, with the error; count an attempt. ``hopeless``: refused for good; make it a dead letter. ``unusable``:
-    the error of each shard that refuses writes. ``samples``: while Redis has these of the published entries, it has
-    lost none of the others. ``undecided``: the time was over before Redis had answered.
+    - ``published``: in its stream.
+    - ``deferred``, by reason: retry, without counting an attempt.
+    - ``failed``: rejected, with the error; count an attempt.
+    - ``permanently_failed``: make it a dead letter.
+    - ``unusable``: the error of each shard that rejects writes.
+    - ``samples``: a subset of ``published``. While Redis has these entries, it has lost none of the others.
+    - ``undecided``: timed out before Redis replied.
     """
 
     published: list[SentRow]

@@ -1,6 +1,6 @@
 """Decides which events wait: those of paused streams, broken shards and blocked channels.
 
-The commit, the wake query and the poller all ask here. Pauses are *shared*: every process knows them, so all three
+The commit, the wake query and the poller all check here. Pauses are *shared*: every process knows them, so all three
 respect them. Only the poller knows broken shards and blocked channels. A commit need not: Redis refuses such an event.
 """
 
@@ -30,7 +30,10 @@ _PURGE = 5.0
 
 
 class Holds:
-    """Knows the causes, and parks the rows. ``broken`` maps the key of a shard to the error of Redis."""
+    """Tracks why rows must wait, and parks them (moves them out of the index range that claims scan).
+
+    ``broken`` maps the key of a shard to the error of Redis.
+    """
 
     def __init__(
         self,
@@ -61,7 +64,10 @@ class Holds:
 
     @property
     def may_have_shared(self) -> bool:
-        """False if there are no shared holds, and not ``everything`` is held. Each commit asks this, so it is cheap."""
+        """False if there are no shared holds, and not ``everything`` is held.
+
+        Each commit checks this, so it is cheap.
+        """
         return bool(self._pauses.current)
 
     def shared(self) -> tuple[Hold, ...]:
@@ -119,7 +125,7 @@ class Holds:
                 if parked < self._parking.batch:
                     searched += time.monotonic() - started
                     break
-                # Searches from the start are rare when they are slow. These rows are no reason to miss a late commit.
+                # Slow full scans are throttled. Force one, so that the parked rows do not make us miss a late commit.
                 self._claims.search_from_start()
                 self._purged_at = time.monotonic() + _PURGE
                 self._observe(LoopSucceeded("parking", time.monotonic() - started))

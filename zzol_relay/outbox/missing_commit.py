@@ -47,7 +47,7 @@ class _LaterTransaction:
 
 
 def note_unflushed_changes(session: Session) -> None:
-    """Call it when the Session records. Without autoflush, its changes have caused no statement yet."""
+    """Track pending ORM changes when the Session records. Without autoflush, they have caused no statement yet."""
     state = _state_of(session)
     if state is not None and not state.has_orm_changes:
         state.has_orm_changes = bool(session.dirty or session.deleted)
@@ -84,7 +84,7 @@ def _after_attach(session: Session, instance: object) -> None:
 @event.listens_for(Session, "after_commit")
 @event.listens_for(Session, "after_rollback")
 def note_explicit_end(session: Session) -> None:
-    """Also call it before a commit, which may fail."""
+    """Track that the application has asked for a commit or rollback. Also call it before a commit, which may fail."""
     state = _state_of(session)
     if state is not None and not session.in_nested_transaction():
         state.has_explicit_end = True

@@ -1,7 +1,8 @@
-"""Which claimed events may be published now, so that each channel stays in order.
+"""Decides which claimed events may be published now, so that each channel stays in order.
 
-An event may go when the event before it in its channel (``prev_sequence``) is settled, deleted, or, with the policy
-``skip``, a dead letter. Having claimed an event proves nothing, because another poller may hold the event before it.
+An event may be sent when the event before it in its channel (``prev_sequence``) is settled, deleted, or, with the
+policy ``skip``, a dead letter. Having claimed an event proves nothing, because another poller may hold the event before
+it.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Mode(StrEnum):
 
 @dataclasses.dataclass(slots=True)
 class OutgoingEvent:
-    """An outbox row on its way to Redis.
+    """An outbox row that is being sent to Redis.
 
     ``data`` is None if the payload is too large to be read with the row. ``size`` is that of the payload in bytes, and
     ``age`` the seconds since the row was created, for a claimed one. For one that this process has just recorded,
@@ -50,7 +51,8 @@ class OutgoingEvent:
     mode HEAD, Redis must have the channel up to the sequence ``follows``. ``former_entry_ids`` are the entries of this
     event that Redis has lost, the newest first, with spaces between them.
 
-    ``refused_in`` is set if Redis has had its sequence already: to the time of the shard's last setback, or 0.
+    ``refused_in`` is set if Redis has seen its sequence already: to the time of the last lossy failover of the database
+    that the shard knows of, or 0.
     """
 
     id: int
@@ -80,7 +82,7 @@ class OutgoingEvent:
 
     @property
     def place_before(self) -> Place:
-        """The place of the event before it in its channel."""
+        """The position of its predecessor in the channel."""
         return (self.event.channel, self.prev_sequence)
 
 
@@ -125,11 +127,11 @@ def plan_batch(
     may be out of date. All events of a batch have failed equally often, and there are at most ``limit(attempts)`` of
     them (see ``batch_limit``). The batch ends at ``max_bytes``, but holds at least one event.
 
-    ``in_delivery`` are the places of the batch that the same poller is still sending. Its followers may go next. But if
-    the oldest event has failed before, this batch must wait: it may crash the process, or the other batch may, and each
-    would cost the events of the other an attempt.
+    ``in_delivery`` are the positions of the batch that the same poller is still sending. Its followers may go next. But
+    if the oldest event has failed before, this batch must wait: it may crash the process, or the other batch may, and
+    each would cost the events of the other an attempt.
 
-    ``probably_sent`` are places that other processes have yet to mark. Their followers may go next too.
+    ``probably_sent`` are positions that other processes have yet to mark. Their successors may be sent too.
     """
     on_their_way = {*in_delivery, *probably_sent}
     places = {row.place: row.id for row in rows}

@@ -1,4 +1,4 @@
-"""Notices the commit or rollback of a Session that has recorded events."""
+"""Detects the commit or rollback of a Session that has recorded events."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class _SessionState:
 
 
 def follow(session: Session, recorded: OpenTransaction) -> None:
-    """Tell ``recorded`` when the Session commits or rolls back. You may call it again."""
+    """Notify ``recorded`` when the Session commits or rolls back. Idempotent."""
     note_unflushed_changes(session)
     transactions = session.info.setdefault(_KEY, _SessionState()).transactions
     if recorded not in transactions:
@@ -39,7 +39,7 @@ def follow(session: Session, recorded: OpenTransaction) -> None:
 
 
 def note_events(session: Session, event_ids: Iterable[uuid.UUID]) -> None:
-    """This Session has recorded these events. Call ``follow`` first."""
+    """Track the events that this Session has recorded. Call ``follow`` first."""
     session.info[_KEY].event_ids.update(event_ids)
 
 

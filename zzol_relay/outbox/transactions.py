@@ -92,7 +92,7 @@ class OpenTransaction:
     def add_at_commit(self, row: OutgoingEvent) -> None:
         """Leave it to ``finish`` to write this event to the outbox."""
         row_id = self.waiting.add(self.connection, row)
-        # If we know this id, its earlier event was rolled back. The new one must not take that place in the order.
+        # If we know this id, its earlier event was rolled back. The new one must not take that position in the order.
         self._at_commit.pop(row.event_id, None)
         self._at_commit[row.event_id] = (row_id, row)
 
@@ -103,7 +103,7 @@ class OpenTransaction:
             raise repeated_id(waiting.pop(), "waits for the commit; an event is recorded once")
 
     def finish(self) -> None:
-        """Call it right before the commit. If it raises, you must roll back."""
+        """Write the staged events, and drop rolled-back ones, right before the commit. If it raises, roll back."""
         if self._at_commit and self.connection.in_transaction():
             with self.statements():
                 self._write_waiting()
@@ -129,7 +129,10 @@ class OpenTransaction:
         self._shared_inserts = []
 
     def _still_written(self, row_ids: dict[uuid.UUID, int]) -> list[OutgoingEvent]:
-        """An event id alone proves nothing: after a rollback, any transaction may have recorded it again."""
+        """The events whose rows have not been rolled back.
+
+        An event id alone proves nothing: after a rollback, any transaction may have recorded it again.
+        """
         for first, *others in self._shared_inserts:
             # An INSERT is rolled back as a whole.
             if row_ids.get(first.event_id) == first.id:
@@ -210,7 +213,10 @@ def _before_first_phase(connection: Connection, xid: object) -> None:
 
 @contextmanager
 def rolling_back_on_error(connection: Connection) -> Iterator[None]:
-    """For listeners of a commit. If one raises, SQLAlchemy sends no ROLLBACK, and the pool's next user would commit."""
+    """Roll back if the block raises.
+
+    For listeners of a commit. If one raises, SQLAlchemy sends no ROLLBACK, and the pool's next user would commit.
+    """
     try:
         yield
     except BaseException:

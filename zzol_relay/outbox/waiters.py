@@ -36,7 +36,7 @@ def wait(waiter: Waiter, seconds: float) -> None:
 
 
 def wake(waiters: Iterable[Waiter]) -> None:
-    """Any thread may call this. An event loop is woken once for all of its waiters."""
+    """Thread-safe. An event loop is woken once for all of its waiters."""
     by_loop: dict[asyncio.AbstractEventLoop, list[asyncio.Future[None]]] = {}
     for waiter in waiters:
         if isinstance(waiter, queue.SimpleQueue):

@@ -2,8 +2,8 @@
 
 It only saves time. If it fails, the regular poll finds the same rows.
 
-It asks often while such events flow, and seldom when none have come for a while. The pause is a fiftieth of the time
-since the last one: 1.5 ms for the first 75 ms, 10 ms after half a second, and ``wake_interval`` from 1.25 s on.
+The polling interval adapts: it is short while such events flow, and grows when idle. It is a fiftieth of the time since
+the last event: 1.5 ms for the first 75 ms, 10 ms after half a second, and ``wake_interval`` from 1.25 s on.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from zzol_relay.outbox.sql.wake_query import WakeQuery
 _log = get_logger("zzol_relay.worker")
 
 _STANDBY = 0.1
-"""Seconds between two looks at whether this process has become the one that polls."""
+"""How often a standby checks whether it holds the poller lease."""
 _SHARE = 0.2
 """The share of the time that wake queries may take."""
 _LONGEST_REST = 1.0
 _SHORTEST_PAUSE = 0.0015
 _PAUSE_PER_SILENCE = 1 / 50
 _LOOKS = (0.004, 0.004, 0.008)
-"""Pauses before the wake queries after a sign in the binary log. A commit is in the log before others can see it."""
+"""Delays before the wake queries after a match in the binary log. A commit is logged before it is visible."""
 
 
 class Waker:
-    """While this process polls, it sends the wake query, and calls ``wake`` with the name of the job that has work.
+    """Runs the wake query while this process polls, and calls ``wake`` with the name of the job that has work.
 
     It has a thread of its own, because a run of the scheduler would cost more than the query itself. With
     ``wake="binlog"``, a second thread reads the binary log.
@@ -69,7 +69,7 @@ class Waker:
         self._stopping = threading.Event()
         self._look_soon = threading.Event()
         self._looks: Iterator[float] = iter(())
-        # Not ==, because an interval that the user has set holds, even if it is the usual one.
+        # Not ==, because an explicit interval is fixed, even if it equals the default.
         self._may_ask_sooner = settings.wake_interval is DEFAULT_WAKE_INTERVAL
         self._has_polled = threading.Event()
         self._published_at = -math.inf
@@ -102,7 +102,7 @@ class Waker:
             thread.join(max(0.0, deadline - time.monotonic()))
 
     def note_poll(self, published: int) -> None:
-        """The poller has finished a run, in which it published so many events."""
+        """Record that the poller has finished a run, and how many events it has published."""
         if published:
             self._published_at = time.monotonic()
         self._has_polled.set()
@@ -134,7 +134,7 @@ class Waker:
         started = time.monotonic()
         with untraced():
             rows, scheduled = self._query.due(self._holds.shared())
-        # During a dump, queries can get slow. One slow answer alone means nothing.
+        # During a dump, queries can get slow. One slow response alone means nothing.
         self._durations.append(time.monotonic() - started)
         rest = rest_after(min(self._durations), _SHARE, longest=_LONGEST_REST)
         if rows and not self._holds.everything:
@@ -161,7 +161,7 @@ class Waker:
         self._stopping.wait(answered + max(rest, pause) - time.monotonic())
 
     def _pause_until_sign(self, rest: float, started: float) -> None:
-        """Pause for ``wake_interval``, or until the binary log has a sign of an event."""
+        """Wait for ``wake_interval``, or until the binary log signals an event."""
         if self._look_soon.wait(max(rest, next(self._looks, self._settings.wake_interval))):
             self._stopping.wait(max(_LOOKS[0], started + rest - time.monotonic()))
             self._look_soon.clear()

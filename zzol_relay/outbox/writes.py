@@ -1,4 +1,4 @@
-"""Tells from a connection's statements whether its transaction has written events, other data, or both."""
+"""Infers from a connection's statements whether its transaction has written events, other data, or both."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What recovery has to know of the consumers. They stand above it, so the process passes this in."""
+"""Recovery's access to the consumers' committed offsets. Consumers are a higher layer, so the process injects it."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from typing import Protocol
 
 
 class Bookmarks(Protocol):
-    """Gives, for each of these shards and by consumer, the entry below which the database has all its work."""
+    """Returns the committed offsets, by shard and consumer: the entry below which the database has all its work."""
 
     def __call__(self, keys: Collection[str], consumers: Collection[str] = ()) -> Mapping[str, Mapping[str, str]]: ...

@@ -25,7 +25,7 @@ return 0
 
 
 def running_partners(servers: Servers, settings: Settings, own_id: str) -> list[Deployment]:
-    """``own_id`` is the id of our tables. Raises ``BrokerUnavailableError``."""
+    """List the running partners. ``own_id`` is the id of our tables. Raises ``BrokerUnavailableError``."""
     now, listed = read_deployments(servers, settings.key_prefix)
     running = [each for each in listed if now - each.at < RUNNING]
     return [each for each in running if each.id != own_id and each.source != settings.source]

@@ -1,4 +1,4 @@
-"""``Recovery``: notices that Redis or the database has lost data. It plugs into the outbox as its ``Safeguards``."""
+"""``Recovery``: detects that Redis or the database has lost data. It plugs into the outbox as its ``Safeguards``."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class ServerIdentities(DeploymentCache, Protocol):
 
 
 class Recovery(Part, Safeguards):
-    """Makes the parts of recovery for one process, and decides when each of them runs."""
+    """Builds the components of recovery for one process, and decides when each of them runs."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class Recovery(Part, Safeguards):
         refusals = self._refusals = Refusals(on_new=lambda: jobs.wake_job("loss-check"))
         prefixes = self._prefixes = OtherPrefixes(redis, settings.key_prefix, lambda: databases.used)
 
-        # Notices what Redis has lost, and gives it to the poller again.
+        # Detects what Redis has lost, and gives it to the poller again.
         repairs = RepairStore(database)
         instances = InstanceStore(database)
         timeline = TimelineStore(database, settings)
@@ -103,7 +103,7 @@ class Recovery(Part, Safeguards):
             on_epoch=self._follow_epochs,
         )
 
-        # Notices that the database has gone back.
+        # Detects that the database has lost commits.
         self.detector = SetbackDetector(
             database=database,
             redis=redis,
@@ -134,28 +134,28 @@ class Recovery(Part, Safeguards):
         )
 
     def check(self, may_continue: Callable[[], bool]) -> None:
-        """One round: has the database gone back, and has Redis lost events? The second waits for the first."""
+        """Run one round: check whether the database has lost commits, and only then whether Redis has lost events."""
         if self.detector.run_once(may_continue):
             self.loss_check.run_once(may_continue)
 
     def check_everything(self) -> bool:
-        """The same for a process without jobs. Returns False if the database's state is still unclear."""
-        # Nobody has watched since the last call, so the database may have gone back without a trace but the entries.
+        """Run a full round in a process without jobs. Returns False if the database's state is still unclear."""
+        # Nothing has checked since the last call, so the entries may be the only evidence of lost commits.
         is_watched = self._outbox.circuit.check() and self.detector.run_once(scan=True)
         if is_watched:
             self.loss_check.run_once(at_once=True)
         return is_watched
 
     def note_sent_events(self) -> None:
-        """After ``check_everything`` and a round of the poller. The next check need not scan the new entries then."""
+        """Advance the timeline after ``check_everything`` and a poll, so that the next check skips the new entries."""
         self.detector.run_once()
 
     def stand_in_for_worker(self, published: int) -> None:
-        """See ``StandIn``. This process has ``published`` so many events after their commits."""
+        """See ``FallbackCounter``. This process has ``published`` this many events after their commits."""
         if not self._outbox.circuit.is_open:
             self._stand_in.run_once(published)
 
-    # What the outbox asks
+    # The hooks of Safeguards
 
     def began_polling(self) -> None:
         self._jobs.wake_job("loss-check")
@@ -184,7 +184,7 @@ class Recovery(Part, Safeguards):
 
     def _check_while_polling(self) -> None:
         def may_continue() -> bool:
-            # A long search does not hang.
+            # Report progress, so that a long search does not count as hung.
             self._observe(LoopSucceeded("loss-check", 0.0))
             return self._jobs.is_running() and self._outbox.poller_lease.held and not self._outbox.circuit.is_open
 

@@ -1,7 +1,7 @@
--- Let Redis forget events. What it has forgotten already stays forgotten.
+-- Set the TTL of deduplication keys. Keys that have expired stay expired.
 --
--- KEYS  the memories of the events' ids, all of one shard
--- ARGV  1 milliseconds until then
+-- KEYS  the deduplication keys of the events, all of one shard
+-- ARGV  1 the TTL in milliseconds
 for _, memory in ipairs(KEYS) do
   redis.call('PEXPIRE', memory, ARGV[1])
 end

@@ -1,4 +1,4 @@
-"""What Redis answers when the outbox publishes an event or looks for it."""
+"""The result of publishing an outbox event to Redis, or of looking it up."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class OutcomeKind(StrEnum):
     PAST = "PAST"
     """The sequence is not above the channel's last one, and nothing proves that this event was ever sent."""
     HELD = "HELD"
-    """The database has gone back, and the worker has not finished with this shard."""
+    """The database has lost commits, and the worker has not finished with this shard."""
     DEFERRED = "DEFERRED"
     """The event before it in the channel is not in the stream yet."""
     GAP = "GAP"
@@ -24,13 +24,13 @@ class OutcomeKind(StrEnum):
     EPOCH = "EPOCH"
     """Redis lost data after the order was proven, so it must be proven again."""
     UNAVAILABLE = "UNAVAILABLE"
-    """Redis did not answer, or refuses every command. The entry may be in the stream or not."""
+    """Redis did not respond, or refuses every command. The entry may be in the stream or not."""
     SHARD = "SHARD"
     """Redis is up, but this shard does not accept entries."""
     EVENT = "EVENT"
     """Redis refused only this event. ``detail`` is the error."""
     LATER = "LATER"
-    """``publish_within`` cannot tell in one round trip. ``publish`` can."""
+    """``publish_within`` could not decide in one round trip. Retry with ``publish``."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -40,7 +40,7 @@ class Outcome:
     ``is_covered``: the same call of the script has added this entry and a later one. Redis loses the end of a stream,
     so it cannot lose this entry and keep that one.
 
-    ``last_setback``: for PAST, the time of the shard's last setback, or 0 if it has had none.
+    ``last_setback``: for PAST, the time of the last lossy database failover that the shard knows of, or 0.
     """
 
     kind: OutcomeKind

@@ -1,11 +1,11 @@
 -- Publish events of one shard: each once within the deduplication window, and in sequence order within its channel.
 --
 -- KEYS  1 the stream
---       2 hash of the shard (epoch, retention_ms, format, setback, closed)
+--       2 hash of the shard (epoch, retention_ms, format, setback, closed). A setback is a lossy database failover.
 --       and for each event:
---       1 memory of the event's id
+--       1 deduplication key of the event
 --       2 last sequence of the channel (unused in the modes replay, restore, once and unordered)
---       3 in the mode replay, the memory of this replay; in the modes next and head, the channel's key "back"
+--       3 in the mode replay, the replay's deduplication key; in the modes next and head, the channel's key "back"
 -- ARGV  of a single event:
 --       1 mode: next, head, replay, restore, once or unordered (see Mode in outbox/ordering.py)
 --       2 epoch in which the order was proven and the shard was chosen (unused in the modes restore and once)
@@ -52,7 +52,7 @@ local function is_lost(entry_id, event)
   end
 end
 
--- Whether a repair sends the event because this entry was trimmed before a setback. Its consumers need it again.
+-- Whether a repair sends the event because this entry was trimmed before a lossy failover. Its consumers need it again.
 local function is_needed_again(entry_id, event)
   local setback = recent_setback(shard[4], event[6])
   if not setback or parse(entry_id) > tonumber(setback) then
@@ -75,7 +75,7 @@ local function is_undone_namesake(entry_id, event)
   return fields.zzolorigin and fields.sequence and tonumber(fields.sequence) ~= tonumber(event[3])
 end
 
--- Whether an event that Redis remembers as this entry has to be added all the same.
+-- Whether an event that Redis remembers as this entry has to be added anyway.
 local function is_new_again(entry_id, event, ordered)
   if event[1] == 'restore' and is_lost(entry_id, event) then
     return true
@@ -83,8 +83,8 @@ local function is_new_again(entry_id, event, ordered)
   return is_needed_again(entry_id, event) or (ordered and is_undone_namesake(entry_id, event))
 end
 
--- Returns why an event of the mode next or head cannot be added. Or returns nil and the channel's key "back", which has
--- "changed" set if it has to be written with the event.
+-- Returns why an event of the mode next or head cannot be added. Or returns nil and the channel's failover state, which
+-- has "changed" set if it has to be written with the event.
 local function check_order(k, event, origin)
   local sequence, before = tonumber(event[3]), tonumber(event[4])
   local is_proven = event[1] == 'head'
@@ -100,7 +100,7 @@ local function check_order(k, event, origin)
   end
 
   if sequence <= last then
-    -- If Redis has 5 and the database has gone back to 3, the new 6 must not pass the new 4 and 5.
+    -- If Redis has 5 and the database has reverted to 3, the new 6 must not pass the new 4 and 5.
     if origin and back.doubted ~= origin then
       back.doubted = origin
       write_back(KEYS[k + 3], back, event[6])

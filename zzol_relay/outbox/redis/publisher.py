@@ -1,7 +1,8 @@
 """Publishes the outbox's events, through the script ``publish.lua``. Direct events have ``direct/redis``.
 
 This module is synchronous. It reports what Redis did with each event, finds out whether an error
-concerns one event, its shard or all of Redis, and watches the epoch of each shard.
+concerns one event, its shard or all of Redis, and watches the epoch of each shard: a fencing token that changes
+whenever the shard may have lost data.
 """
 
 from __future__ import annotations
@@ -40,19 +41,19 @@ _log = get_logger("zzol_relay.streams")
 _DECIDED = frozenset({OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE, OutcomeKind.UNAVAILABLE})
 _KINDS = {kind.value: kind for kind in OutcomeKind}
 _AT_ONCE = 100
-"""Events in one call of a script. Redis serves nobody else while it runs."""
+"""Events in one call of a script. Redis blocks other clients while it runs."""
 _BYTES_AT_ONCE = 256 * 1024
 """Data in one call. A larger event goes alone, also because Redis refuses a whole call if it is above a limit."""
 _FORGET = read_script(__package__, "forget.lua")
 
 
 class OutboxPublisher:
-    """Sends events to Redis in pipelines. Any thread may use it.
+    """Sends events to Redis in pipelines. Thread-safe.
 
-    On a cluster it sends one pipeline to each node, and Redis counts as unavailable while one of them is away.
+    On a cluster it sends one pipeline to each node, and Redis counts as unavailable while one of them is unavailable.
 
-    It raises the retention of ``streams`` in Redis to that of the ``agreement``, or else to their own. ``streams`` may
-    be a view that changes.
+    It raises the retention of ``streams`` in Redis to that of the effective settings, or else to their own. ``streams``
+    may be a view that changes.
 
     With ``catch_up``, it calls that function when it has read new epochs, and uses them only after a call of ``use``.
     """
@@ -80,7 +81,7 @@ class OutboxPublisher:
         self._usable: Mapping[str, str] = {}
         self._reported: dict[str, str] = {}
         self.origin = ""
-        """What the entries say about their database; '' while that is unknown."""
+        """The id of the source database, which each entry carries; '' while it is unknown."""
 
     def epoch(self, stream_key: str) -> str | None:
         """The epoch in which to send events to a shard; None before the first ``learn``."""
@@ -117,7 +118,7 @@ class OutboxPublisher:
             self._catch_up()
 
     def report_loss(self, stream_key: str, epoch: str, cause: str) -> None:
-        """Tell the observers that this epoch began with a loss, unless they know."""
+        """Notify the observers, once per epoch, that this epoch began with a data loss."""
         with self._lock:
             before = self._reported.get(stream_key)
             self._reported[stream_key] = epoch
@@ -131,7 +132,7 @@ class OutboxPublisher:
         return list(self._epochs)
 
     def _retentions(self) -> dict[str, int]:
-        """By shard, in milliseconds."""
+        """The retention of each shard, in milliseconds."""
         agreement = self._agreement()
         retentions: dict[str, int] = {}
         for stream in self._streams:
@@ -162,7 +163,7 @@ class OutboxPublisher:
     def publish(self, events: Sequence[OutgoingEvent]) -> list[Outcome]:
         """Send the events as one pipeline, those of a shard in order, and return one outcome for each. Never raises.
 
-        When an event fails, the ones after it are sent all the same. The script keeps the order (mode ``next``).
+        When an event fails, the ones after it are sent anyway. The script keeps the order (mode ``next``).
         """
         replies = self._send(events)
         errors = [i for i, reply in enumerate(replies) if not isinstance(reply, Outcome)]
@@ -215,7 +216,7 @@ class OutboxPublisher:
             raise BrokerUnavailableError(f"cannot connect to Redis: {describe(error)}") from error
 
     def marked(self, events: Iterable[tuple[str, str]]) -> None:
-        """Let Redis forget these events after the deduplication window, because their rows are marked as published.
+        """Expire the deduplication keys of these events after ``dedup_window``, now that their rows are marked.
 
         Before that, Redis remembers an event for ``sequence_ttl``. So it recognises an event that is sent again long
         after the process that sent it first has died. ``events`` are (stream key, event id). Never raises.

@@ -1,7 +1,7 @@
-"""Events for later: ``relay.schedule()``. When one is due, it is recorded like any other event.
+"""Scheduled events: ``relay.record(..., at=...)``. When one is due, it is recorded like any other event.
 
 1. ``outbox/scheduled/sql/store.py``: keeps the event in ``outbox_scheduled``, in your transaction. It also cancels it.
-2. ``job``: looks for due events, in the process that polls.
+2. ``job``: checks for due events, in the process that polls.
 3. ``outbox/scheduled/sql/due_events.py``: moves them to the outbox.
 4. ``busy_channels``: decides when they queue for a channel that another transaction has locked.
 

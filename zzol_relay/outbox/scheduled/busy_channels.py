@@ -1,4 +1,4 @@
-"""Decides for which locked channel the scheduled events queue next, and for how long.
+"""Chooses the channel whose row lock the scheduled events wait for next, and the timeout.
 
 A channel with many writers may never be free, so we have to queue for it. But an open transaction may never end, and
 a long wait for it would hold up the others. The last sequence tells them apart: it moves in the first, and not in the
@@ -22,7 +22,7 @@ class _Channel:
 
 
 class BusyChannels:
-    """For one thread."""
+    """Round-robin over locked channels, with an adaptive lock timeout for each. Not thread-safe."""
 
     def __init__(self) -> None:
         self._known: dict[str, _Channel] = {}
@@ -30,7 +30,7 @@ class BusyChannels:
         self._round = 0
 
     def begin_round(self) -> None:
-        """Each channel that stands still gets one turn in a round."""
+        """Begin a round, in which each channel whose sequence does not advance gets one attempt."""
         self._round = self._turn
 
     def next(self, sequences: Mapping[str, int]) -> tuple[str, float] | None:
@@ -49,6 +49,6 @@ class BusyChannels:
         return name, chosen.patience
 
     def served(self, name: str) -> None:
-        """We got this channel, so its next wait need not be longer than the last one."""
+        """Halve the timeout after the lock was acquired, so that the next wait is no longer than the last one."""
         chosen = self._known[name]
         chosen.patience = max(chosen.patience / 2, _BRIEF)

@@ -1,6 +1,6 @@
 """Records scheduled events when they are due. From then on they are ordinary events, and the poller publishes them.
 
-Up to 100 are recorded in a transaction, which goes to the server in one piece with its commit. So a process that
+Up to 100 are recorded in a transaction, which goes to the server in one round trip with its commit. So a process that
 freezes keeps no channel locked. If a statement fails while the process is frozen, the server ends the transaction after
 two seconds. The relay queues for one busy channel at a time.
 """
@@ -33,7 +33,10 @@ _LATE = 5.0
 
 
 class ScheduledEvents(Part):
-    """Two background jobs. ``wake`` runs a job now. Several processes at the same time are safe."""
+    """Moves due events to the outbox.
+
+    Two background jobs. ``wake`` runs a job now. Several processes at the same time are safe.
+    """
 
     def __init__(
         self,
@@ -70,7 +73,7 @@ class ScheduledEvents(Part):
         self._stopping = True
 
     def _should_run(self) -> bool:
-        # While Redis is unavailable, nobody has the lease. Events should get their sequences on time all the same.
+        # While Redis is unavailable, nobody has the lease. Events should get their sequences on time anyway.
         return not self._stopping and (self._lease.held or self._circuit.is_open)
 
     def run_once(self, *, always: bool = False) -> None:
@@ -88,7 +91,7 @@ class ScheduledEvents(Part):
             self._wake("scheduled-busy")
 
     def _wait_for_channels(self) -> None:
-        """Queue for the other channels. One with many writers may never be free."""
+        """Wait for the locks of the skipped channels. One with many writers may never be free otherwise."""
         self._queue.begin_round()
         while True:
             busy = tuple(self._busy)
@@ -131,7 +134,7 @@ class ScheduledEvents(Part):
 
     @contextmanager
     def _postponing(self) -> Iterator[None]:
-        """One event or channel in trouble must not hold up the others."""
+        """Postpone an event that fails, so that it does not block the others."""
         try:
             yield
         except ScheduledEventError as error:

@@ -1,6 +1,6 @@
 """Listens to the binary log for commits of ``CALL zzol_record``.
 
-The log only says when to look: events are still read from the outbox. So this decodes no rows and remembers no
+The log only signals when to poll: events are still read from the outbox. So this decodes no rows and remembers no
 position, and a purged log does no harm. The package mysql-replication would miss MariaDB's format MIXED, and compressed
 transactions.
 """
@@ -30,7 +30,7 @@ _COMPRESSED = frozenset({40, 165, 166, 169})
 
 
 class BinlogReader:
-    """Reads the log from its present end, on one connection beside the pool. For one thread."""
+    """Reads the log from its present end, on one connection beside the pool. Not thread-safe."""
 
     def __init__(self, database: Database) -> None:
         if database.engine.driver != "pymysql":

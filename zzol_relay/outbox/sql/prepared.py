@@ -1,4 +1,4 @@
-"""Statements that an event waits for. They are compiled once, and then sent as text."""
+"""Precompiled statements for the hot path. They are compiled once, and then sent as text."""
 
 from __future__ import annotations
 

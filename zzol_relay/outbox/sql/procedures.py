@@ -58,7 +58,7 @@ class Fault(NamedTuple):
     found: str
     steps: str = ""
     is_lost_grant: bool = False
-    """The owner may not run a procedure. Only an administrator can mend that."""
+    """The owner may not run a procedure. Only an administrator can fix that."""
 
     def __str__(self) -> str:
         return f"{self.found}: {self.steps}" if self.steps else self.found
@@ -207,7 +207,7 @@ class Procedures:
         return self.position_faults()
 
     def lost_grants(self) -> Fault | None:
-        """Finds that the owner may not run ``record``, if this user can see it. It writes and locks no row."""
+        """Check whether the owner may not run ``record``, if this user can see it. It writes and locks no row."""
         if "record" not in self._installed():
             return None
         try:
@@ -221,7 +221,7 @@ class Procedures:
         return None
 
     def doubt(self) -> Fault | None:
-        """Finds that a restore may have removed the grants, also for a user who may not call the procedures."""
+        """Warn if a restore may have removed the grants. Works also for a user who may not call the procedures."""
         if not is_unused_since_restore(self._connection, self._tables):
             return None
         return Fault(
@@ -331,7 +331,7 @@ class Procedures:
                 self._connection.execute(text(f"DO RELEASE_LOCK({lock})"), schema)
 
     def _installed(self) -> dict[str, _Installed]:
-        """The procedures that this user can see. The version of a stranger's procedure is 0."""
+        """The procedures that this user can see. The version of a procedure that is not ours is 0."""
         names = {self._tables.prefix + name: name for name in (*PUBLIC, *COPIES)}
         query = text(
             "SELECT routine_name, routine_comment, definer, routine_definition FROM information_schema.routines"

@@ -23,7 +23,7 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.sql.prepared import Prepared
 
 _BESIDE_A_CHANNEL = 100
-"""At most so many bytes of a statement belong to one channel, beside its name. This also limits their number."""
+"""An upper bound on a statement's bytes per channel, without its name. This also limits the number of channels."""
 
 
 class Numbers(NamedTuple):
@@ -34,7 +34,10 @@ class Numbers(NamedTuple):
 
 
 class Sequences:
-    """``counters`` has the last sequence of each channel. The values of one statement take at most ``max_bytes``."""
+    """Allocates per-channel sequence numbers.
+
+    ``counters`` has the last sequence of each channel. The values of one statement take at most ``max_bytes``.
+    """
 
     def __init__(self, counters: Table, max_bytes: int) -> None:
         from sqlalchemy.dialects import sqlite  # "import zzol_relay" need not load it

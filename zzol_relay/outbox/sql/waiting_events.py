@@ -29,7 +29,7 @@ _MAX_IDS = 1000
 
 
 class WaitingEvents:
-    """All statements run on the caller's connection, in the caller's transaction."""
+    """Stages events until the commit. All statements run in the caller's transaction."""
 
     def __init__(self, tables: Tables) -> None:
         table = tables.scheduled
@@ -48,7 +48,7 @@ class WaitingEvents:
             raise repeated_id(event_id, IN_OUTBOX)
 
     def add(self, connection: Connection, row: OutgoingEvent) -> int:
-        """Let a completed event wait. Returns the id of its row."""
+        """Stage a completed event. Returns the id of its row."""
         event = row.event
         assert event.occurred_at is not None
         values = {
@@ -82,7 +82,7 @@ class WaitingEvents:
 
     def take(self, connection: Connection, row_ids: Mapping[uuid.UUID, int]) -> set[uuid.UUID]:
         """Delete the rows of these events. Returns the events that still had one."""
-        # Look first, without locks. To delete a row that was rolled back would lock its gap, and stop other inserts.
+        # Read first, without locks. To delete a row that was rolled back would lock its gap, and stop other inserts.
         present = self.present(connection, list(row_ids.values()))
         taken = set()
         # One at a time. For a list of ids, MySQL may scan a small table, and wait for the rows of other transactions.

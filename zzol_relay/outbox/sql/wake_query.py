@@ -1,4 +1,4 @@
-"""Asks whether an event has just become due. This runs 40 to 500 times a second, so it has to be cheap."""
+"""Checks whether an event has just become due. This runs 40 to 500 times per second, so it has to be cheap."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.outbox.sql.poller.parking import Hold
 
 _RECENT = 2.0
-"""Seconds to look back. Older rows are left to the regular poll. During a long transaction, such as a dump, the server
-keeps the index entries of all finished rows, and a search without this limit would read them all."""
+"""How far back the query reads. Older rows are left to the regular poll. During a long transaction, such as a dump, the
+server keeps the index entries of all finished rows, and a search without this limit would read them all."""
 _RECONNECT = 60.0
-"""Seconds. After a failover, a connection that only reads would stay with the old primary."""
+"""The connection's lifetime. After a failover, a connection that only reads would stay with the old primary."""
 
 
 class WakeQuery:
-    """One read of two indexes, without a lock. For one thread.
+    """One read of two indexes, without a lock. Not thread-safe.
 
     It is a prepared statement on a connection of its own. Through the pool it would take twice the CPU.
     """

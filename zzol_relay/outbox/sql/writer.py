@@ -25,11 +25,11 @@ from zzol_relay.outbox.sql.sequences import Sequences
 _MAX_IDS = 500
 """Event ids in one ``IN (...)``. With very many, the server would read the whole table."""
 _LARGEST_STATEMENT = 512 * 1024
-"""Bytes. A larger one would save little, and the server's ``max_allowed_packet`` might refuse it."""
+"""A larger statement would save little, and the server's ``max_allowed_packet`` might refuse it."""
 _BESIDE_VALUES = 500
 _BESIDE_A_ROW = 300
 _BYTES_OF_AN_ID = 36
-"""At most so many bytes of a statement: for its words and names, for the numbers and times of a row, and for an id."""
+"""Upper bounds on the parts of a statement: its keywords and names, the numbers and times of a row, and an id."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -124,7 +124,10 @@ class OutboxWriter:
             row.prev_sequence = numbers.previous
 
     def _insert_together(self, connection: Connection, rows: Sequence[OutgoingEvent], lease: int) -> bool:
-        """False if the outbox has refused one of them. Then none is written, and single inserts show which it was."""
+        """Insert the rows with one statement.
+
+        False if the outbox has refused one of them. Then none is written, and single inserts show which it was.
+        """
         try:
             reply = self._insert.insert_all(connection, [self._values(row, lease) for row in rows])
         except IntegrityError:
@@ -204,7 +207,7 @@ class OutboxWriter:
 
 
 def _bytes_of(row: OutgoingEvent) -> int:
-    """The most that a row can take in an INSERT. The driver may escape each byte."""
+    """The maximum size of a row in an INSERT. The driver may escape each byte."""
     event = row.event
     texts = (row.stream_key, event.channel, event.type, event.correlation_id, event.causation_id, event.traceparent)
     return 2 * (row.size + sum(len(text.encode()) for text in texts if text)) + _BESIDE_A_ROW

@@ -1,12 +1,13 @@
-"""What happens when the database goes back: a failover to a replica that was behind, a restore, or a new database.
+"""Recovery from a *lossy failover* of the database: a failover to a lagging replica, a restore, or a new database.
 
-We call that a *setback*. Redis then has entries whose commits are gone, which are *undone*, and the database gives
-their sequences to other events.
+Stored fields, flags and some identifiers call that a *setback*. Redis then has entries whose commits are gone, which
+are *undone*, and the database gives their sequences to other events.
 
-**What is stored.** Each recorded entry names its *origin*: a hash of the deployment's id and of the server and
-database that it was sent from. The worker that polls counts up in each round, first in the database (the *timeline*)
-and then in Redis (the origin's *counter*). The timeline also says up to which time of Redis all entries have their
-rows. While no worker polls, a process that has sent events counts up instead, and leaves that time alone.
+**What is stored.** Each recorded entry names its *origin*: a hash of the deployment's id and of the server and database
+that it was sent from. The worker that polls increments a count in each round, first in the database (the *timeline*)
+and then in Redis (the origin's *counter*). The timeline also has a watermark: the time of Redis up to which all entries
+have their rows. While no worker polls, a process that has sent events increments the count instead, and leaves the
+watermark alone.
 
 **The states of a round** (``detector``)::
 
@@ -19,60 +20,62 @@ rows. While no worker polls, a process that has sent events counts up instead, a
   server or start time in the last minute, a counter that is ahead of the timeline, or a sequence that Redis refuses.
 - The *scan* compares the entries since the timeline's time with the outbox. It begins three minutes earlier in a stream
   with a refused sequence, and else five seconds earlier if the counter is ahead.
-- *Evidence* is an entry that the database contradicts, a counter that is ahead, or tables that were made anew. An
+- *Evidence* is an entry that the database contradicts, a counter that is ahead, or tables that were recreated. An
   entry that only lacks its row may have been deleted. It counts together with another origin, a refused sequence, or
-  the operator's word. A refused sequence alone is evidence for its own stream, unless the event is in that stream
-  already. If another deployment uses the stream, the event becomes a dead letter instead.
-- *Close* stops this origin's events in each affected shard, and begins a new epoch there. That tells the readers, and
-  refuses all that was prepared before.
+  the command ``database-restored``. A refused sequence alone is evidence for its own stream, unless the event is in
+  that stream already. If another deployment uses the stream, the event becomes a dead letter instead.
+- *Close* stops this origin's events in each affected shard, and begins a new epoch there. That notifies the readers,
+  and refuses all that was prepared before.
 - *List* copies the undone entries to ``outbox_undone``, oldest first. An event of the new history that has slipped in
   behind one is listed as replaced, and its row becomes pending again.
-- *Save* moves the timeline on. Each durable stream that has had the setback gets a new epoch.
-- *Open* makes Redis forget the last sequence of every channel in the streams that have had the setback. The first event
-  of each then needs the database to confirm its order, as after a loss. Until a channel is past its old number, its
-  entries have the fields ``reusedsequence`` and ``replay``, so that readers who skip old sequences take them.
+- *Save* advances the timeline. Each durable stream that has had the lossy failover gets a new epoch.
+- *Open* makes Redis forget the last sequence of every channel in the streams that have had the lossy failover. The
+  first event of each then needs the database to confirm its order, as after a loss. Until a channel is past its old
+  number, its entries have the fields ``reusedsequence`` and ``replay``, so that readers who skip old sequences take
+  them.
 
 **What must always hold.**
 
 1. The timeline passes an entry only in a round without suspicion, or after a scan of it. So a crash at any step leaves
    the evidence in place. A closed shard is evidence too.
-2. The counter is written after the timeline, and read before it. So only a setback can put it ahead.
-3. A scan begins with a write. A replica that lags, and refuses writes, is never judged.
-4. A database judges only the entries of its present origin and of its former ones. It closes and lists nothing until
-   the former ones are silent, or known to be gone. A copy beside a living production takes nothing over, also if that
+2. The counter is written after the timeline, and read before it. So only a lossy failover can put it ahead.
+3. A scan begins with a write. A replica that lags, and refuses writes, is never evaluated.
+4. A database evaluates only the entries of its present origin and of its former ones. It closes and lists nothing until
+   the former ones are silent, or known to be gone. A copy beside a live production takes nothing over, also if that
    has had other origins since the copy was made. ``recovery/failover/timeline.py`` has these rules.
-5. No sender waits for the database before it sends. So after a refused sequence, Redis doubts the whole channel, and
+5. No sender waits for the database before it sends. So after a refused sequence, Redis flags the whole channel, and
    takes its next event only when the database has confirmed its order.
-6. A setback touches only the shards of the worker's own ``key_prefix``. Rows with the prefix of another database are
-   neither sent nor repaired.
-7. A sender uses a new epoch of a shard only after it has told the shard of the last setback. So an older copy of Redis
-   cannot bring the undone sequences back.
-8. Each round reads which Redis is current. On another one it judges nothing, and no loss check follows.
+6. A lossy failover touches only the shards of the worker's own ``key_prefix``. Rows with the prefix of another database
+   are neither sent nor repaired.
+7. A sender uses a new epoch of a shard only after it has stored the time of the failover there. So an older copy of
+   Redis cannot bring the undone sequences back.
+8. Each round reads which Redis is current. On another one it evaluates nothing, and no loss check follows.
    ``recovery/moves`` says how another Redis becomes current. The timeline's time holds only for the Redis in which it
    was saved, so the first round after a move scans all entries.
 9. A row's id means nothing in a later transaction, because the database may give it to another event. Code that
    remembers one also compares the event's id, or the random token of a claim.
 
-**One failure.** Redis has 1 to 5 of ``room:A``. The primary dies, and its replica has only 1 to 3. A new event gets
+**An example.** Redis has 1 to 5 of ``room:A``. The primary dies, and its replica has only 1 to 3. A new event gets
 the sequence 4, Redis refuses it, and it waits. The worker finds no rows for the entries 4 and 5. When the old primary's
 counter has stood still for one lease, it closes the shard, lists both, saves and opens. Clients load the room again.
 The new 4 and 5 go out with ``reusedsequence``, and 6 is an ordinary event.
 
-**Consumers go back by themselves,** also in another database. Each remembers its last commits, in memory and in Redis,
-and looks for them in every transaction. If one is missing, it reads the shard again from its *bookmark*: the oldest
-entry that it had not acknowledged, as the database has it now. The inbox removes the repeats. An entry without a row
-waits until the scan has passed it, and is skipped if it is listed. If the timeline stands still for 35 minutes, the
-consumer stops waiting and handles the entry.
+**Consumers rewind by themselves,** also in another database. Each remembers its last commits, in memory and in Redis,
+and checks for them in every transaction. If one is missing, it reads the shard again from its committed offset: the
+oldest entry that it had not acknowledged, as the database has it now. The inbox removes the duplicates. An entry
+without a row waits until the scan has passed it, and is skipped if it is listed. If the timeline does not advance for
+35 minutes, the consumer stops waiting and handles the entry.
 
 **The files.**
 
 1. ``detector``: a round. ``refusals`` brings it the events whose sequences Redis has refused.
 2. ``scan``: compares the entries with the outbox, and lists the undone ones. ``false_duplicates`` keeps that list
    valid in an older copy of Redis.
-3. In every process: ``own_databases`` knows the origin, ``stand_in`` counts without a worker, ``other_prefixes`` keeps
-   a copy away from production, and ``app/deployment_view.py`` tells an older copy of Redis of past setbacks.
+3. In every process: ``own_databases`` knows the origin, ``fallback_counter`` counts without a worker,
+   ``other_prefixes`` keeps a copy away from production, and ``app/deployment_view.py`` tells an older copy of Redis of
+   past lossy failovers.
 4. ``timeline`` and ``undone``: the rules for a database and for an entry, as pure functions.
 5. ``sql``: the timeline, and the list of undone events.
 6. ``redis``: the counters, and the steps of a shard. ``base/redis/channel_state.lua`` is the part in ``publish.lua``.
-7. ``consumers/bookmark.py`` and ``consumers/undone.py``: how consumers go back.
+7. ``consumers/bookmark.py`` and ``consumers/undone.py``: how consumers rewind.
 """

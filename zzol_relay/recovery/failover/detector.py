@@ -1,4 +1,7 @@
-"""Moves the timeline on, and takes the deployment through a setback. The process that polls runs this."""
+"""Detects a lossy failover of the database (setback), and recovers from it. The process that polls runs this.
+
+The package's docstring has the state machine, and defines timeline, origin, counter and undone entry.
+"""
 
 from __future__ import annotations
 
@@ -40,12 +43,12 @@ from zzol_relay.recovery.partners import running_partners
 _log = get_logger("zzol_relay.loss_check")
 
 _LATE_SENDS_MS = 60_000
-"""For so long, each round scans after a change of a server. A slow process may still send what it committed on the old
+"""How long each round scans after a change of a server. A slow process may still send what it committed on the old
 one."""
 _BEFORE_REFUSAL_MS = 180_000
-"""A refused sequence may be the first sign of a setback. Then the timeline has passed its entries already."""
+"""A refused sequence may be the first sign of a lossy failover. Then the timeline has passed its entries already."""
 _BEFORE_MARKING_MS = 5000
-"""A row is marked as published a moment after its entry was added. A setback may lose only the marking."""
+"""A row is marked as published a moment after its entry was added. A lossy failover may lose only the marking."""
 _WAITS = {
     Step.WAIT_FOR_REPLACED: (
         "this database lacks commits of {server}, where a worker still runs. Events with a sequence that was used there"
@@ -61,7 +64,7 @@ _WAITS = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Round:
-    """What Redis said at ``now``, and the database after that. ``shards`` has the number of each stream's shards."""
+    """A snapshot of Redis at ``now``, and of the database after that. ``shards`` has each stream's shard count."""
 
     now: int
     counters: Sequence[OriginCounter]
@@ -76,7 +79,7 @@ class _Round:
 
     @property
     def timeline(self) -> Timeline:
-        """Tables without one begin now."""
+        """The saved timeline, or a new one that begins now."""
         saved = self.state.timeline.value
         if saved is None:
             return Timeline(origin=self.state.identity.origin, count=0, checked_to=self.now)
@@ -86,27 +89,32 @@ class _Round:
     def scans_until(self) -> int:
         timeline = self.timeline
         latest = self.now + _LATE_SENDS_MS
-        # While another Redis was current, the counters in this one could not show a setback.
+        # While another Redis was current, the counters in this one could not show a lossy failover.
         has_other_server = timeline.origin != self.state.identity.origin or timeline.is_of_another(self.redis)
         # The clock of Redis may have been set back since.
         return latest if has_other_server else min(timeline.scans_until, latest)
 
     @property
     def expects_late_sends(self) -> bool:
-        """Until a round has checked the entries up to ``scans_until``, however late that round comes."""
+        """True until a round has checked the entries up to ``scans_until``, however late that round comes."""
         return min(self.timeline.checked_to, self.now) < self.scans_until
 
 
 @dataclasses.dataclass(slots=True)
 class _Evidence:
-    """``streams`` have had a setback. The readers of the ``affected`` shards may have got undone events."""
+    """The result of a scan.
+
+    ``streams`` have had a lossy failover. The readers of the ``affected`` shards may have got undone events.
+    """
 
     streams: set[str] = dataclasses.field(default_factory=set)
     affected: set[str] = dataclasses.field(default_factory=set)
 
 
 class SetbackDetector:
-    """``used`` has the databases that this process has reached. ``on_setback`` is called when the events may go on.
+    """Advances the timeline in each round, and investigates any sign of lost commits.
+
+    ``used`` has the databases that this process has reached. ``on_setback`` is called when the events may go on.
 
     ``is_current`` says whether this process's Redis is the one that the database names.
 
@@ -146,12 +154,12 @@ class SetbackDetector:
         self._was_behind = False
         self._has_current_redis = False
         self.problem = ""
-        """Why a setback cannot be handled, for operators."""
+        """Why a lossy failover cannot be handled, for operators."""
 
     def run_once(self, may_continue: Callable[[], bool] = lambda: True, *, scan: bool = False) -> bool:
         """One round. With ``scan``, it needs no suspicion. Raises if the database fails.
 
-        Returns False if the loss check must leave what it knows as it is: a setback is about to be handled, or this
+        Returns False if the loss check must be skipped: a lossy failover is about to be handled, or this
         Redis is not known to be the current one. Another Redis lacks entries that are not lost.
         """
         with self._lock:
@@ -163,7 +171,7 @@ class SetbackDetector:
             return self._has_current_redis and self._step is not Step.WAIT_FOR_REPLACED
 
     def stand_by(self) -> None:
-        """Another process polls."""
+        """Reset the waiting state, for example because another process polls."""
         self._step = None
         self.problem = ""
 
@@ -190,7 +198,10 @@ class SetbackDetector:
             self._investigate(round_, may_continue)
 
     def _own_refusals(self) -> list[OutgoingEvent]:
-        """A setback touches no shard outside our prefix. So an event that is refused there can never go."""
+        """Take the refused events of our key prefix, and mark the others for dead-lettering.
+
+        A lossy failover touches no shard outside our prefix. So an event that is refused there can never go.
+        """
         refused = self._refusals.take()
         self._refusals.make_final(row for row in refused if not self._is_own(row.stream_key))
         return [row for row in refused if self._is_own(row.stream_key)]
@@ -203,7 +214,7 @@ class SetbackDetector:
         known = self._known_databases(round_)
         is_behind = known.highest_count > round_.timeline.count
         if self._was_behind and not is_behind:
-            # It had only not applied all commits yet, as the new primary of a replication group.
+            # It was only lagging in applying commits, as the new primary of a replication group may.
             self.stand_by()
         self._was_behind = is_behind
         if self._step is not None and self._must_wait(round_, known):
@@ -233,7 +244,7 @@ class SetbackDetector:
             self.stand_by()
 
     def _known_databases(self, round_: _Round) -> KnownDatabases:
-        """With all that can show that this database has replaced another one."""
+        """Classify the origins, using all evidence that this database has replaced another one."""
         state = round_.state
         has_moved = round_.timeline.origin != state.identity.origin
         known = sort_databases(
@@ -247,7 +258,7 @@ class SetbackDetector:
         return known.with_unrelated(self._partners_in_our_place(round_, known))
 
     def _partners_in_our_place(self, round_: _Round, known: KnownDatabases) -> set[str]:
-        """The ids of living partners that look like our former tables: each may reach its own server at localhost."""
+        """The ids of live partners that look like our former tables: each may reach its own server at localhost."""
         identity = round_.state.identity
         lease_ms = self._settings.poller_lease * 1000
         elsewhere = [each for each in known.dropped if not identity.is_on_server_of(each.identity)]
@@ -281,7 +292,7 @@ class SetbackDetector:
         return True
 
     def _shards_to_scan(self, round_: _Round, known: KnownDatabases) -> list[ShardRange]:
-        """Also those of streams that the database has forgotten."""
+        """The shards and ranges to scan, including those of streams that the database has lost."""
         refused = {row.stream_key for row in round_.refused}
         keys = refused | VerificationStore(self._database).read().shards.keys()
         for shards in (round_.shards, *(counter.shards for counter in (*known.history, *known.dropped))):
@@ -309,7 +320,7 @@ class SetbackDetector:
         keys = {shard.key for shard in shards}
         streams = {logical_stream(key) for key in keys}
         if round_.state.timeline.value is None and known.dropped:
-            # The tables were made anew.
+            # The tables were recreated.
             return _Evidence(streams, keys)
 
         signs = {shard.key: self._sign(scan, shard) for shard in shards}
@@ -359,7 +370,7 @@ class SetbackDetector:
         return [row for row in refused if row.event_id not in sent]
 
     def _refused_since_last_setback(self, round_: _Round) -> list[OutgoingEvent]:
-        """Leaves out what was only held back, and what Redis refused before it knew of the stream's last setback."""
+        """The refused events, except those only held back, or refused before Redis knew of the last lossy failover."""
         setbacks = round_.timeline.setbacks
         return [
             row
@@ -382,7 +393,7 @@ class SetbackDetector:
         return incomplete
 
     def _streams_of_others(self, round_: _Round, known: KnownDatabases) -> set[str]:
-        """The streams that another deployment has used lately."""
+        """The streams that another deployment has used recently."""
         streams = {
             name for counter in known.unrelated if round_.now - counter.at < ABSENCE_MS for name in counter.shards
         }
@@ -421,7 +432,7 @@ class SetbackDetector:
             self._shards.open({key: setbacks[logical_stream(key)] for key in self._keys(shards)})
 
     def _save(self, round_: _Round, known: KnownDatabases, new_setbacks: Mapping[str, int]) -> bool:
-        """Move the timeline on, and then the counter. Returns False if another process was quicker."""
+        """Advance the timeline, and then the counter. Returns False if another process has won the race."""
         identity = round_.state.identity
         timeline = Timeline(
             origin=identity.origin,

@@ -23,14 +23,17 @@ _log = get_logger("zzol_relay.delivery")
 
 
 def false_duplicates(duplicates: Sequence[Duplicate], store: UndoneStore, shards: SetbackShards) -> Sequence[Duplicate]:
-    """Those whose entries are listed. Redis forgets them. If the database fails, all count as false, and wait."""
+    """Return the duplicates whose entries are listed as undone, and delete their deduplication keys.
+
+    If the database fails, all count as false, and wait.
+    """
     try:
         listed = store.listed([row.event_id for row, _ in duplicates])
     except (SQLAlchemyError, SchemaError) as error:
         log_failure(_log, "could not read the list of undone events; repeated events wait", error)
         return duplicates
     found = [each for each in duplicates if each.entry_id in listed[each.row.event_id.bytes]]
-    # If Redis is away, the next attempt finds them again.
+    # If Redis is unavailable, the next attempt finds them again.
     with suppress(BrokerUnavailableError):
         for row, entry_id in found:
             shards.undo(row.stream_key, [(row.event, entry_id)])

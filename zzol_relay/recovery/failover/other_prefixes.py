@@ -16,7 +16,7 @@ from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.timeline import ABSENCE_MS, Identity, sort_databases
 
 _KEPT = 5.0
-"""Seconds for which an answer of Redis is used."""
+"""How long a reply of Redis is cached."""
 
 
 def prefix_of(stream_key: str) -> str:
@@ -24,7 +24,9 @@ def prefix_of(stream_key: str) -> str:
 
 
 class OtherPrefixes:
-    """``used`` has the databases that this process has reached, the latest first. Any thread may use it.
+    """Checks whether another database owns a key prefix.
+
+    ``used`` has the databases that this process has reached, the latest first. Thread-safe.
 
     A prefix that only this database has used, for example before the setting was changed, counts as our own.
     """
@@ -36,7 +38,7 @@ class OtherPrefixes:
         self.own = own
 
     def has_living_owner(self, stream_key: str) -> bool:
-        """Whether another database has used this key's prefix lately. Raises ``BrokerUnavailableError``."""
+        """Whether another database has used this key's prefix recently. Raises ``BrokerUnavailableError``."""
         return self._silence(prefix_of(stream_key)) < ABSENCE_MS
 
     def without_owner(self, stream_keys: Iterable[str]) -> set[str]:

@@ -1,4 +1,4 @@
-"""Which databases are this process's own. Every process runs this."""
+"""Tracks the identities of the databases that this process has connected to. Every process runs this."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _USED = 8
 
 
 class OwnDatabases:
-    """``on_new`` is called when the process's connections lead to another database than before."""
+    """The current and former databases. ``on_new`` is called when the connections lead to a different one."""
 
     def __init__(
         self, database: Database, redis: Servers, settings: Settings, process: str, on_new: Callable[[Identity], None]
@@ -35,7 +35,7 @@ class OwnDatabases:
         """The last databases that this process's connections have led to, the latest first."""
 
     def read(self, *, with_shards: bool) -> DatabaseState:
-        """Ask the database who it is. Raises its errors."""
+        """Read the database's identity and state. Raises its errors."""
         state = self._store.read(with_shards=with_shards)
         if self.is_member and not state.identity.deployment:
             read_identity(self._database, create=True)
@@ -54,7 +54,7 @@ class OwnDatabases:
     def _tell_redis(self, state: DatabaseState) -> None:
         """Give a new primary its counter before any entry names it, because it may fail again at once.
 
-        Without a counter, the worker takes its entries for those of another deployment. If Redis is away, or the
+        Without a counter, the worker takes its entries for those of another deployment. If Redis is unavailable, or the
         process has only just started, ``StandIn`` writes the counter.
         """
         timeline = state.timeline.value
@@ -64,7 +64,7 @@ class OwnDatabases:
             self._counters.write(counter, if_missing=True)
 
     def all(self) -> list[Identity]:
-        """Those in ``used``, and those that the deployment had before this process began. Asks Redis once."""
+        """Those in ``used``, and those that the deployment had before this process began. Queries Redis once."""
         if self._earlier is None:
             with suppress(BrokerError):
                 _, counters = self._counters.read()

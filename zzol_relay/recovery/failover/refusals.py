@@ -1,7 +1,7 @@
-"""Events whose sequences Redis has refused, on their way from the poller to the detector and back.
+"""Passes events whose sequences Redis has refused from the poller to the failover detector, and its verdicts back.
 
-A refused sequence is taken for a setback of its stream if the event's row was never marked, Redis has forgotten its id
-(``sequence_ttl``), and the entry is trimmed. Nothing then shows that it was sent, so it is sent again.
+A refused sequence is taken for a lossy failover of its stream if the event's row was never marked, Redis has forgotten
+its id (``sequence_ttl``), and the entry is trimmed. Nothing then shows that it was sent, so it is sent again.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable
 from zzol_relay.outbox.ordering import OutgoingEvent
 
 _MOST = 2000
-"""Of each kind. The poller sends the others again, and reports them then."""
+"""The limit for waiting and for final refusals, each. The poller retries the overflow, and reports it again."""
 
 
 class Refusals:
-    """Any thread may use it. ``on_new`` is called when there is something to look at."""
+    """A bounded, thread-safe queue of refused events. ``on_new`` is called after each ``add``."""
 
     def __init__(self, on_new: Callable[[], None]) -> None:
         self._on_new = on_new
@@ -27,11 +27,11 @@ class Refusals:
         self._final: OrderedDict[uuid.UUID, None] = OrderedDict()
 
     def add(self, rows: Iterable[OutgoingEvent]) -> None:
-        """These rows were still unsent after Redis had refused them."""
+        """Queue rows that were still unsent after Redis had refused them."""
         with self._lock:
             for row in rows:
                 if len(self._waiting) < _MOST:
-                    # Only where it belongs matters.
+                    # The detector does not need the payload.
                     row.data = None
                     self._waiting[row.event_id] = row
         self._on_new()
@@ -43,14 +43,14 @@ class Refusals:
         return rows
 
     def make_final(self, rows: Iterable[OutgoingEvent]) -> None:
-        """Another deployment uses the channels of these events. The next refusal makes each a dead letter."""
+        """Make the next refusal of each event dead-letter it, because another deployment uses its channel."""
         with self._lock:
             self._final.update(dict.fromkeys(row.event_id for row in rows))
             while len(self._final) > _MOST:
                 self._final.popitem(last=False)
 
     def is_final(self, row: OutgoingEvent) -> bool:
-        """True once after ``make_final``. A replay of the event is looked at again."""
+        """True once after ``make_final``. A replay of the event is evaluated again."""
         with self._lock:
             found = row.event_id in self._final
             self._final.pop(row.event_id, None)

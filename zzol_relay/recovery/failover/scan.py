@@ -1,4 +1,4 @@
-"""Compares the entries that Redis has got since a time with the outbox, and lists those that are undone."""
+"""Compares the recent entries in Redis with the outbox, and lists the undone ones: those whose commits are lost."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ _LISTED_AT_ONCE = 100
 
 
 class Sign(Enum):
-    """What the entries of a shard say about a setback."""
+    """The evidence of a lossy failover among the entries of a shard."""
 
     NONE = auto()
     YOUNGER_ROW = auto()
-    """An event seems to have been recorded again. That is no evidence, but after a setback its readers are told."""
+    """An event seems to have been recorded again.
+
+    That is no evidence, but after a lossy failover its readers are notified.
+    """
     MISSING_ROW = auto()
     """An entry has no row. That alone proves nothing, because somebody may have deleted it."""
     LOST_COMMIT = auto()
-    """The database contradicts an entry: its channel has not got so far, or another event has its place."""
+    """The database contradicts an entry: the channel's counter is lower, or another event has its sequence."""
 
 
 class ScanInterruptedError(Exception):
@@ -59,7 +62,7 @@ class ShardRange:
 class EntryScan:
     """One scan of the entries of ``origins``, up to the time ``until``. The database must have been written since then.
 
-    ``may_continue`` is asked after each page. All methods raise ``ScanInterruptedError``, and the errors of both
+    ``may_continue`` is called after each page. All methods raise ``ScanInterruptedError``, and the errors of both
     servers.
     """
 
@@ -70,7 +73,7 @@ class EntryScan:
     may_continue: Callable[[], bool]
 
     def search(self, shard: ShardRange) -> Sign:
-        """The strongest sign of a setback among the entries that are not listed yet. Changes nothing."""
+        """The strongest sign of a lossy failover among the entries that are not listed yet. Changes nothing."""
         sign = Sign.NONE
         for page in self._pages(shard, str(self.until), with_data=False):
             for each in self.store.judge(page):
@@ -110,7 +113,10 @@ class EntryScan:
         return found
 
     def remember_all(self, shard: ShardRange) -> None:
-        """After a move back, the rows may name the entries of another Redis. Their repair must find these instead."""
+        """Restore the deduplication keys of all surviving entries.
+
+        After a move back, the rows may name the entries of another Redis. Their repair must find these instead.
+        """
         for page in self._pages(shard, str(self.until), with_data=False):
             survivors = [each.event for each in self.store.judge(page) if each.fate in (Fate.UNMARKED, Fate.SURVIVED)]
             self._remember(shard, survivors)

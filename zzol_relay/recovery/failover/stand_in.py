@@ -1,4 +1,4 @@
-"""Leaves the traces that show a later setback, while no worker does. Every process runs this."""
+"""Maintains the counters that reveal a later lossy failover, while no worker does. Every process runs this."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zzol_relay.recovery.failover.timeline import Identity, OriginCounter, sort_
 
 
 class StandIn:
-    """Gives each new origin a counter, and counts up after this process has sent events. It judges nothing.
+    """Gives each new origin (source database) a counter, and increments it after sends. It detects nothing itself.
 
     Without the counter, a later worker would take the origin's entries for those of another deployment. Without the
     count, it could not tell a restore from rows that an operator has deleted.
@@ -38,7 +38,10 @@ class StandIn:
         self._sent = 0
 
     def run_once(self, sent: int) -> None:
-        """``sent`` counts all events that this process has sent after their commits. Raises the database's errors."""
+        """Update the counter if needed.
+
+        ``sent`` counts all events that this process has sent after their commits. Raises the database's errors.
+        """
         used = self._used()
         if not used:
             return
@@ -55,7 +58,7 @@ class StandIn:
             return
         timeline = state.timeline.value
         count = timeline.count if timeline else 0
-        # Counting past a counter that is ahead would destroy the evidence of a setback.
+        # Counting past a counter that is ahead would destroy the evidence of a lossy failover.
         is_behind = sort_databases(state.identity, timeline, counters, used=used).highest_count > count
         has_counted = must_count and not is_behind and self._store.count_up(state)
         if has_counted:

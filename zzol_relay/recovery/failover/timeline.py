@@ -1,4 +1,4 @@
-"""Decides whether the database has gone back, and what it may do about that. Pure functions.
+"""Decides whether the database has lost commits, and what it may do about that. Pure functions.
 
 ``zzol_relay.recovery.failover`` explains the words and the design. All times are milliseconds of Redis's clock.
 """
@@ -13,7 +13,7 @@ from enum import Enum, auto
 import msgspec
 
 ABSENCE_MS = 30 * 60_000
-"""Another deployment may be down for so long, and still counts as being there."""
+"""How long another deployment may be down and still count as existing."""
 
 
 def short_hash(*parts: str) -> str:
@@ -37,7 +37,7 @@ class Identity(msgspec.Struct, frozen=True):
 
     @property
     def origin(self) -> str:
-        """What recorded entries say about their database. It changes with each restart and failover."""
+        """The id of this database that recorded entries carry. It changes with each restart and failover."""
         return short_hash(self.deployment, self.server, str(self.started), self.tables)
 
     def is_on_server_of(self, other: Identity) -> bool:
@@ -49,12 +49,13 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class Timeline(msgspec.Struct, frozen=True):
-    """What the database keeps. Other releases read this too, so only add to it.
+    """The detector's checkpoint in the database. Other releases read this too, so only add to it.
 
     ``count`` rises in each round of ``origin``'s worker. Every entry that Redis added before ``checked_to`` has its
-    row, or is listed as undone. ``setbacks`` has the time of each stream's last setback, while that still matters.
+    row, or is listed as undone. ``setbacks`` has the time of each stream's last lossy failover, while that still
+    matters.
 
-    ``redis`` is the id of the Redis that ``checked_to`` speaks of. It is '' if an earlier release has saved this.
+    ``redis`` is the id of the Redis that ``checked_to`` refers to. It is '' if an earlier release has saved this.
     Each round scans until ``checked_to`` has reached ``scans_until``, because the database or Redis has just been
     replaced or restarted.
     """
@@ -67,11 +68,11 @@ class Timeline(msgspec.Struct, frozen=True):
     scans_until: int = 0
 
     def is_of_another(self, redis: str) -> bool:
-        """Whether its last round has looked at another Redis than the one with this id."""
+        """Whether its last round has checked another Redis than the one with this id."""
         return self.redis not in ("", redis)
 
     def for_redis(self, redis: str) -> Timeline:
-        """What was seen in one Redis proves nothing about another. There, no entry is checked.
+        """The timeline as it applies to this Redis. If it was saved for another one, no entry counts as checked.
 
         For example, the database is restored. A worker with the wrong URL finds nothing undone in its Redis, and moves
         the timeline on. The undone entries in the right Redis are older than ``checked_to`` now.
@@ -80,7 +81,7 @@ class Timeline(msgspec.Struct, frozen=True):
 
 
 class OriginCounter(msgspec.Struct, frozen=True):
-    """What Redis keeps of an origin: the ``process`` saved this ``count``. Only add to it, as to ``Timeline``.
+    """An origin's checkpoint in Redis: the ``process`` saved this ``count``. Only add fields, as to ``Timeline``.
 
     ``shards`` are the origin's streams. ``at`` is when Redis got the counter.
     """
@@ -98,7 +99,7 @@ class KnownDatabases:
 
     ``replaced`` are its own and those of the databases that it has replaced. ``originals`` are those of the database
     that its tables come from, if nothing shows that it has replaced that one: it may be a copy beside production.
-    ``dropped`` had other tables in the same place. ``unrelated`` are all others.
+    ``dropped`` had other tables at the same location. ``unrelated`` are all others.
     """
 
     replaced: list[OriginCounter]
@@ -108,7 +109,7 @@ class KnownDatabases:
 
     @property
     def original(self) -> OriginCounter | None:
-        """The last sign of life of the database that the tables come from."""
+        """The latest counter of the database that the tables come from."""
         return max(self.originals, key=lambda counter: counter.at, default=None)
 
     @property
@@ -121,7 +122,7 @@ class KnownDatabases:
         return max((counter.count for counter in self.history), default=0)
 
     def with_unrelated(self, deployments: Collection[str]) -> KnownDatabases:
-        """The same, but the tables with these ids were never ours."""
+        """A copy in which the deployments with these ids count as unrelated."""
         others = [counter for counter in self.dropped if counter.identity.deployment in deployments]
         dropped = [counter for counter in self.dropped if counter not in others]
         return dataclasses.replace(self, dropped=dropped, unrelated=[*self.unrelated, *others])
@@ -136,7 +137,7 @@ def sort_databases(
     replicated: Collection[str] = (),
     was_restored: bool = False,
 ) -> KnownDatabases:
-    """Sort the counters.
+    """Classify the counters by how their databases relate to ours.
 
     ``used`` are the databases that this process's connections have led to. ``replicated`` are the ids of the servers
     that this server has been a replica of. ``was_restored``: an operator has said so.
@@ -163,7 +164,7 @@ def sort_databases(
 
 
 def _continuations(timeline: Timeline | None, counters: Collection[OriginCounter]) -> list[OriginCounter]:
-    """The counters of the origin that has saved the timeline, and of those that have counted on in its place.
+    """The counters of the origin that has saved the timeline, and of those that have continued at its location.
 
     For example, a backup is made at night, and production is restarted in the morning. That gives it another origin.
     """
@@ -178,7 +179,7 @@ def _continuations(timeline: Timeline | None, counters: Collection[OriginCounter
 
 
 class Step(Enum):
-    """What a database does when it has evidence of a setback."""
+    """What a database does when it has evidence of a lossy failover."""
 
     TAKE_OVER = auto()
     WAIT_FOR_REPLACED = auto()
@@ -192,7 +193,9 @@ class Step(Enum):
 def next_step(
     own: Identity, known: KnownDatabases, *, process: str, now: int, lease_ms: int, waiting_since: int
 ) -> Step:
-    """``waiting_since`` is when this ``process`` first had the evidence.
+    """Decide whether to take over, wait or split off.
+
+    ``waiting_since`` is when this ``process`` first had the evidence.
 
     For example, the old primary's last counter is from 10:00:00, and the lease lasts 3 s. Its replica takes over at
     10:00:03. A dump of it on another address takes over at 10:30:00, or splits off as soon as a new counter appears.

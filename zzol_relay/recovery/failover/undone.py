@@ -27,7 +27,7 @@ class SentEntry:
     event: InboundEvent
     is_in_order: bool
     is_reused: bool = False
-    """It has the field ``REUSED``, so it was sent after a worker had handled a setback."""
+    """It has the field ``REUSED``, so it was sent after a worker had handled a lossy failover."""
 
 
 class RecordedRow(NamedTuple):
@@ -62,7 +62,7 @@ def is_lost(sequence: int | None, channel: ChannelFacts, *, may_be_cleaned_up: b
     """Whether the commit of an entry without a row was lost. Otherwise its row was deleted later.
 
     For example, the entry has the sequence 5. Its commit was lost if the counter is at 4, or if the next row follows 4:
-    that row has taken its place. If the next row follows 5, the database knows of the event.
+    that row has taken its position. If the next row follows 5, the database knows of the event.
     """
     if sequence is None or channel.last is None:
         return not may_be_cleaned_up
@@ -74,7 +74,7 @@ def is_lost(sequence: int | None, channel: ChannelFacts, *, may_be_cleaned_up: b
 def is_listed(entry_id: str, listed: Collection[str], *, has_row: bool) -> bool:
     """Whether this entry is among those of its event that are ``listed``.
 
-    A change of shards may turn the entry 1700-2 into 1700-5. But if the event has a row, 1700-5 may be the entry that
+    A reshard may turn the entry 1700-2 into 1700-5. But if the event has a row, 1700-5 may be the entry that
     has replaced the listed one: while Redis's clock is set back, its milliseconds stand still.
     """
     if has_row:
@@ -93,7 +93,7 @@ def seems_recorded_again(entry_id: str, row_created_at: datetime) -> bool:
 
 
 class Fate(Enum):
-    """What a setback means for an entry."""
+    """What a lossy failover means for an entry."""
 
     SURVIVED = auto()
     UNMARKED = auto()
@@ -104,7 +104,7 @@ class Fate(Enum):
 
 
 def fate_of(entry: SentEntry, row: RecordedRow | None, *, was_lost: bool, follows_undone: bool) -> Fate:
-    """``was_lost`` is the answer of ``is_lost`` for an entry without a row."""
+    """Classify an entry. ``was_lost`` is the result of ``is_lost`` for an entry without a row."""
     is_out_of_order = follows_undone and entry.is_in_order
     if row is None:
         return Fate.UNDONE if was_lost or is_out_of_order else Fate.SURVIVED
@@ -116,21 +116,22 @@ def fate_of(entry: SentEntry, row: RecordedRow | None, *, was_lost: bool, follow
 
 
 class BrokenChannels:
-    """While the entries of a shard are read in order: the channels in which the next entry follows an undone one.
+    """Tracks the channels in which the next entry follows an undone one, while a shard is read in order.
 
-    Redis has the undone 4 and 5. A 6 behind them has slipped in. But a reused 4 is in its place, and so is all that
-    follows it: a worker had handled that setback, and a second one has lost its list. Only a 7 is not, unless the 6
-    has come again before it.
+    For example, Redis has the undone 4 and 5. A 6 after them is out of order. But a reused 4 is in order, and so is all
+    that follows it: a worker had handled that failover, and a second failover has lost its list. The exception is a 7,
+    unless the 6 was sent again before it.
 
-    Entries that are listed already break no channel, unless that setback ``was_interrupted``. If another failover has
-    interrupted it, the shard has stayed open for the events of the newest primary, and a 6 may have slipped in since.
+    Entries that are listed already break no channel, unless that lossy failover ``was_interrupted``. If another
+    failover has interrupted it, the shard has stayed open for the events of the newest primary, and a 6 may have
+    slipped in since.
     """
 
     def __init__(self, *, was_interrupted: bool = False) -> None:
         self._was_interrupted = was_interrupted
         self._reached: dict[str, int] = {}
         self._owed: dict[str, list[int]] = {}
-        """Heaps of the sequences that have slipped in, and have not come again in their places."""
+        """Heaps of the sequences that were added out of order, and have not been sent again in order."""
 
     def copy(self) -> BrokenChannels:
         copied = BrokenChannels(was_interrupted=self._was_interrupted)
@@ -199,5 +200,5 @@ def in_order_of_time(entries: Iterable[T], event_of: Callable[[T], InboundEvent]
 
 
 def _size(event: InboundEvent) -> int:
-    """With a guess for its other fields."""
+    """The size of the payload, plus an estimate for the other fields."""
     return len(event.raw_data) + 1000

@@ -1,4 +1,4 @@
-"""The way back of a recorded event that Redis has lost.
+"""Detects recorded events that Redis has lost, and sends them again.
 
 A published row names its entry, and the process that polls looks each one up in Redis. It cannot do that again and
 again, and need not: Redis loses the *end* of a stream. So the database remembers a *witness* for each shard, its newest
@@ -7,15 +7,16 @@ entry. While Redis has the witness, it has all that was looked up before.
 **The states of a shard**, as ``ShardState`` saves them::
 
               the witness or a row is missing                 missing rows are pending again
-    sound  ------------------------------------>  searched  ---------------------------------->  in doubt
+    sound  ------------------------------------>  searched  ---------------------------------->  suspect
       ^                                             |  ^       or left to the operator              |
       |                                Redis fails  v  |  the next round                            |
       |                                          unverified                                         |
       +----------------------------------  three minutes later  ------------------------------------+
 
-A shard *owes* its entries from ``kept_from`` on: those within its retention, and those that a consumer group needs. A
-search looks up all of them. In doubt, a shard goes on owing what it owed, because the *marking* of a lost row (the
-UPDATE that makes it PUBLISHED) may commit up to three minutes late. For the same reason each row is passed twice.
+A shard *owes* (is required to hold) its entries from ``kept_from`` on: those within its retention, and those that a
+consumer group needs. A search looks up all of them. While a shard is suspect, that range does not shrink, because the
+*marking* of a lost row (the UPDATE that makes it PUBLISHED) may commit up to three minutes late. For the same reason
+each row is checked twice.
 
 **What always holds.**
 
@@ -26,7 +27,7 @@ UPDATE that makes it PUBLISHED) may commit up to three minutes late. For the sam
 5. An owed event that is not sent again is reported before the shard stops owing it.
 6. The poller sends lost events like any others, with their former entry ids. Readers recognise repeats by those.
 
-**A failure.** A room has published the events 1 to 5, and 4 is the witness. A replica takes over that has only 1 to 3.
+**An example.** A room has published the events 1 to 5, and 4 is the witness. A replica takes over that has only 1 to 3.
 The application commits 6, and Redis defers it, because the room's last sequence there is 3. ``gaps`` finds that 5 is
 published, owed and missing, so 6 waits. The next round misses its witness, begins a new epoch, and searches the shard.
 ``repair`` makes 4 and 5 pending, and the poller sends 4, 5 and 6. If the worker dies before it has saved the round, the
@@ -65,7 +66,7 @@ loss. The previous release may read a stored cause too. So store a new one as "o
 
 **The files.**
 
-1. ``loss_check``: a round, which asks the database and Redis.
+1. ``loss_check``: a round, which queries the database and Redis.
 2. ``rules``: what it concludes, as pure functions. What a shard owes is in ``recovery/losses/shard_state.py``.
 3. ``known_markings``: lets it prove a whole batch with a few entries.
 4. ``repair``: gives the missing rows to the poller again, or leaves them to the operator. ``budget`` chooses among
@@ -73,7 +74,7 @@ loss. The previous release may read a stored cause too. So store a new one as "o
 5. ``gaps``: keeps new events from overtaking them.
 6. ``sql``: the SQL. ``cleanup/sql/store.py`` keeps the rows that consumer groups still need.
 7. ``recovery/losses/redis/verification.py``, with ``verify_entries.lua`` and ``base/redis/epochs.lua``: the
-   questions to Redis.
+   queries to Redis.
 8. ``subscriptions/seen_events.py`` and ``consumers/repaired.py``: what readers do with an event that comes again.
 9. ``operations/republish.py``: the command with which the operator sends the events that were left.
 """

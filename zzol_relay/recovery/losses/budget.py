@@ -12,14 +12,14 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.recovery.losses.sql.repair import MissingEvent
 
 ENVELOPE = 250
-"""About so many bytes of an entry are not its data."""
+"""The approximate size of an entry without its data."""
 
 
 @dataclasses.dataclass(order=True, slots=True)
 class LostRows:
     """Some lost rows of one shard, the oldest first. They are packed, because a loss can have a million.
 
-    Those that compare higher are worth more. ``is_unhandled``: a consumer group still needs them. None was marked
+    Those that compare higher have priority. ``is_unhandled``: a consumer group still needs them. None was marked
     before ``since``.
     """
 
@@ -49,7 +49,7 @@ class LostRows:
         return dict(zip(self.ids, self.entry_ids.split(), strict=True))
 
     def drop(self, size: int) -> int:
-        """Drop the oldest rows until so many bytes are free, or none is left. Returns how many bytes they had."""
+        """Drop the oldest rows until this many bytes are free, or none is left. Returns how many bytes they had."""
         count = 0
         freed = 0
         while freed < size and count < len(self.sizes):
@@ -73,7 +73,7 @@ class Budget:
         return bool(self._heap)
 
     def add(self, rows: LostRows) -> list[LostRows]:
-        """Returns those of which some rows had to go."""
+        """Add rows, and evict those of the lowest priority if over budget. Returns the groups that lost rows."""
         heapq.heappush(self._heap, rows)
         self.free -= sum(rows.sizes)
         shortened = []

@@ -25,7 +25,7 @@ _log = get_logger("zzol_relay.delivery")
 
 
 class Gaps:
-    """``on_missing`` is called with each row that Redis should have and has not."""
+    """Checks sequence gaps against the outbox. ``on_missing`` is called with each row that Redis has lost."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class Gaps:
         self._on_missing = on_missing
 
     def harmless(self, gaps: Sequence[SequenceGap]) -> list[SequenceGap]:
-        """Those of the gaps that their events may jump. None of them if the database fails."""
+        """Those of the gaps that their events may skip. None of them if the database fails."""
         try:
             blocks = self._database.agreement.on_dead_letter(self._settings) == "block"
             progress = read_gaps(self._database, gaps, replays_keep_order=blocks)

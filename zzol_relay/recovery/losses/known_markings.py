@@ -1,4 +1,4 @@
-"""What a process knows about groups of published rows, so that the loss check need not look up each of them.
+"""Caches markings (the rows that one UPDATE has marked as published), so that the loss check can skip lookups.
 
 This only saves work. A marking that is not known here, or has other rows by now, is looked up row by row.
 """
@@ -19,7 +19,7 @@ _ROOM = 50_000
 class KnownMarkings:
     """Markings, each with the entries that prove it: if Redis has those, it has lost no row of the marking.
 
-    When it is full, it leaves out new markings. Any thread may use it.
+    When it is full, it leaves out new markings. Thread-safe.
     """
 
     def __init__(self) -> None:
@@ -37,11 +37,11 @@ class KnownMarkings:
                 self._used += 1 + len(samples)
 
     def samples(self, marking: Marking) -> Sequence[PublishedEntry] | None:
-        """None if the marking is not known."""
+        """The entries that verify this marking, or None if it is not cached."""
         return self._samples.get(marking)
 
     def forget(self, until: Cursor) -> None:
-        """Make room: the check has come to this row."""
+        """Evict the markings up to this row, which the check has passed."""
         with self._lock:
             while self._samples and next(iter(self._samples)).cursor <= until:
                 self._used -= 1 + len(self._samples.popitem(last=False)[1])

@@ -1,11 +1,11 @@
-"""Notices every recorded event that Redis has lost, whichever process sent it. The process that polls runs this.
+"""Detects every recorded event that Redis has lost, whichever process sent it. The process that polls runs this.
 
 It looks up each published row in Redis. With the same script it checks the shard's witness and takes a new one: the
 newest entry. Redis loses the end of a stream, so a loss includes the witness or a row that is still to be looked up.
 Then all rows of that shard are searched, and ``repair`` gets the missing ones.
 
-Markings can commit late, so it passes each row a second time, when none can any more. Two shortcuts keep this cheap,
-and both go by what the database says was marked:
+A marking (the UPDATE that marks rows as published) can commit late. So a second pass checks each row again, once no
+earlier marking can still commit. Two shortcuts keep this cheap, and both rely on the markings in the database:
 
 - If this process has sent a whole batch, the last entry of each call of the script stands for the others.
 - The second pass skips the markings that have the same rows as in the first.
@@ -48,18 +48,20 @@ _log = get_logger("zzol_relay.loss_check")
 _USUAL_MARKING = timedelta(seconds=1)
 """Younger rows wait for the next round, because markings from before them may not have committed yet."""
 _PAGES = 20
-"""A round saves its progress after so many pages of new rows or markings."""
+"""A round saves its progress after this many pages of new rows or markings."""
 _SEARCH_PAGE = 4 * PAGE
 """Rows in one step of a search. Each shard with a loss among them takes queries and a commit of its own."""
 _LEAST_SAVING = 20
-"""A batch is noted if that saves so many lookups. Noting it takes a query."""
+"""A batch is cached only if that saves this many lookups, because caching it takes a query."""
 
 _Found = list[tuple[PublishedEntry, EntryState]]
 
 
 @dataclasses.dataclass(kw_only=True)
 class LossCheck:
-    """``make_repair`` begins the repair of a loss. ``on_epoch`` is called when a shard is in a new epoch.
+    """Verifies published rows against Redis, in rounds.
+
+    ``make_repair`` begins the repair of a loss. ``on_epoch`` is called when a shard is in a new epoch.
 
     Two checks at the same time are safe: only one saves its progress, and a row is made pending only once.
     """
@@ -85,7 +87,7 @@ class LossCheck:
         """The oldest entry of each shard in the last completed round. It changes when Redis trims the shard."""
 
     def note_batch(self, batch: DeliveryResult) -> None:
-        """This process has just marked all published rows of the batch. Any thread may call this."""
+        """Cache a batch whose published rows this process has just marked. Thread-safe."""
         if len(batch.published) - len(batch.samples) < _LEAST_SAVING:
             return
         first = batch.samples[0]
@@ -106,13 +108,13 @@ class LossCheck:
         self.sent.add(Marking.of(at, row_ids), samples)
 
     def suspect(self, row: PublishedEntry) -> None:
-        """Make the next round search the shard of this row, which is missing. Any thread may call this."""
+        """Make the next round search the shard of this row, which is missing. Thread-safe."""
         self._suspects[row.stream_key] = min(row.cursor.at, self._suspects.get(row.stream_key, datetime.max))
 
     def run_once(self, may_continue: Callable[[], bool] = lambda: True, *, at_once: bool = False) -> None:
         """Check all shards. With ``at_once`` that includes the rows that were marked in the last second.
 
-        ``may_continue`` is asked after each page. Raises if the database fails.
+        ``may_continue`` is called after each page. Raises if the database fails.
         """
         with self._lock:
             more = True
@@ -126,7 +128,7 @@ class LossCheck:
 class _Shard:
     """A shard during one round. ``cause`` says why it is in a new epoch, if it is.
 
-    ``search_from`` is set while its rows have to be searched for lost events. ``failed``: Redis has not answered for
+    ``search_from`` is set while its rows have to be searched for lost events. ``failed``: Redis has not responded for
     it, or has lost entries during this round, so the next one must search it. ``may_lack`` are the first and the
     last entry that it may have lost. ``has_all_rows``: the search has found a row that shows where the loss begins.
     """
@@ -174,7 +176,7 @@ class _Round:
         self._is_in_doubt = False
 
     def run(self, at_once: bool) -> bool:
-        """Returns whether more rows wait."""
+        """Run the round. Returns whether more rows wait."""
         old = self._progress
         prefix = self._check.prefixes.own
         declared = (key for name, layout in self._layouts.items() for key in stream_keys(prefix, name, layout.shards))
@@ -216,7 +218,7 @@ class _Round:
         return bool(self._asked) and all(shard.failed for shard in self._shards.values())
 
     def _begin(self, keys: Collection[str]) -> None:
-        """Find out whether these shards are still what they were. Those of another deployment are left alone."""
+        """Check the epochs and witnesses of these shards. Those of another deployment are skipped."""
         keys = self._check.prefixes.without_owner(keys)
         self._asked.update(keys)
         states = {key: self._states.get(key, ShardState()) for key in keys}
@@ -231,7 +233,7 @@ class _Round:
             self._check.on_epoch()
 
     def _with_bookmarks(self, described: Mapping[str, Lookup], saved: Mapping[str, ShardState]) -> dict[str, Lookup]:
-        """A group needs all from its bookmark on: the database may have lost the work that it has acknowledged."""
+        """Extend each group's needs back to its committed offset: the database may have lost acknowledged work."""
         moved = {
             key: holdings
             for key, found in described.items()
@@ -281,7 +283,7 @@ class _Round:
         shard.search_from = min(start, self._progress.checked.at, at_least_from)
 
     def _bring_groups_back(self, shard: _Shard) -> None:
-        """A group that is missing would not keep the entries that it needs from being trimmed."""
+        """Recreate lost consumer groups. A missing group would not protect its entries from trimming."""
         for name in sorted(shard.state.groups.difference(shard.holdings.needs or ())):
             error = self._verifier.create_group(shard.key, name)
             if error:
@@ -289,7 +291,7 @@ class _Round:
                 _log.warning("could not create a consumer group that Redis has lost", extra=about)
 
     def _follow(self, cursor: Cursor, until: datetime, known: KnownMarkings) -> _Pass:
-        """Pass the rows behind ``cursor``."""
+        """Verify the rows after ``cursor``."""
         passed: list[Marking] = []
         for number, markings in enumerate(self._steps(cursor, until, known), 1):
             for marking in markings:
@@ -303,7 +305,7 @@ class _Round:
         return _Pass(cursor, passed, has_more=False)
 
     def _steps(self, cursor: Cursor, until: datetime, known: KnownMarkings) -> Iterator[list[Marking]]:
-        """Prove known markings, and look up the rows of all others. Yields what each step has passed, in order."""
+        """Verify known markings, and look up the rows of all others. Yields what each step has passed, in order."""
         if not known:
             yield from self._look_up_rows(cursor, until)
             return
@@ -390,7 +392,7 @@ class _Round:
         _bound_losses(shards, page, {row.id for missing in lost.values() for row, _ in missing})
 
     def _go_on(self, searched: Iterable[_Shard]) -> bool:
-        """If the search has to stop, a later round must search these shards again."""
+        """Whether the search may continue. If not, a later round must search these shards again."""
         if self._may_continue():
             return True
         for shard in searched:
@@ -406,7 +408,7 @@ class _Round:
         return missing
 
     def _entry_states(self, shards: Mapping[str, _Shard], rows: Iterable[PublishedEntry]) -> _Found:
-        """What Redis says of the rows, except those of other shards and of failed ones."""
+        """The state of each row's entry in Redis, except in other shards and in failed ones."""
         waiting: dict[str, list[PublishedEntry]] = {}
         for row in rows:
             if row.entry_id and row.stream_key in shards:
@@ -421,7 +423,7 @@ class _Round:
             waiting = {key: left[AT_ONCE:] for key, left in waiting.items()}
 
     def _look_up(self, rows: Mapping[str, Sequence[PublishedEntry]]) -> dict[str, list[EntryState]]:
-        """Each lookup checks the witness of the one before it, so that no loss fits between the two."""
+        """Look up rows together with the previous lookup's witness, so that no loss between the two is missed."""
         states = {key: self._shards[key].state for key in rows}
         answers = self._verifier.look_up(
             {key: (state.epoch, [*rows[key], *state.witnesses]) for key, state in states.items()},
@@ -519,7 +521,7 @@ class _Round:
 
 
 def _bound_losses(shards: Mapping[str, _Shard], page: Iterable[PublishedEntry], missing: Collection[int]) -> None:
-    """Note for which losses the outbox still has all rows."""
+    """Record for which losses the outbox still has all rows."""
     for row in page:
         shard = shards.get(row.stream_key)
         if shard is None or shard.may_lack is None:

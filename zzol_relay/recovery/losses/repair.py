@@ -86,7 +86,7 @@ class Repair:
         knows_shard: bool,
         now: datetime,
     ) -> None:
-        """``missing`` are the next rows of a shard, each with what Redis says of its entry.
+        """Select the lost events among ``missing``: the next rows of a shard, each with the state of its entry.
 
         ``knows_shard``: the database knows what the shard has to hold. ``now`` is the database's time. Raises
         ``BrokerUnavailableError``.
@@ -207,7 +207,7 @@ class Repair:
 
         A channel's last sequence says nothing about them. For example, this Redis has trimmed the undone 4 and 5, and
         the new 4 and 5 went to another Redis. After the move back, the poller sends them here. Redis refuses their
-        sequences, and the setback detector handles that as it would have without the move.
+        sequences, and the failover detector handles that as it would have without the move.
         """
         current = self._database_state.redis.value
         if current is None or current.moved_at is None:
@@ -230,7 +230,10 @@ class Repair:
 
     @property
     def _setbacks(self) -> Mapping[str, int]:
-        """By stream, when the database last went back. A copy of Redis from before still has the undone sequences."""
+        """By stream, the time of the last lossy failover.
+
+        A copy of Redis from before still has the undone sequences.
+        """
         timeline = self._database_state.timeline.value
         return timeline.setbacks if timeline else {}
 

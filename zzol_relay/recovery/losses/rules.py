@@ -1,4 +1,4 @@
-"""What the loss check concludes about a shard. These functions ask no server and change nothing.
+"""The decisions of the loss check about a shard, as pure functions. The package's docstring defines the terms.
 
 Entry ids carry the time of Redis, and rows that of the database. The two clocks are never compared: each only measures
 how long ago something was.
@@ -45,7 +45,7 @@ def needs_search(saved: ShardState, witnesses: Sequence[EntryState]) -> bool:
 
 
 def is_sorted_otherwise(holdings: Holdings, shards: int, *, was_resharded: bool) -> bool:
-    """Whether Redis or the database may be a copy from before a change of shards. The arguments are the database's.
+    """Whether Redis or the database may be a copy from before a reshard. The arguments are the database's.
 
     Then the witness proves nothing: the shard may have the newest entry, and lacks all that were moved in between.
     """
@@ -143,8 +143,8 @@ def after_round(
     if state.doubted_at is None:
         state = dataclasses.replace(state, kept_from=needed)
     if caught_up and not in_new_epoch and state.kept_from and holdings.first:
-        # ``kept_from`` follows the shard's entries, also in doubt. Otherwise the next loss would seem to reach back to
-        # a time from which the shard had no entry. It stays clear of the rows that await their second lookup.
+        # ``kept_from`` follows the shard's entries, also while suspect. Otherwise the next loss would seem to reach
+        # back to a time from which the shard had no entry. It stays clear of the rows that await their second lookup.
         looked_up = holdings.id_before(2 * SLOWEST_MARKING)
         oldest_needed = earlier(later(holdings.first, needed), looked_up)
         state = dataclasses.replace(state, kept_from=later(state.kept_from, oldest_needed))
@@ -154,8 +154,8 @@ def after_round(
 def deferrable_range(saved: ShardState, new: ShardState) -> EntryRange | None:
     """The ids that ``kept_from`` has passed, if that small advance is the only change. Otherwise None.
 
-    If the shard has never had an entry in this range, both states owe the same entries, and the write can wait. In
-    doubt, Redis cannot show that, because it may have lost the entry.
+    If the shard has never had an entry in this range, both states require the same entries, and the write can wait.
+    While a loss is suspected, Redis cannot show that, because it may have lost the entry.
     """
     if new.doubted_at is not None or dataclasses.replace(new, kept_from=saved.kept_from) != saved:
         return None

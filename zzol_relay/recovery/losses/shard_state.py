@@ -13,7 +13,7 @@ from zzol_relay.base.events.entry_ids import entry_order
 
 
 class Cursor(NamedTuple):
-    """A place among the published rows, in the order in which they were marked."""
+    """A position among the published rows, in the order in which they were marked."""
 
     at: datetime
     id: int = 0
@@ -22,7 +22,7 @@ class Cursor(NamedTuple):
 BEGINNING = datetime(2000, 1, 1)
 
 _QUIET_MS = 300_000
-"""``kept_from`` of a shard that nobody needs anything of follows the clock, in such steps and so far behind."""
+"""In an idle shard, ``kept_from`` follows the clock in steps of this size, and lags by as much."""
 _RANGES = 64
 
 
@@ -42,7 +42,10 @@ class EntryState(Enum):
 
 
 class Witness(NamedTuple):
-    """An entry. ``mark`` is the end of its event's id, because a Redis that has lost an entry may use its id again."""
+    """An entry whose presence shows that the shard has lost nothing before it.
+
+    ``mark`` is the end of its event's id, because a Redis that has lost an entry may use its id again.
+    """
 
     entry_id: str = ""
     mark: str = ""
@@ -53,7 +56,7 @@ class Witness(NamedTuple):
 
 
 UNVERIFIED = Witness("0-0", "unverified")
-"""No entry. A witness with its mark makes the next check look up all events."""
+"""A sentinel. A witness with its mark makes the next check look up all events."""
 
 
 class PublishedEntry(NamedTuple):
@@ -75,7 +78,7 @@ class Holdings(NamedTuple):
 
     ``first`` is its oldest entry ('' if it is empty), and ``last_id`` the highest id that it has given. ``needs`` has
     the oldest entry that each consumer group has not acknowledged; it is None if Redis does not tell. Publishers delete
-    entries after ``trim_ms``, unless that is 0. ``sorted_for`` is the number of shards after the last change of shards
+    entries after ``trim_ms``, unless that is 0. ``sorted_for`` is the number of shards after the last reshard
     that this copy of Redis has seen, or 0.
     """
 
@@ -95,7 +98,7 @@ class Holdings(NamedTuple):
         return f"{max(0, self.now_ms - age // timedelta(milliseconds=1))}-0"
 
     def back_to(self, bookmarks: Mapping[str, str]) -> Holdings:
-        """With the ``needs`` of each group back at its bookmark, as far as the shard has entries there."""
+        """A copy with each group's ``needs`` rewound to its committed offset, as far as the shard has entries there."""
         if self.needs is None or not self.first:
             return self
         needs = dict(self.needs)
@@ -104,7 +107,7 @@ class Holdings(NamedTuple):
         return self._replace(needs=needs)
 
     def kept_from(self, retention_ms: int, before: str = "") -> str:
-        """Nobody needs the entries below this id any more. A ``retention_ms`` of 0 is unknown or endless.
+        """The id below which no entry is needed any more. A ``retention_ms`` of 0 is unknown or unlimited.
 
         A search for lost events reads the rows from that time on. So it must not stay behind in an idle
         shard. But mostly it stays what it was ``before``, so that it need not be written.

@@ -28,11 +28,13 @@ from zzol_relay.recovery.moves.redis_choice import Outages, RedisUser, may_take_
 _log = get_logger("zzol_relay")
 
 _RETIRED = 16
-"""So many former servers are remembered."""
+"""How many former servers are stored."""
 
 
 class CurrentRedis:
-    """``on_change`` is called with each new standing. ``beat`` writes this process's heartbeat.
+    """Tracks the role of this process's Redis (current, next or retired), and promotes it when it may.
+
+    ``on_change`` is called with each new role. ``beat`` writes this process's heartbeat.
 
     A Redis has a random id in one of its keys. A process that knows the id writes it again after a loss, so an emptied
     Redis is still the same one.
@@ -67,7 +69,7 @@ class CurrentRedis:
 
     @contextmanager
     def beating(self, *, is_job: bool = True) -> Iterator[None]:
-        """Write the heartbeat in this block. That shows when the database is away."""
+        """Wrap the write of a heartbeat, to track outages of the database."""
         if is_job:
             self._outages.is_regular = True
         try:
@@ -78,11 +80,11 @@ class CurrentRedis:
         self._outages.succeeded(time.monotonic())
 
     def await_heartbeats(self) -> None:
-        """Another database server answers now. It may lack the heartbeats of living processes, until their next one."""
+        """Delay any takeover after a database failover: the new server may lack the heartbeats of live processes."""
         self._not_before = time.monotonic() + 2 * self._settings.heartbeat_interval
 
     def follow(self, named: NamedRedis | None) -> None:
-        """Take the standing from what the database has just said. This asks no server."""
+        """Update the role from the record that was just read from the database. No I/O."""
         with self._lock:
             if named is not None and named.address == self._address:
                 self.id = named.id
@@ -95,7 +97,7 @@ class CurrentRedis:
                 self._on_change(standing)
 
     def is_current(self, named: NamedRedis | None) -> bool:
-        """By what the database has just said. ``standing`` may be older, and is a guess until the first ``follow``."""
+        """Whether ``named`` is our Redis. The cached role may be older, and is a guess until the first ``follow``."""
         return named is None or named.address == self._address or named.id == self.id
 
     def identify(self, state: DatabaseState) -> bool:
@@ -110,7 +112,7 @@ class CurrentRedis:
         return has_moved
 
     def sign_off(self) -> None:
-        """Call it before this process's heartbeat is deleted. Raises the database's errors.
+        """Record that this worker stops, before its heartbeat is deleted. Raises the database's errors.
 
         The 30 seconds without a worker begin now. The poller's lease does not show that: a worker gives it up while its
         Redis is down.
@@ -139,18 +141,21 @@ class CurrentRedis:
         # Without the heartbeat, others would find this Redis unused, and take over in turn.
         with self.beating(is_job=False):
             self._beat()
-        # Only the heartbeat may have shown that the database was away.
+        # Only the heartbeat may have shown that the database was unavailable.
         return self._may_take_over(named) and self._take_over(state, named)
 
     def _all_use_our_url(self) -> bool:
-        """Then the database gets the new address. By that, a process knows its Redis also while it is down."""
+        """Whether all live processes on this Redis use our URL.
+
+        Then the database gets the new address. By that, a process knows its Redis also while it is down.
+        """
         processes = InstanceStore(self._database).all()
         living = (each for each in processes if not each.is_silent(self._settings.heartbeat_interval))
         urls = {each.heartbeat.redis_url for each in living if each.heartbeat.redis in (self.id, None)}
         return urls == {mask_value(self._settings.redis_url)}
 
     def _stay_visible(self) -> None:
-        """A relay that only calls ``run_once`` has no job for its heartbeat. After a move, it must not fall silent."""
+        """Renew an overdue heartbeat after a move. A relay that only calls ``run_once`` has no job for that."""
         last = self._outages.last_success
         if last is not None and time.monotonic() - last > self._settings.heartbeat_interval:
             with self.beating(is_job=False):
@@ -181,7 +186,7 @@ class CurrentRedis:
         return has_moved
 
     def _name(self, state: DatabaseState, *, retired: tuple[str, ...], moved_at: datetime | None) -> bool:
-        """Returns False if another process was quicker."""
+        """Store this Redis as the current one. Returns False if another process has won the race."""
         named = NamedRedis(id=self.id, address=self._address, retired=retired, moved_at=moved_at)
         is_saved = self._store.save_redis(state, named)
         if is_saved:
@@ -189,7 +194,10 @@ class CurrentRedis:
         return is_saved
 
     def _announce_loss(self) -> None:
-        """This Redis lacks all that the other one has got until now, even if it has had entries of its own."""
+        """Begin a new epoch in each shard, as after a data loss.
+
+        This Redis lacks all that the other one has got until now, even if it has had entries of its own.
+        """
         for name, shards in LayoutStore(self._database).shards().items():
             for key in stream_keys(self._settings.key_prefix, name, shards):
                 Fences(self._redis).fence_as_loss(key)
@@ -208,7 +216,7 @@ class CurrentRedis:
 
 
 def why_not_current(database: Database, redis: Servers, settings: Settings) -> str:
-    """For the tools of operators: why they must not write what they see in this Redis to the database; '' if they may.
+    """Why an operator's tool must not write what it sees in this Redis to the database; '' if it may.
 
     It changes nothing. Raises the errors of both servers.
     """
@@ -225,7 +233,7 @@ def why_not_current(database: Database, redis: Servers, settings: Settings) -> s
 
 
 def is_another_redis(database: Database, redis: Servers, settings: Settings, processes: Sequence[Instance]) -> bool:
-    """For ``status``: whether the deployment runs, and none of its ``processes`` uses this Redis.
+    """Whether the deployment runs, and none of its ``processes`` uses this Redis.
 
     It changes nothing. Raises the errors of both servers.
     """
@@ -252,7 +260,7 @@ def _address_of(settings: Settings) -> str:
 
 
 def _redis_of(process: Instance, named: NamedRedis) -> str:
-    """'' if the process has not reached its Redis yet."""
+    """The id of the process's Redis; '' if it has not reached it yet."""
     redis = process.heartbeat.redis
     # Processes of earlier releases do not say which Redis they use.
     return named.id if redis is None else redis

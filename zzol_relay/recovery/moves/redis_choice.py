@@ -1,4 +1,4 @@
-"""Decides which Redis the deployment publishes to when its processes use several. It asks no server."""
+"""Decides which Redis the deployment publishes to when its processes use several. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class RedisUser(NamedTuple):
-    """A living process, with the id of its Redis."""
+    """A live process, with the id of its Redis."""
 
     redis: str
     is_worker: bool
@@ -31,14 +31,16 @@ def may_take_over(own: str, current: str, living: Collection[RedisUser], *, work
 
 
 class Outages:
-    """When this process could not write its heartbeat. Probably no other one could, so that time is no silence.
+    """Tracks when this process could not write its heartbeat.
 
-    A pause of more than ``longest_pause`` between two heartbeats counts too. Times are those of ``time.monotonic()``.
+    Probably no other process could, so that time does not count towards their heartbeat timeout.
+
+    A gap of more than ``longest_pause`` between two heartbeats counts too. Times are those of ``time.monotonic()``.
     """
 
     def __init__(self, longest_pause: float, *, is_regular: bool = True) -> None:
         self.is_regular = is_regular
-        """Whether a job writes the heartbeat. A relay that only calls ``run_once`` pauses without any outage."""
+        """Whether a job writes the heartbeat. A relay that only calls ``run_once`` has gaps without any outage."""
         self._longest_pause = longest_pause
         self.last_success: float | None = None
         self._has_failed = False
@@ -52,7 +54,7 @@ class Outages:
         last = self.last_success
         has_paused = self.is_regular and last is not None and now - last > self._longest_pause
         if self._has_failed or has_paused:
-            # Others may not have noticed a short return, so the two outages count as one.
+            # Others may not have noticed a brief recovery, so the two outages count as one.
             if last is not None and last - self._ended > self._longest_pause:
                 self._began = last
             self._ended = now
@@ -60,9 +62,10 @@ class Outages:
         self.last_success = now
 
     def without(self, age: float, now: float) -> float:
-        """The seconds of the last ``age`` in which the database was there.
+        """The seconds of the last ``age`` in which the database was available.
 
-        If a heartbeat is 70 s old, and the database was away from 65 to 5 s ago, its process has been silent for 10 s.
+        If a heartbeat is 70 s old, and the database was unavailable from 65 to 5 s ago, its process has been silent for
+        10 s.
         """
         away = self._ended - max(self._began, now - age)
         return age - max(0.0, away)

@@ -51,7 +51,9 @@ class _Due(NamedTuple):
 
 
 class DueEvents:
-    """``key_of(channel, event_id)`` gives the Redis key of an event, or None to keep the one it was scheduled with.
+    """Moves due events to the outbox in batches.
+
+    ``key_of(channel, event_id)`` gives the Redis key of an event, or None to keep the one it was scheduled with.
 
     ``recorded(count)`` is called after each commit.
     """
@@ -124,7 +126,7 @@ class DueEvents:
         return due
 
     def _record(self, due: Sequence[_Due], *first: Sql) -> list[_Due]:
-        """Returns the events that it could not take."""
+        """Record these events. Returns those that it could not lock."""
         if not due:
             return []
 
@@ -164,7 +166,7 @@ class DueEvents:
         return [each for events, flag in zip(lanes.values(), skipped, strict=True) if flag for each in events]
 
     def _statements(self, lanes: dict[str, list[_Due]]) -> Iterator[Sql]:
-        """A lane has the events of a channel, or one event without order. It is recorded whole or not at all.
+        """The statements for a batch. Each lane (a channel's queue, or one unordered event) is recorded atomically.
 
         Its variable gets the channel's last sequence. It gets NULL if the channel is locked, or one of the events: a
         cancellation may be rolled back, so later events must not overtake it.
@@ -238,5 +240,5 @@ class DueEvents:
 
 
 def _is_row_of(event: _Due) -> str:
-    """If the database has gone back since the row was read, an event of another channel may have its id."""
+    """The SQL condition for this event's row. After a lossy failover, another event may have the same row id."""
     return f"id = {event.id} AND event_id = x'{event.event_id.hex}'"

@@ -24,7 +24,10 @@ _SAME_NAME = ("schema_version", "correlation_id", "causation_id", "traceparent")
 
 
 class ScheduledStore:
-    """Methods that take a connection run in the caller's transaction. The others have one of their own."""
+    """Reads and writes ``outbox_scheduled``.
+
+    Methods that take a connection run in the caller's transaction. The others have one of their own.
+    """
 
     def __init__(self, database: Database, tables: Tables | None = None) -> None:
         self._db = database
@@ -73,7 +76,7 @@ class ScheduledStore:
             raise
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> bool:
-        """False if no such event waits."""
+        """Cancel an event. Returns False if it is not scheduled."""
         return execute_on_latest(connection, self._end.where(self._t.c.event_id == event_id.bytes)).rowcount == 1
 
     def cancel_as(self, actor: str, event_id: uuid.UUID) -> bool:

@@ -35,8 +35,8 @@ _FULL_SEARCH_SHARE = 0.02
 """The share of time that full searches may take. They find the rows of transactions longer than ``_OVERLAP``."""
 _FULL_SEARCH_PAUSE_MAX = 60.0
 _PARKED_PAUSE = 2.0
-"""Seconds between two looks for parked rows while other rows are waiting to be sent. It is only a fallback: when a hold
-ends, ``search_from_start`` is called."""
+"""Seconds between two checks for parked rows while other rows are waiting to be sent. It is only a fallback: when a
+hold ends, ``search_from_start`` is called."""
 
 
 class DueRows:
@@ -69,17 +69,17 @@ class DueRows:
         self._expects_rows = False
 
     def expect_rows(self) -> None:
-        """Rows are due, so the next search may lock at once. Any thread may call this."""
+        """Rows are due, so the next search may lock at once. Thread-safe."""
         self._expects_rows = True
 
     def search_from_start(self) -> None:
-        """Make the next search a full one. Any thread may call this."""
+        """Make the next search a full one. Thread-safe."""
         self._search_all = True
 
     def lock(self, connection: Connection, holds: Collection[Hold] = ()) -> list[OutgoingEvent]:
         """Lock up to a batch of due rows that none of ``holds`` covers.
 
-        Rows that were parked take turns with the others, so that a stream's backlog does not delay all other streams.
+        Rows that were parked alternate with the others, so that a stream's backlog does not delay all other streams.
         """
         free = [~hold.covers(self._t) for hold in holds]
         released = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]

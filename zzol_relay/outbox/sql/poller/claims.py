@@ -3,9 +3,9 @@
 Every change is an UPDATE by primary key that repeats the expected status and claim token in its WHERE, and checks the
 row count. A poller whose claim has expired therefore changes nothing.
 
-A row's id alone means nothing in a later transaction: a database that has gone back gives it to another event. The
-token of a claim is random, so it tells the two apart. But all rows that a process records have the same token, so there
-the event's id has to.
+A row's id alone means nothing in a later transaction: a database that has lost commits may give it to another event.
+The token of a claim is random, so it tells the two apart. But all rows that a process records have the same token, so
+there the event's id has to.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ class Claim:
     ``waiting`` are the events that have to wait for the event before them. ``more``: claim again at once, there may be
     other rows.
 
-    ``probably_sent`` has the ids of events that are not marked yet, by place. The rows behind such an event may be sent
-    only if Redis has it.
+    ``probably_sent`` has the ids of events that are not marked yet, by position. The rows behind such an event may be
+    sent only if Redis has it.
     """
 
     token: bytes
@@ -117,13 +117,13 @@ class ClaimStore:
         self._due_rows.search_from_start()
 
     def expect_rows(self) -> None:
-        """The wake query has found rows, so the next claim need not look before it locks."""
+        """The wake query has found rows, so the next claim can skip its non-locking read."""
         self._due_rows.expect_rows()
 
     def claim(self, in_delivery: Collection[Place] = (), holds: Collection[Hold] = ()) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
-        ``in_delivery`` are the places of the last batch, if it is still being sent. See ``plan_batch``. Rows that
+        ``in_delivery`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
         ``holds`` cover stay where they are.
         """
         token = self._process[:_PREFIX] + os.urandom(_PREFIX)
@@ -131,7 +131,7 @@ class ClaimStore:
 
     @property
     def on_dead_letter(self) -> Literal["skip", "block"]:
-        """As it holds in this process now."""
+        """The dead-letter policy in effect in this process."""
         return self._db.agreement.on_dead_letter(self._settings)
 
     def _claim(
@@ -217,7 +217,7 @@ class ClaimStore:
                     )
                 return connection.execute(ours.values(published)).rowcount
             # Written as text, because SQLAlchemy would compile a new statement for each batch: 20 µs per row. INTERVAL
-            # finds the place of an id among the sorted ones, and ELT the entry at that place.
+            # finds the index of an id among the sorted ones, and ELT the entry at that index.
             numbers = ",".join(map(str, ids))
             text = (
                 f"UPDATE {self._table_name} {_BY_ID}"  # noqa: S608
@@ -260,7 +260,7 @@ class ClaimStore:
         return kept
 
     def give_back_all(self) -> None:
-        """Give back all rows that this process has claimed, also those of a claim whose answer was lost."""
+        """Give back all rows that this process has claimed, also those of a claim whose response was lost."""
         t = self._t
         claimed = select(t.c.claim_token, t.c.id).where(t.c.status == Status.IN_PROGRESS.value, self._of(self._process))
         by_token: dict[bytes, list[int]] = {}

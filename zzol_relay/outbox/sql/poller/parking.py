@@ -33,7 +33,7 @@ _BLOCKED_CHANNELS = 32
 class Hold:
     """Rows that must wait: those of a stream, of a shard, or of a channel behind the sequence ``after``.
 
-    ``reason`` is what observers are told. ``covers`` and ``applies_to`` are the same rule, in SQL and in Python.
+    ``reason`` is reported to observers. ``covers`` and ``applies_to`` are the same rule, in SQL and in Python.
     """
 
     reason: DeferReason
@@ -72,7 +72,7 @@ def update_by_id(outbox: Table) -> Update:
 
 
 class ParkingStore:
-    """All transactions are short."""
+    """Parks held rows, in short transactions."""
 
     batch = 1000
 
@@ -80,7 +80,7 @@ class ParkingStore:
         self._db = database
 
     def blocked_channels(self, at_least: int) -> frozenset[Hold]:
-        """The channels with the most events behind a dead letter, if these are ``at_least`` so many."""
+        """The channels with the most events behind a dead letter. Each has ``at_least`` that many."""
         t = self._db.tables.outbox
         channel = self._db.tables.channel
         chosen = select(t.c.channel, t.c.sequence).where(t.c.status == Status.DEAD_LETTER.value)

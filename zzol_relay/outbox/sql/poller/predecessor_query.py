@@ -26,14 +26,14 @@ from zzol_relay.outbox.ordering import OutgoingEvent, Place
 from zzol_relay.outbox.sql.prepared import IDS, Prepared
 
 _RELEASED = 5000
-"""Most waiting rows that one transaction makes due."""
+"""The maximum number of waiting rows that one transaction makes due."""
 _IDS = 500
 _DELAY_STEP = 0.05
 """Delays are rounded up to steps of 50 ms, so that a few statements postpone many rows."""
 _SHORT_STEP = 0.005
 """The same for delays below 50 ms."""
 _NEW = MARK_EVERY + 0.25
-"""Seconds. If the event before an older row is still not marked, it is unlikely to have been sent."""
+"""If the event before an older row is still not marked, it is unlikely to have been sent."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ def predecessors_of_recorded(
 ) -> dict[uuid.UUID, Predecessor | None]:
     """By event id, the predecessor of each of these events that still has its row. None if it need not wait for one.
 
-    The database may have gone back since the events were committed. Then it proves nothing about their order.
+    The database may have lost commits since the events were committed. Then it proves nothing about their order.
     """
     found = _select_with_predecessors(outbox).execute(connection, {"ids": [row.id for row in rows]})
     predecessors: dict[uuid.UUID, Predecessor | None] = {}
@@ -113,7 +113,7 @@ def _select_predecessors(outbox: Table) -> Prepared:
     """Cached, because building this statement takes longer than running it."""
     row = outbox.alias("r")
     before = outbox.alias("p")
-    # The answer is usually empty, and PyMySQL then spends its time on the description of each column.
+    # The result is usually empty, and PyMySQL then spends its time on the description of each column.
     statement = select(func.json_array(row.c.id, *_columns_of(before)))
     is_open = [before.c.status != status.value for status in sorted(SETTLED)]
     return Prepared(statement.select_from(row.join(before, _is_before(before, row))).where(*is_open, row.c.id.in_(IDS)))
@@ -138,7 +138,7 @@ def predecessors_of_locked(
 
 
 def probably_sent(rows: Sequence[OutgoingEvent], predecessors: Mapping[int, Predecessor]) -> dict[Place, uuid.UUID]:
-    """By place, the ids of the events before new ``rows`` that still belong to the process that recorded them.
+    """By position, the ids of the events before new ``rows`` that still belong to the process that recorded them.
 
     That process sends an event right after its commit, but marks it up to half a second later.
     """
@@ -152,7 +152,7 @@ def probably_sent(rows: Sequence[OutgoingEvent], predecessors: Mapping[int, Pred
 
 
 def short_wait(row: OutgoingEvent, settings: Settings) -> float:
-    """Seconds to wait behind a pending event, which may be published at any moment. The newer the row, the fewer."""
+    """Seconds to wait behind a pending event, which may be published at any moment. The newer the row, the shorter."""
     return min(settings.predecessor_wait, max(_SHORT_STEP, row.age / 4))
 
 
@@ -166,7 +166,7 @@ def postpone(
     """Give locked rows that have to wait for their predecessor a later ``due_at``.
 
     ``rows`` are in sequence order within each channel. A row waits at least as long as its predecessor. With a fixed
-    short delay, rows behind a dead letter would be claimed and postponed five times a second.
+    short delay, rows behind a dead letter would be claimed and postponed five times per second.
     """
     delays: dict[Place, float] = {}
     by_delay: dict[float, list[int]] = {}
@@ -187,7 +187,7 @@ def postpone(
 
 
 def release_followers(connection: Connection, outbox: Table, places: Collection[Place]) -> None:
-    """Let the events go on that waited behind these, after an operator has acted.
+    """Make the successors of these dead letters due, after an operator has replayed or discarded them.
 
     They were postponed for up to a minute, because nobody knew when that would be.
     """

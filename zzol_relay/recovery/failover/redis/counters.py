@@ -35,7 +35,7 @@ def ask(servers: Servers, key: str, commands: Sequence[tuple[Any, ...]]) -> list
 
 
 class OriginCounters:
-    """All methods raise ``BrokerUnavailableError``."""
+    """Reads and writes the counter of each origin (source database). All methods raise ``BrokerUnavailableError``."""
 
     def __init__(self, servers: Servers, key_prefix: str) -> None:
         self._servers = servers
@@ -71,7 +71,7 @@ class RedisId:
         self._key = f"{key_prefix}:redis:{deployment}"
 
     def read(self) -> str:
-        """'' if it has none."""
+        """The id, or '' if this Redis has none."""
         return str(ask(self._servers, self._key, [("GET", self._key)])[0] or "")
 
     def write(self, id_: str) -> None:

@@ -1,5 +1,5 @@
 #!lua flags=allow-oom
--- The steps of a setback in one shard. See channel_state.lua.
+-- The recovery steps of one shard after a lossy failover of the database (setback). See channel_state.lua.
 --
 -- KEYS  1 the stream
 --       2 hash of the shard (closed, setback, epoch, cause, undone_in, lost_to)
@@ -8,12 +8,12 @@
 --   describe                          replies {closed, first entry id, last id, 1 if entries were trimmed}
 --   read     from, to, count, '1' for the data too, origins
 --                                     replies {id of the last entry read or '', {entry id, fields} of these origins, ...}
---   close    origin, new epoch        holds the origin's events back, and tells the readers
+--   close    origin, new epoch        holds the origin's events back, and notifies the readers
 --   undo     entry id, sequence or 0, ...
---                                     with the memory of each one's event and its channel's key "back"
---   remember milliseconds, entry ids  with the memory of each one's event. It skips entries that are gone.
+--                                     with each event's deduplication key and its channel's key "back"
+--   remember milliseconds, entry ids  with each event's deduplication key. It skips entries that are gone.
 --   open     time of the setback or 0, origin or ''
---                                     notes the setback, and lets the events of this origin in again
+--                                     records the setback, and lets the events of this origin in again
 
 -- include entry_states.lua
 -- include formats.lua
@@ -98,7 +98,8 @@ end
 
 function actions.remember()
   for i = 3, #ARGV do
-    -- Redis may have lost the entry since it was read. With a memory, it would look deleted by hand, and get no repair.
+    -- Redis may have lost the entry since it was read. With a deduplication key, it would look deleted by hand, and get
+    -- no repair.
     local entry = redis.call('XRANGE', KEYS[1], ARGV[i], ARGV[i])[1]
     if entry and mark_of(entry) == string.sub(KEYS[i], -12) then
       redis.call('SET', KEYS[i], ARGV[i], 'PX', ARGV[2])

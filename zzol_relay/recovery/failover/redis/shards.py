@@ -1,4 +1,4 @@
-"""Reads the recorded entries of a shard, and takes it through the steps of a setback. See ``setback.lua``."""
+"""Reads a shard's recorded entries, and runs its recovery steps after a lossy failover. See ``setback.lua``."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from zzol_relay.recovery.failover.redis.counters import ask
 from zzol_relay.recovery.failover.undone import REUSED, SentEntry
 
 _PAGE = 100
-"""Entries in one call of the script. Redis serves nobody else while it runs."""
+"""Entries in one call of the script. Redis blocks other clients while it runs."""
 _SETBACK = read_script(__package__, "setback.lua")
 
 
 class ShardContents(NamedTuple):
-    """``closed`` is the origin whose events are held back, or ''.
+    """A summary of a shard. ``closed`` is the origin whose events are held back, or ''.
 
     ``first`` is the oldest entry ('' if there is none), and ``last_id`` the highest id that the shard has given.
     """
@@ -37,14 +37,14 @@ class ShardContents(NamedTuple):
 
 
 class SetbackShards:
-    """All methods raise ``BrokerUnavailableError``."""
+    """Runs the actions of ``setback.lua``. All methods raise ``BrokerUnavailableError``."""
 
     def __init__(self, servers: Servers, sequence_ttl: float) -> None:
         self._servers = servers
         self._sequence_ms = str(round(sequence_ttl * 1000))
 
     def describe(self, key: str) -> ShardContents | None:
-        """None if Redis refuses this shard alone, for example because it has an unknown format."""
+        """Summarise a shard. None if Redis refuses only this shard, for example for its unknown format."""
         try:
             closed, first, last_id, was_trimmed = self._run(key, "describe")
         except BrokerUnavailableError as error:
@@ -83,7 +83,7 @@ class SetbackShards:
         self._run(key, "remember", self._sequence_ms, *(event.entry_id for event in events), keys=keys)
 
     def open(self, setbacks: Mapping[str, int], origin: str = "") -> None:
-        """Note the time of a setback in each of these shards, and let the events of ``origin`` in again."""
+        """Store the time of a lossy failover in each of these shards, and let the events of ``origin`` in again."""
         for key, setback in setbacks.items():
             try:
                 self._run(key, "open", str(setback), origin)
@@ -103,7 +103,7 @@ def _is_of_shard(error: BrokerUnavailableError) -> bool:
 def _decode(key: str, entries: Sequence[Any]) -> Iterator[SentEntry]:
     for entry_id, raw in entries:
         fields = {name: value.encode() for name, value in zip(raw[::2], raw[1::2], strict=True)}
-        # The outbox has not sent what is no event.
+        # An entry that is not a valid event did not come from the outbox.
         with suppress(InvalidEventError):
             event = decode_event(logical_stream(key), entry_id, fields, deliveries=1)
             is_in_order = event.sequence is not None and not event.replayed

@@ -49,7 +49,10 @@ class NamedRedis(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Saved(Generic[T]):
-    """``value`` is None if there is none yet. A write succeeds only while the row has this ``version``."""
+    """A stored value with its version, for compare-and-swap.
+
+    ``value`` is None if there is none yet. A write succeeds only while the row has this ``version``.
+    """
 
     value: T | None
     version: bytes | None
@@ -57,7 +60,9 @@ class Saved(Generic[T]):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DatabaseState:
-    """The ``deployment`` of ``identity`` is '' until a process has given the tables their id.
+    """The database's identity and recovery state, read in one statement.
+
+    The ``deployment`` of ``identity`` is '' until a process has given the tables their id.
 
     ``shards`` has the number of each stream's shards, and ``durable`` the names of the durable streams. Both are empty
     if they were not asked for.
@@ -71,7 +76,10 @@ class DatabaseState:
 
 
 class Activity(NamedTuple):
-    """In seconds. ``without_worker`` counts from the last move, or from when a worker last polled or signed off."""
+    """The server's uptime, and the workers' recent activity.
+
+    In seconds. ``without_worker`` counts from the last move, or from when a worker last polled or deregistered.
+    """
 
     uptime: float
     without_worker: float
@@ -79,7 +87,7 @@ class Activity(NamedTuple):
 
 
 class TimelineStore:
-    """Each method is one short transaction."""
+    """Reads and writes the timeline and the current Redis. Each method is one short transaction."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
@@ -108,7 +116,7 @@ class TimelineStore:
             cell(DEPLOYMENT, t.c.holder),
             *(cell(name, column) for name in (TIMELINE, _REDIS) for column in (t.c.holder, t.c.progress)),
         )
-        # Each process asks every second, so it is one statement. It has a row for each stream, and at least one.
+        # Each process reads this every second, so it is one statement. It has a row for each stream, and at least one.
         layout = database.tables.layout
         streams = select(literal_column("1").label("one")).subquery().outerjoin(layout, true())
         with_shards = self._state.add_columns(layout.c.name.label("stream"), layout.c.shards, layout.c.durable_epoch)
@@ -146,7 +154,7 @@ class TimelineStore:
         )
 
     def note_worker(self) -> None:
-        """The current Redis has had a worker until now."""
+        """Record that the current Redis has had a worker until now."""
         touch = update(self._t).where(self._t.c.name == _REDIS).values(last_run_at=utc_now())
         self._db.run_singly("timeline", lambda connection: connection.execute(touch))
 
@@ -187,7 +195,9 @@ class TimelineStore:
         return bool(self._db.read("timeline", entries.limit(1)))
 
     def save_timeline(self, old: DatabaseState, new: Timeline, *, renew: Collection[str] = ()) -> bool:
-        """Returns False if another process has saved since ``old`` was read, or another server answers now.
+        """Save the timeline with compare-and-swap.
+
+        Returns False if another process has saved since ``old`` was read, or another server answers now.
 
         The durable ones of the streams in ``renew`` get a new epoch.
         """
@@ -199,7 +209,7 @@ class TimelineStore:
         return self._save(TIMELINE, old.identity, old.timeline.version, new, also=also if renew else None)
 
     def count_up(self, old: DatabaseState) -> bool:
-        """Raise only the timeline's count. Returns False if there is no timeline, or as ``save_timeline`` does."""
+        """Increment only the timeline's count. Returns False if there is no timeline, or as ``save_timeline`` does."""
         timeline = old.timeline.value
         if timeline is None:
             return False
@@ -208,11 +218,11 @@ class TimelineStore:
         return self._save(TIMELINE, old.identity, old.timeline.version, new, at=self._t.c.last_run_at)
 
     def save_redis(self, old: DatabaseState, new: NamedRedis) -> bool:
-        """Returns False as ``save_timeline`` does."""
+        """Save which Redis is current. Returns False as ``save_timeline`` does."""
         return self._save(_REDIS, old.identity, old.redis.version, new)
 
     def report_restore(self, actor: str) -> list[str]:
-        """Begin a new epoch in each durable stream, and note that in the audit log. Returns their names."""
+        """Begin a new epoch in each durable stream, and record that in the audit log. Returns their names."""
 
         def work(connection: Connection) -> list[str]:
             durable = sorted(durable_epochs(connection, self._db.tables))

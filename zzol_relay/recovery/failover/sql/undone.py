@@ -34,7 +34,7 @@ from zzol_relay.recovery.failover.undone import (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Judged:
-    """An entry with its fate. ``is_listed``: an earlier scan has listed it.
+    """An entry with its verdict. ``is_listed``: an earlier scan has listed it.
 
     ``only_lacks_row``: it counts as undone, but all would look the same if somebody had deleted its row.
     ``has_younger_row``: see ``seems_recorded_again``.
@@ -58,7 +58,7 @@ def listed_entries(connection: Connection, tables: Tables, ids: Collection[bytes
 
 
 class UndoneStore:
-    """Each method is one short transaction, for a page of entries."""
+    """Classifies and lists entries. Each method is one short transaction, for a page of entries."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
@@ -66,7 +66,7 @@ class UndoneStore:
         self._retention = timedelta(seconds=settings.retention)
 
     def judge(self, entries: Sequence[SentEntry], broken: BrokenChannels | None = None) -> list[Judged]:
-        """The fate of each entry. ``broken`` has noted the entries before these, and stays as it is."""
+        """Classify each entry. ``broken`` has tracked the entries before these, and is not modified."""
         before = broken or BrokenChannels()
         return self._db.run("timeline", lambda connection: self._judge(connection, entries, before.copy()))
 
@@ -82,7 +82,7 @@ class UndoneStore:
         """
 
         def work(connection: Connection) -> None:
-            # Another worker may be at it too.
+            # Another worker may be listing them concurrently.
             listed = listed_entries(connection, self._tables, [_id(each.event) for _, each in entries])
             new = [(key, each) for key, each in entries if each.event.entry_id not in listed[_id(each.event)]]
             if not new:
@@ -98,7 +98,7 @@ class UndoneStore:
         try:
             self._db.run("timeline", work)
         except IntegrityError:
-            # The other worker has listed some of them since we looked. Now we see those.
+            # The other worker has listed some of them since our read. Now we see those.
             self._db.run("timeline", work)
 
     def _judge(self, connection: Connection, entries: Sequence[SentEntry], broken: BrokenChannels) -> list[Judged]:

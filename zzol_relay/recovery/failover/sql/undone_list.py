@@ -19,7 +19,7 @@ from zzol_relay.base.settings import Settings
 
 UNDONE = "UNDONE"
 _SHOWN = (UNDONE, Status.DISCARDED.value)
-"""Rows with the status REPLACED are notes for consumers. The database still has their events."""
+"""Rows with the status REPLACED are markers for consumers. The database still has their events."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class UndoneEvent:
 
 
 class UndoneEventStore(FailureList[UndoneEvent, int]):
-    """In the order in which the worker has listed them: those of one setback by time, and each channel in order."""
+    """The undone events in the order of listing: those of one failover by time, and each channel in order."""
 
     _open_statuses = (UNDONE,)
 
@@ -68,7 +68,7 @@ class UndoneEventStore(FailureList[UndoneEvent, int]):
         )
 
     def position(self, id: int) -> ListCursor:
-        """A discarded event keeps its place, so that you can discard a page before you read the next."""
+        """The cursor of an event. A discarded one keeps it, so that you can discard a page before you read the next."""
         event = self.find([id]).get(id)
         if event is None:
             raise DeadLetterError(f"there is no undone event {id}; list them from the beginning")

@@ -1,1 +1,1 @@
-"""What the loss check asks of Redis: ``verification`` runs ``verify_entries.lua`` and ``remembered.lua``."""
+"""The Redis queries of the loss check: ``verification`` runs ``verify_entries.lua`` and ``remembered.lua``."""

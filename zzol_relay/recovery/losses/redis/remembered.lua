@@ -1,11 +1,12 @@
--- Read what Redis remembers of events. MGET would need another privilege.
+-- Read the deduplication state of events. MGET would need another privilege.
 --
 -- KEYS  1 hash of the shard (setback)
---       and for each event: the memory of its id, the last sequence of its channel, and the channel's key "back"
+--       and for each event: its deduplication key, the last sequence of its channel, and the channel's key "back"
 -- ARGV  1 milliseconds for which a last sequence is remembered
 --       2 time of the stream's last setback as the database has it, or 0. An older copy of the shard lacks it.
 --
--- Replies the time of a recent setback, and then the entry id and the last sequence of each event. What is missing is ''.
+-- Replies the time of a recent lossy failover, and then the entry id and the last sequence of each event. What is
+-- missing is ''.
 
 -- include channel_state.lua
 

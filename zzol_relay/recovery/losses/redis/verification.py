@@ -1,4 +1,4 @@
-"""Asks Redis whether it still has what the outbox has published. Synchronous; any thread may use it."""
+"""Checks whether Redis still has what the outbox has published. Synchronous; thread-safe."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _REMEMBERED = read_script(__package__, "remembered.lua")
 _VERIFY_ENTRIES = read_script(__package__, "verify_entries.lua")
 
 AT_ONCE = 250
-"""Entries in one call of a script. Redis serves nobody else while it runs."""
+"""Entries in one call of a script. Redis blocks other clients while it runs."""
 # XRANGE alone would send the entry, which need not be text.
 _HAS_ANY = "return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[2], 'COUNT', 1)"
 
@@ -37,7 +37,7 @@ class _Option(enum.Enum):
 
 
 class Lookup(NamedTuple):
-    """``states`` has an answer for each entry that was looked up. ``newest`` is the shard's newest entry."""
+    """The result of a lookup: the state of each requested entry, and the shard's ``newest`` entry."""
 
     states: list[EntryState]
     newest: Witness
@@ -47,7 +47,7 @@ class Lookup(NamedTuple):
 class Memory(NamedTuple):
     """The entry id that Redis remembers for an event ('' if none), and the last sequence of its channel (0 if none).
 
-    ``setback`` is when the database last went back, in Redis's milliseconds; 0 unless that was lately.
+    ``setback`` is the time of the database's last lossy failover, in Redis's milliseconds; 0 unless it is recent.
     """
 
     entry_id: str
@@ -56,7 +56,10 @@ class Memory(NamedTuple):
 
 
 class Verifier:
-    """Methods for several shards leave out each one that Redis refuses, or whose server does not answer."""
+    """Runs the loss check's queries in Redis.
+
+    Methods for several shards leave out each one that Redis refuses, or whose server does not respond.
+    """
 
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
@@ -89,7 +92,7 @@ class Verifier:
     ) -> dict[str, Lookup]:
         """Look for up to ``AT_ONCE`` entries in each shard. ``wanted`` has its epoch ('': any), and the entries.
 
-        A shard that is in another epoch is left out. With ``describe``, the answers have ``holdings``. ``shards`` has
+        A shard that is in another epoch is left out. With ``describe``, the results have ``holdings``. ``shards`` has
         the database's number of shards, by stream. Without it, an entry that was moved and trimmed may be lost.
         """
         option = _Option.DESCRIBE if describe else _Option.NONE
@@ -101,7 +104,7 @@ class Verifier:
         return {key: _lookup(reply) for key, reply in self._ask(commands).items() if reply is not None}
 
     def states_by_age(self, stream_key: str, entries: Sequence[Witness]) -> list[EntryState]:
-        """For operators: a missing entry is ``TRIMMED`` if it has expired, and else ``ABSENT``.
+        """Look up entries for operators: a missing entry is ``TRIMMED`` if it has expired, and else ``ABSENT``.
 
         Raises ``BrokerUnavailableError``.
         """
@@ -120,7 +123,7 @@ class Verifier:
         return states
 
     def has_any(self, stream_key: str, first: str, last: str) -> bool:
-        """Whether the shard has an entry from one id to another. False if Redis does not answer."""
+        """Whether the shard has an entry from one id to another. False if Redis does not respond."""
         return bool(self._ask({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
 
     def without_entries(self, ranges: Mapping[str, tuple[str, str]]) -> list[str]:

@@ -13,7 +13,7 @@
 --   O  older than the stream's first entry, but the shard may have lost entries since: trimmed or lost
 --   A  absent, and trimming does not explain it
 -- The description follows: the time, first id, last id, retention_ms, {group, oldest id it needs, ...} or nil, and
--- the number of shards that the last change of shards has sorted the entries for, or 0.
+-- the number of shards that the last reshard has sorted the entries for, or 0.
 --
 -- Operators ask 'by-age', to learn whether a missing entry should be there. It is T if it has expired, and else A.
 
@@ -39,7 +39,7 @@ local info = exists and by_name(redis.call('XINFO', 'STREAM', KEYS[1])) or {}
 local first, newest, last = info['first-entry'], info['last-entry'], info['last-generated-id'] or '0-0'
 local was_trimmed = info['entries-added'] ~= info['length']
 local lost_to = shard[2]
--- A change of shards begins an epoch too, but loses nothing. A database from before the change still has the other
+-- A reshard begins an epoch too, but loses nothing. A database from before the change still has the other
 -- number of shards. Its rows name entries that were moved away, and these must not pass for trimmed.
 local is_whole_since_move = shard[5] == shard[1] and shard[4] == ARGV[3]
 

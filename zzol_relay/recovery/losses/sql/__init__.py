@@ -1,4 +1,4 @@
-"""The SQL that notices what Redis has lost, and has it sent again.
+"""The SQL that detects what Redis has lost, and has it sent again.
 
 1. ``verification``: the published rows that are to be looked up in Redis. ``stream_rows`` finds those of one stream.
 2. ``gap_query``: the rows before an event whose channel has a gap in Redis.

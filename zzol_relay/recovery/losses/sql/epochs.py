@@ -14,7 +14,7 @@ _log = get_logger("zzol_relay.database")
 
 
 def noted_epoch(database: Database, stream_key: str) -> str | None:
-    """'' if no worker has seen the shard; None if the database fails."""
+    """The stored epoch. '' if no worker has seen the shard; None if the database fails."""
     c = database.tables.shard.c
     try:
         rows = database.read("epochs", select(c.epoch).where(c.stream_key == stream_key))

@@ -18,7 +18,7 @@ from zzol_relay.recovery.losses.shard_state import PublishedEntry
 from zzol_relay.recovery.losses.sql.verification import CheckProgress, mark_of, read_progress
 
 _WINDOW = 200
-"""An event can be marked later than those behind it. So many rows before an event are searched for such a one."""
+"""How many preceding rows are read, because an event can be marked as published later than its successors."""
 _AT_ONCE = 200
 _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
 

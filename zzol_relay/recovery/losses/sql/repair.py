@@ -19,14 +19,14 @@ from zzol_relay.recovery.losses.shard_state import PublishedEntry
 from zzol_relay.recovery.losses.sql.stream_rows import StreamRows
 
 _SAME_REPAIR = 60.0
-"""Repairs of a shard that follow each other within so many seconds are reported as one."""
+"""Repairs of a shard that follow each other within this many seconds are reported as one."""
 _SIZES_BY_ID = 500
 _SIZES_BY_TIME = 5000
 """Rows that one statement adds up."""
 
 
 class MissingEvent(NamedTuple):
-    """More about a row whose entry is missing. ``size`` is that of its data, in bytes.
+    """The details of a row whose entry is missing. ``size`` is that of its data, in bytes.
 
     ``former`` are the entries that it had before earlier repairs.
     """
@@ -41,14 +41,14 @@ class MissingEvent(NamedTuple):
 
 
 class RepairStore:
-    """Each method is one short transaction."""
+    """Reads and requeues lost rows. Each method is one short transaction."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.outbox
 
     def describe(self, rows: Sequence[PublishedEntry]) -> list[MissingEvent]:
-        """Leaves out rows that have been deleted, or whose id another event has got after a setback."""
+        """Read the details of rows. Omits deleted ones, and those whose id was reused after a lossy failover."""
         c = self._t.c
         by_id = {row.id: row for row in rows}
         about = (c.channel, c.sequence, c.replays, func.length(c.payload))
@@ -91,7 +91,7 @@ class RepairStore:
             since = last
 
     def kept_for(self, stream: str, own_retention: float) -> float:
-        """The stream's ``keep`` in seconds, or the ``retention`` that holds if that is longer."""
+        """The stream's ``keep`` in seconds, or the effective ``retention`` if that is longer."""
         retention: float = self._db.agreement.value("retention", own_retention)
         return max(retention, DurableStore(self._db).keeps().get(stream, 0.0))
 
@@ -129,5 +129,5 @@ class RepairStore:
 
 
 def _with_hyphens(digits: str) -> str:
-    """Faster than the way through ``uuid.UUID``."""
+    """Format a UUID, faster than ``uuid.UUID`` does."""
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

@@ -41,7 +41,7 @@ class DataLoss:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Repaired:
-    """Redis had lost so many ``events`` of ``stream_keys``. The last was queued again ``age`` seconds ago."""
+    """Redis had lost this many ``events`` of ``stream_keys``. The last was queued again ``age`` seconds ago."""
 
     stream_keys: tuple[str, ...]
     events: int

@@ -20,7 +20,7 @@ _COUNTS = (500, 2_000, 8_000, 32_000, 128_000, 512_000)
 
 
 class StreamRows:
-    """Its queries read only indexes."""
+    """Finds a stream's row ids with index-only queries."""
 
     def __init__(self, database: Database) -> None:
         self._db = database

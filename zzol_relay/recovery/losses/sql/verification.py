@@ -47,12 +47,12 @@ class Marking(NamedTuple):
         return cls(at, len(ids), sum(ids), max(ids))
 
     def joined(self, rest: Marking) -> Marking:
-        """With the rest of its rows, which were on the next page."""
+        """Merge with the rest of its rows, which were on the next page."""
         return Marking(self.at, self.rows + rest.rows, self.sum_of_ids + rest.sum_of_ids, rest.last_id)
 
     @property
     def cursor(self) -> Cursor:
-        """The place of its last row."""
+        """The position of its last row."""
         return Cursor(self.at, self.last_id)
 
 
@@ -72,11 +72,11 @@ class CheckProgress:
 
 
 def read_progress(connection: Connection, database: Database, keys: Collection[str] | None = None) -> CheckProgress:
-    """With the states of all shards, or of these."""
+    """Read the check's progress, with the states of all shards or of those in ``keys``."""
     check = database.tables.check
     shard = database.tables.shard
     is_chosen = true() if keys is None else shard.c.stream_key.in_(sorted(keys))
-    # The poller asks every second, so it is one statement. It has a row for each shard, and at least one.
+    # The poller reads this every second, so it is one statement. It has a row for each shard, and at least one.
     both = select(check, shard, utc_now().label("now")).select_from(check.outerjoin(shard, is_chosen))
     rows = connection.execute(both).all()
     if not rows:
@@ -226,7 +226,7 @@ def _states(rows: Iterable[Row[Any]]) -> dict[str, ShardState]:
 def _state(row: Row[Any]) -> ShardState:
     witness = UNVERIFIED if row.witness is None else Witness(*row.witness.split())
     groups = orjson.loads(row.group_names or b"[]")
-    # Earlier releases and a change of shards store only the names. Earlier releases read the keys of an object.
+    # Earlier releases and a reshard store only the names. Earlier releases read the keys of an object.
     needs = groups if isinstance(groups, dict) else dict.fromkeys(groups, "")
     left_out = tuple(map(tuple, orjson.loads(row.left_out or b"[]")))
     bounds = row.kept_from or "", row.given_up_until or ""
