@@ -7,7 +7,7 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -30,12 +30,35 @@ from zzol_relay.hub.callback_timer import with_timers
 from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.sql.visits import VisitStore
 from zzol_relay.projections import Projection
+from zzol_relay.projections.projection import ProjectionDefinition
 from zzol_relay.recovery.losses.sql.epochs import noted_epoch
 from zzol_relay.subscriptions.redis.reader import LiveReaders
 from zzol_relay.subscriptions.shard import SubscriptionState
 from zzol_relay.subscriptions.subscription import Feed, Listener, Loss, Subscription
 from zzol_relay.typed.declarations import EventTypes
 from zzol_relay.typed.private_names import MissedFieldError, may_prove_right
+
+if TYPE_CHECKING:
+    from zzol_relay.hub.forwarding import PublishJson
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class _HubLifecycle:
+    """The ``LifecycleListener`` of one hub. It reports the hub's ``per_user`` rules and its drain to the process."""
+
+    per_user: Mapping[str, str]
+    follow_hub: Callable[[object, Mapping[str, str], bool], None]
+    draining: set[_HubLifecycle]
+
+    def on_start(self) -> None:
+        self.follow_hub(self, self.per_user, True)
+
+    def on_drain(self) -> None:
+        self.draining.add(self)
+
+    def on_stop(self) -> None:
+        self.draining.discard(self)
+        self.follow_hub(self, self.per_user, False)
 
 
 class RealTime(Part):
@@ -84,7 +107,7 @@ class RealTime(Part):
         streams.watch(lambda name: self._feeds[name].reshard(streams[name].shards))
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
         self._hubs: weakref.WeakSet[hubs.Hub] = weakref.WeakSet()
-        self.draining_hubs: set[hubs.Hub] = set()
+        self.draining_hubs: set[_HubLifecycle] = set()
         """A hub is here from the start of its drain until it has stopped. Any thread may ask whether there is one."""
 
     def subscribe(
@@ -97,9 +120,8 @@ class RealTime(Part):
 
     def projection(self, name: str, stream: str, **options: Any) -> Projection[Any]:
         feed = self._feed(stream)
-        projection: Projection[Any] = Projection(
-            name, self._streams[stream], feed, self.direct.publish, self._database, **options
-        )
+        definition: ProjectionDefinition[Any] = ProjectionDefinition(name=name, **options)
+        projection = Projection(definition, self._streams[stream], feed, self.direct.publish, self._database)
         self._projections.append(projection)
         return projection
 
@@ -136,6 +158,9 @@ class RealTime(Part):
         authenticator: hubs.ClientAuthenticator,
         callbacks: hubs.Callbacks,
         inputs: Mapping[str, Any],
+        *,
+        name: str,
+        forward: PublishJson,
         **options: Any,
     ) -> hubs.Hub:
         feeds = [self._feed(stream) for stream in dict.fromkeys(authenticator.streams)]
@@ -146,15 +171,18 @@ class RealTime(Part):
         callbacks = dataclasses.replace(callbacks, inputs=self._input_readers(inputs, callbacks, options["rules"]))
         callbacks = with_timers(callbacks, self.callback_durations)
         per_user = {feed.stream: private.get(feed.stream, "") for feed in feeds}
-        hub = hubs.Hub(
-            feeds, authenticator, callbacks, observe=self._observe,
-            noted_epoch=functools.partial(noted_epoch, self._database),
+        context = hubs.HubContext(
+            relay_name=name,
+            observe=self._observe,
+            forward=forward,
+            read_stored_epoch=functools.partial(noted_epoch, self._database),
             # A hub may start before its relay.
-            log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
-            durable=durable, visits=hubs.Visits(VisitStore(self._database, self._key_of)),
-            draining_hubs=self.draining_hubs, on_running=functools.partial(self._follow_hub, object(), per_user),
-            **options,
-        )  # fmt: skip
+            channel_log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
+            durable_streams=durable,
+            visits=hubs.Visits(VisitStore(self._database, self._key_of)),
+            lifecycle=_HubLifecycle(per_user, self._follow_hub, self.draining_hubs),
+        )
+        hub = hubs.Hub(feeds, authenticator, callbacks, context=context, **options)
         for stream, doubt in doubts.items():
             if doubt is not None:
                 until_seen = may_prove_right(self._event_types.events.get(stream, {}), private[stream])

@@ -21,7 +21,7 @@ from zzol_relay.base.early.lazy_adapters import with_old_names
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused, Observer
+from zzol_relay.base.telemetry import HubClosed, HubConnected, HubDelivered, HubRefused
 from zzol_relay.hub.auth.jwks import KeysUnavailableError
 from zzol_relay.hub.auth.tokens import ClientAuthenticator
 from zzol_relay.hub.backend.backend import Backend, chosen_headers
@@ -29,13 +29,14 @@ from zzol_relay.hub.backend.calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Identify, Member
 from zzol_relay.hub.commands import Commands
+from zzol_relay.hub.context import HubContext
 from zzol_relay.hub.control import directives
 from zzol_relay.hub.control.directives import User
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.drain import DrainSignal, close_all
 from zzol_relay.hub.durable.streams import CHECK_INTERVAL
-from zzol_relay.hub.forwarding import Forward, Forwarder, PublishJson
+from zzol_relay.hub.forwarding import Forward, Forwarder
 from zzol_relay.hub.http.access import HubAccess
 from zzol_relay.hub.http.access_log import mask_access_logs
 from zzol_relay.hub.http.application import HttpApplication
@@ -46,15 +47,12 @@ from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.overload.watch import Overload
 from zzol_relay.hub.per_user_slips import Slips
 from zzol_relay.hub.presence.presence import Presence, PresenceListener
-from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.redis.registry import HubRegistry
 from zzol_relay.hub.rooms.positions import offset_of
 from zzol_relay.hub.rooms.publication import Renderer, publication_in
 from zzol_relay.hub.rooms.rooms import Rooms
-from zzol_relay.hub.rooms.shard import NotedEpoch
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.session import Session
-from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.wire import asgi
 from zzol_relay.hub.wire.codecs import codec_of
@@ -91,15 +89,7 @@ class Hub:
         backend: Backend | None,
         rules: Rulebook,
         limits: Limits,
-        name: str,
-        observe: Observer,
-        forward: PublishJson,
-        noted_epoch: NotedEpoch,
-        log: ChannelLog,
-        durable: Collection[str],
-        visits: Visits,
-        draining_hubs: set[Hub],
-        on_running: Callable[[bool], None],
+        context: HubContext,
     ) -> None:
         if not feeds:
             raise ConfigurationError("a hub needs at least one stream: relay.hub('room', tokens=...)")
@@ -112,17 +102,16 @@ class Hub:
         self._rules = rules
         self.streams = tuple(feed.stream for feed in feeds)
         self.draining = False
-        self._draining_hubs = draining_hubs
-        self._on_running = on_running
+        self._lifecycle = context.lifecycle
         self._origins = checked_origins(origins)
         self._clients: dict[str, Client] = {}
         statistics = Statistics(
-            name=name,
+            name=context.relay_name,
             streams=lambda: self._rooms.shard_counts,
             counts=self._counts,
             clients=self._clients,
             lag_bytes=limits.lag_bytes,
-            observe=observe,
+            observe=context.observe,
         )
         # From here on, all that the parts report passes through the statistics.
         observe = statistics.observe
@@ -140,18 +129,17 @@ class Hub:
             renderer=renderer,
             limits=limits,
             observe=observe,
-            noted_epoch=noted_epoch,
-            log=log,
-            durable=durable,
+            noted_epoch=context.read_stored_epoch,
+            log=context.channel_log,
+            durable=context.durable_streams,
             rules=rules,
         )
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
-        self._visits = visits
+        self._visits = context.visits
         self._unconfirmed = Unconfirmed(self._registry.unconfirmed, self._registry.subscriptions)
         membership = Membership(
             rooms=self._rooms,
-            presence=self._presence,
-            visits=visits,
+            listeners=(self._presence, self._visits),
             callbacks=callbacks,
             limits=limits,
             observe=observe,
@@ -171,7 +159,9 @@ class Hub:
             limits=limits,
             observe=observe,
         )
-        forwarder = Forwarder(callbacks.publish, forward, limits) if isinstance(callbacks.publish, Forward) else None
+        forwarder = None
+        if isinstance(callbacks.publish, Forward):
+            forwarder = Forwarder(callbacks.publish, context.forward, limits)
         self._commands = Commands(
             authenticator=authenticator,
             rooms=self._rooms,
@@ -224,7 +214,7 @@ class Hub:
         self._registry.begin()
         self._running = True
         self.draining = False
-        self._on_running(True)
+        self._lifecycle.on_start()
         self._calls.start()
         await self._rooms.start()
         await _try_to("register the hub", self._register)
@@ -263,8 +253,7 @@ class Hub:
         try:
             await self._stop()
         finally:
-            self._draining_hubs.discard(self)
-            self._on_running(False)
+            self._lifecycle.on_stop()
 
     async def _stop(self) -> None:
         while self._signals:
@@ -305,7 +294,7 @@ class Hub:
         """
         self.draining = True
         if self._running:
-            self._draining_hubs.add(self)
+            self._lifecycle.on_drain()
         await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
         if batch is None:
             # 10,000 clients, a deadline of 10 s and a pause of 0.1 s: 50 batches of 200 take half of the time.

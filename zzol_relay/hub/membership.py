@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
@@ -20,8 +21,6 @@ from zzol_relay.hub.client import Client, Member, pushes_for
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.per_user_slips import Slips
-from zzol_relay.hub.presence.presence import Presence
-from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.redis.user_table import UserTable
 from zzol_relay.hub.rooms.room import Room
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -34,12 +33,20 @@ from zzol_relay.hub.wire.protocol import Reply, Request
 _log = get_logger("zzol_relay.hub")
 
 
+class MemberListener(Protocol):
+    """Tracks who is in which channel: ``Presence`` and ``Visits``."""
+
+    def changed(self, member: Member) -> None:
+        """The member has joined, has left, or has a new token."""
+
+
 class Membership:
+    """Authorizes subscriptions, and adds and removes the members of rooms."""
+
     def __init__(
         self,
         rooms: Rooms,
-        presence: Presence,
-        visits: Visits,
+        listeners: Sequence[MemberListener],
         callbacks: Callbacks,
         limits: Limits,
         observe: Observer,
@@ -50,8 +57,7 @@ class Membership:
     ) -> None:
         self.blocks = blocks
         self._rooms = rooms
-        self._presence = presence
-        self._visits = visits
+        self._listeners = listeners
         self._callbacks = callbacks
         self._backend = backend
         self._unconfirmed = unconfirmed
@@ -155,14 +161,13 @@ class Membership:
         self._changed(member)
 
     def _changed(self, member: Member) -> None:
-        self._presence.changed(member)
+        for listener in self._listeners:
+            listener.changed(member)
         if member.user != member.client.user:
             if member.subscribed:
                 self._of_anonymous.setdefault(member.user, set()).add(member)
             else:
                 _discard(self._of_anonymous, member.user, member)
-        if member.rules.record_joins:
-            self._visits.changed(member)
 
     async def _join(self, room: Room, joining: Joining, answer: Callable[[Reply], None]) -> None:
         member = joining.member

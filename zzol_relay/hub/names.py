@@ -5,6 +5,7 @@ from zzol_relay.hub.auth.tokens import ClientAuthenticator, Grant, TokenError, T
 from zzol_relay.hub.backend.backend import Backend
 from zzol_relay.hub.callbacks import Callbacks, OnPublish, OnRpc, OnSend, OnSnapshot, OnSubscribe, OnUnsubscribe
 from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.context import HubContext
 from zzol_relay.hub.drain import DrainSignal
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.hub import Hub, is_overloaded, slips_of
@@ -30,6 +31,7 @@ __all__ = [
     "Frames",
     "Grant",
     "Hub",
+    "HubContext",
     "Limits",
     "Member",
     "NotRecoverableError",

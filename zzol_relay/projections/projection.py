@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
-from typing import Any, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from zzol_relay.base.background.tasks import TaskSet, end_tasks
 from zzol_relay.base.database.connections.connection import Database
@@ -41,6 +42,20 @@ _SHOW_REFUSED = 3600.0
 """Operators see refused events for so many seconds after the last one."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ProjectionDefinition(Generic[S]):
+    """The application's arguments to ``Relay.projection``."""
+
+    name: str
+    version: int
+    state: type[S]
+    apply: Apply[S]
+    timers: Callable[[S], Iterable[Timer]] | None
+    on_change: Callable[[Change[S]], None] | None
+    in_use: Callable[[str], bool] | None
+    restore: Callable[[S], S] | None
+
+
 class Projection(Mapping[str, S]):
     """The state of each channel of a stream, by the channel's key. Read it like a dict. See ``Relay.projection``.
 
@@ -49,39 +64,31 @@ class Projection(Mapping[str, S]):
 
     def __init__(
         self,
-        name: str,
+        definition: ProjectionDefinition[S],
         stream: Stream,
         feed: Feed,
         publish: Callable[..., Awaitable[str]],
         database: Database | None = None,
-        *,
-        state: type[S],
-        apply: Apply[S],
-        timers: Callable[[S], Iterable[Timer]] | None,
-        on_change: Callable[[Change[S]], None] | None,
-        in_use: Callable[[str], bool] | None,
-        restore: Callable[[S], S] | None,
-        version: int,
     ) -> None:
-        self.name = name
+        self.name = definition.name
         self.errors = 0
         self._feed = feed
         feed.has_projection = True
         self._publish = publish
-        self._apply = apply
-        self._timers = timers
-        self._on_change = on_change
-        self._type = StateType(state, restore)
+        self._apply = definition.apply
+        self._timers = definition.timers
+        self._on_change = definition.on_change
+        self._type = StateType(definition.state, definition.restore)
         self._refused = Misfits(0, 0, "", "")
         self._refused_at = -math.inf
-        self._store = ProjectionStore(feed.settings, name, version)
+        self._store = ProjectionStore(feed.settings, definition.name, definition.version)
         self._subscription = Subscription(
             feed, [self._receive], self._lost, by_shard=True, on_demand=True, repeats=True, on_reshard=self._follow
         )
         interval = min(_SNAPSHOT_INTERVAL, stream.retention / 5 or _SNAPSHOT_INTERVAL)
         outbox = None if database is None else TrimmedRows(database, feed.settings)
         self._context = Context(
-            name=name,
+            name=definition.name,
             store=self._store,
             outbox=outbox,
             feed=feed,
@@ -91,7 +98,7 @@ class Projection(Mapping[str, S]):
             apply=self._apply_safely,
             type=self._type,
             timers=self._timers_of,
-            in_use=in_use,
+            in_use=definition.in_use,
             changed=self._changed,
             loaded=self._loaded,
             observe=feed.observe,

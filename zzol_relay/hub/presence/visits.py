@@ -57,6 +57,8 @@ class Visits:
 
     def changed(self, member: Member) -> None:
         """It has come, has gone, or has a new token, which may give an anonymous member a user."""
+        if not member.rules.record_joins:
+            return
         before = self._present.get(member)
         now = _visit(member) if member.subscribed else None
         if before is not None and now is not None and before.data == now.data:

@@ -1,0 +1,41 @@
+"""What a hub needs from its relay. ``app/realtime.py`` provides it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+from typing import Protocol
+
+from zzol_relay.base.telemetry import Observer
+from zzol_relay.hub.forwarding import PublishJson
+from zzol_relay.hub.presence.visits import Visits
+from zzol_relay.hub.rooms.shard import NotedEpoch
+from zzol_relay.hub.sql.channel_log import ChannelLog
+
+
+class LifecycleListener(Protocol):
+    """Receives the state changes of one hub."""
+
+    def on_start(self) -> None:
+        """The hub is starting. It may start again after a stop."""
+
+    def on_drain(self) -> None:
+        """The running hub has begun to drain. May be called more than once."""
+
+    def on_stop(self) -> None:
+        """The hub has stopped, even if its cleanup has failed."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class HubContext:
+    """The relay's services for one hub."""
+
+    relay_name: str
+    observe: Observer
+    forward: PublishJson
+    read_stored_epoch: NotedEpoch
+    channel_log: ChannelLog
+    durable_streams: Collection[str]
+    """The hub's streams that this process declares as durable."""
+    visits: Visits
+    lifecycle: LifecycleListener
