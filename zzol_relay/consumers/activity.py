@@ -1,4 +1,4 @@
-"""What a consumer has done in about the last minute, for the heartbeat."""
+"""Summarizes about the last minute of a consumer's activity, for the heartbeat."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Snapshot(NamedTuple):
 
 
 class ActivityWindow:
-    """One instance per consumer. ``durations`` are those of its handler. ``now`` is a time of a monotonic clock."""
+    """A sliding window over one consumer's counters and handler ``durations``. ``now`` is a monotonic time."""
 
     def __init__(self, durations: Histogram, observe: Observer, now: float) -> None:
         self._durations = durations

@@ -1,4 +1,4 @@
-"""What a worker takes from a lane, and what it gives back."""
+"""The entries that a worker takes from one lane (a channel's queue), and the result that it returns."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Batch:
     """The next entries of one lane, in order.
 
     ``alone``: no other lane may share their transaction. ``waited``: ids of entries that have waited long enough for
-    earlier ones. ``limit`` is that of the lane's last result. ``backlog``: how many entries the lane has.
+    earlier ones. ``limit`` comes from the lane's last result. ``backlog``: how many entries the lane has.
     ``is_suspect``: its only entry may have crashed a process; see ``crash_isolation``.
     """
 
@@ -40,14 +40,14 @@ class Trouble(Enum):
     HELD = auto()
     """Another transaction has locked the lane."""
     OUTAGE = auto()
-    """Something that it needs is unavailable. Other lanes go on."""
+    """A dependency of its handler is unavailable. Other lanes continue."""
     OUTAGE_FOR_ALL = auto()
-    """The same, but other lanes would fail too. So the worker pauses."""
+    """A dependency of all lanes is unavailable, so the worker backs off."""
 
 
 @dataclasses.dataclass(slots=True)
 class BatchResult:
-    """What happened to a batch. Entries that are neither ``handled`` nor ``waiting`` are tried again."""
+    """The outcome of a lane batch. Entries that are neither ``handled`` nor ``waiting`` are tried again."""
 
     batch: Batch
     trouble: Trouble | None = None
@@ -60,11 +60,11 @@ class BatchResult:
     counts: Counter[str] = dataclasses.field(default_factory=Counter)
     """Entries by outcome, named as the fields of ``ConsumerHandled``."""
     waiting: list[Received] = dataclasses.field(default_factory=list)
-    """They wait for earlier events of their channel."""
+    """Entries that wait for earlier events of their channel."""
     refunded: Sequence[Received] = ()
-    """They have to wait, and have not failed. Redis must not count their delivery meanwhile."""
+    """Entries that must wait without having failed. Redis must not count their delivery meanwhile."""
 
-    # How the lane goes on
+    # How the lane continues
     retry_in: float = 0.0
     alone: bool = False
     """Try each of the other entries in its own transaction."""
@@ -73,13 +73,13 @@ class BatchResult:
 
     # Only for webhooks
     limit: int | None = None
-    """The lane's next batch has at most so many entries, and joins no other lane."""
+    """The lane's next batch has at most this many entries, and joins no other lane."""
     keeps_lane: bool = False
-    """This is about a part of the batch that was taken, and another result follows. Only ``handled`` counts."""
+    """This is a partial result, and another one follows for the same lane. Only ``handled`` counts."""
 
     @property
     def is_stuck(self) -> bool:
-        """The lane could not go on, and its entries are not to blame."""
+        """Whether a lock or an outage has stopped the lane, rather than one of its entries."""
         return self.trouble in (Trouble.HELD, Trouble.OUTAGE, Trouble.OUTAGE_FOR_ALL)
 
     def finish(self, received: Received, outcome: str) -> None:

@@ -14,7 +14,7 @@ _SAMPLES_PER_LEASE = 20
 
 
 class BlockedLoopMonitor:
-    """Adds up the event loop's lag during one term of a lease. ``about`` has the fields of the warning.
+    """Adds up the event loop's lag during one term of a lease. ``log_fields`` has the fields of the warning.
 
     A renewal takes several iterations of the loop, so many short blocking calls do the same harm as a long one.
     """
@@ -28,7 +28,7 @@ class BlockedLoopMonitor:
         self._lag = 0.0
 
     def renewed(self, asked_at: float) -> None:
-        """Call it whenever the lease was taken or renewed. ``asked_at`` is the monotonic time of the request."""
+        """Call it whenever the lease was taken or renewed. ``requested_at`` is the monotonic time of the request."""
         self.stop()
         self._expires_at = asked_at + self._lease
         # The reply may have waited for the loop, while the lease was already running.

@@ -1,4 +1,4 @@
-"""What a consumer keeps about its events, beside the changes of its handler."""
+"""The stores in which a consumer tracks its events."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zzol_relay.consumers.undone import UndoneCheck
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Bookkeeping:
-    """All transactions of one consumer share it."""
+    """One instance per consumer, shared by all its transactions."""
 
     inbox: Inbox
     """The events that are done, and the last sequence of each channel."""
@@ -23,8 +23,8 @@ class Bookkeeping:
     failures: FailedAttempts
     """The attempts that have failed, for operators to see."""
     replay_tries: UnfinishedTries
-    """The tries of replayed dead letters that have begun, and never ended."""
+    """Counts the replay attempts that started and never ended."""
     repaired: RepairedEntries
     """Recognises entries that were sent again after a loss in Redis."""
     undone: UndoneCheck
-    """Recognises events that a database which went back no longer has."""
+    """Recognises events that the database has lost in a failover or restore."""

@@ -1,12 +1,13 @@
-"""Notices that the database has lost a consumer's work on a shard, and has the shard read again.
+"""Detects that the database has lost a consumer's commits, and rewinds the shard to the committed offset.
 
-The *bookmark* is the oldest entry that the group has not acknowledged. It is in the consumer's database, so it goes
-back with the work. The *proof* is what this process knows the database to have: the time of the last saved bookmark,
-and an event of each later commit. Redis gets the proof with each acknowledgement, for the next process.
+The *bookmark* is the committed offset: the oldest entry that the group has not acknowledged. It is stored in the
+consumer's database, so a lossy failover reverts it together with the handlers' work. The *commit watermark* is what
+this process knows to be committed: the time of the last saved offset, and one event of each later commit. Each
+acknowledgement stores the watermark in Redis, for the next process.
 
-For example, the bookmark is saved at entry 100, and the entries up to 120 are handled. A failover loses the last five.
-The next transaction misses the event of entry 120, and handles nothing. The entries from 100 on are delivered again,
-and the inbox knows all but the five.
+For example, the offset is saved at entry 100, and the entries up to 120 are handled. A failover loses the last five.
+The next transaction does not find the event of entry 120, and handles nothing. The entries from 100 on are redelivered,
+and the inbox deduplicates all but the five.
 """
 
 from __future__ import annotations
@@ -34,15 +35,15 @@ _log = get_logger("zzol_relay.consumer")
 
 _MOST_FOUND = 64
 _HOLD = ABSENCE_MS / 1000
-"""Seconds for which a bookmark stays where it went back to. A worker reads it there, and sends again what has been
-trimmed behind it."""
+"""How long the offset stays put after a rewind. A worker reads it meanwhile, and republishes the later entries that
+were already trimmed."""
 
 
 class Proof(msgspec.Struct, frozen=True):
-    """``deployment`` is the id of the tables that had all this. Other releases read it too, so only add to it.
+    """What the database must contain unless it has lost commits. Other releases read it too, so only add fields.
 
-    ``committed`` are events of this process's last commits. ``found`` are events that the inbox had already: a process
-    may have died between its commit and its acknowledgement.
+    ``deployment`` identifies the tables. ``committed`` are events of this process's last commits. ``found`` are events
+    that the inbox had already: a process may have died between its commit and its acknowledgement.
     """
 
     deployment: str = ""
@@ -55,19 +56,20 @@ class Proof(msgspec.Struct, frozen=True):
         return self.committed + self.found
 
     def holds(self, saved_at: datetime | None, handled: Collection[uuid.UUID]) -> bool:
-        """Whether a database with this time of the bookmark and these events in its inbox has lost nothing."""
+        """Whether a database has lost nothing, given when its offset was saved and which events its inbox has."""
         has_bookmark = self.saved_at is None or (saved_at is not None and saved_at >= self.saved_at)
         return has_bookmark and all(each in handled for each in self.events)
 
     def is_outdated_by(self, saved: SavedBookmark) -> bool:
-        """Another process has saved the bookmark since, and the cleanup may have deleted these events."""
+        """Whether another process has saved the offset since, so that the cleanup may have deleted these events."""
         return saved.saved_at is not None and (self.saved_at is None or saved.saved_at > self.saved_at)
 
 
 class Bookmark:
-    """Of one shard. ``proof``, ``position``, ``is_suspect`` and ``note`` are for any thread.
+    """The committed offset and the commit watermark of one shard.
 
-    ``redis`` gives the id of this process's Redis, or '' while that is unknown.
+    Any thread may use ``watermark``, ``position``, ``is_suspect`` and ``record``. ``redis`` returns the id of this
+    process's Redis, or '' while that is unknown.
     """
 
     def __init__(
@@ -77,18 +79,18 @@ class Bookmark:
         self.position = ""
         """Every entry before this one has been handled."""
         self.is_suspect = False
-        """The proof has failed. Nothing of the shard is handled until ``resume``."""
+        """The watermark check has failed. Nothing of the shard is handled until ``resume``."""
         self.has_gone_back = False
         self._consumer = consumer
         self._group = group
         self._store = store
         self._redis = redis
         self._resumed_in = ""
-        """The Redis whose own bookmark ``resume`` has respected. That of another one must stay as it is."""
+        """The id of the Redis whose offset ``resume`` has used. The offset of any other Redis must not change."""
         self._thread = OwnThreads("bookmark")
-        # Commits end in any order. The last one of the database is among those that ran beside our last one.
+        # Commits return in any order. The database's last commit is among those concurrent with our last one.
         self._most_events = 2 * (settings.consumer_concurrency + 1)
-        # Redis must forget the proof before the cleanup deletes its rows.
+        # Redis must forget the watermark before the cleanup deletes its rows.
         self._lifetime = min(settings.inbox_retention, settings.checkpoint_retention) / 2
         self._noted: dict[str, tuple[uuid.UUID, bool]] = {}
         self._noting = threading.Lock()
@@ -101,12 +103,12 @@ class Bookmark:
         return KeptProof(msgspec.json.encode(self.proof, enc_hook=encode_datetime), self._lifetime)
 
     def note(self, received: Received, event_id: uuid.UUID, *, is_new: bool) -> None:
-        """A transaction has added this entry's event to the inbox, or found it there. It may still be rolled back."""
+        """Record that a transaction has added this event to the inbox, or found it there. It may still roll back."""
         with self._noting:
             self._noted[received.id] = (event_id, is_new)
 
     def committed(self, lanes: Iterable[Iterable[Received]]) -> None:
-        """One transaction has finished these entries of its lanes. Call it before they are acknowledged.
+        """Add one transaction's entries, grouped by channel, to the watermark. Call it before acknowledging them.
 
         One new event stands for the whole commit. One for each lane would push the other workers' commits out.
         """
@@ -124,7 +126,10 @@ class Bookmark:
         )
 
     async def resume(self) -> None:
-        """Call it with each new lease, before anything is read. Raises the errors of both servers."""
+        """Verify the watermark, and rewind if needed. Call it with each new lease, before anything is read.
+
+        Raises the errors of the database and of Redis.
+        """
         async with self._saving:
             own = self.proof
             in_redis = await self._proof_in_redis()
@@ -140,11 +145,11 @@ class Bookmark:
             elif in_redis.saved_at is not None and in_redis.is_outdated_by(saved):
                 await self._distrust_acknowledgements()
             self._take(saved, without=own.events)
-            # What was found must still be there when the new bookmark is saved.
+            # What was found must still be there when the new committed offset is saved.
             self.is_suspect = not await self._save(also=saved.handled)
 
     async def keep(self) -> None:
-        """Move the bookmark on. If nothing was handled, only make sure that the database still has it."""
+        """Advance the committed offset. If nothing was handled, only make sure that the database still has it."""
         async with self._saving:
             if self.is_suspect:
                 return
@@ -167,7 +172,7 @@ class Bookmark:
     async def _go_back(self, saved: SavedBookmark, failed: Proof) -> None:
         start = saved.position
         if not start:
-            # The database is from before the consumer's first start. Tables that were made anew want no old events.
+            # The database is from before the consumer's first start. Recreated tables must not get old events.
             is_same_tables = failed.deployment == saved.deployment
             if not is_same_tables or self._consumer.start == "end":
                 return
@@ -182,10 +187,10 @@ class Bookmark:
         _log.warning("the database has lost work of this consumer; it reads these entries again", extra=about)
 
     async def _distrust_acknowledgements(self) -> None:
-        """Redis is a copy from before the bookmark was saved, so what it has acknowledged beyond it may be lost work.
+        """Redeliver from the committed offset: Redis is an older copy, so its later acks may cover lost commits.
 
-        For example, a copy is made when 120 is handled. The database goes back to 100, and the consumer gets as far as
-        105 again. Then Redis returns with that copy, in which 106 to 120 are acknowledged. The same holds if the
+        For example, a copy is made when 120 is handled. The database is restored to 100, and the consumer gets as far
+        as 105 again. Then Redis returns with that copy, in which 106 to 120 are acknowledged. The same holds if the
         consumer has read another Redis in between.
         """
         oldest, _ = await self._group.oldest_needed()
@@ -193,11 +198,12 @@ class Bookmark:
             await self._group.deliver_again(self.position)
 
     async def _save(self, also: Collection[uuid.UUID] = ()) -> bool:
-        """Returns False if the proof has failed."""
+        """Returns False if the watermark check has failed."""
         oldest, now_ms = await self._group.oldest_needed()
-        # After Redis: whatever it has acknowledged is in the proof by now.
+        # Read it after the query to Redis, so that it covers everything that Redis has acknowledged.
         proof = msgspec.structs.replace(self.proof, found=(*self.proof.found, *also))
-        # A group that Redis has lost begins again at 0. But a bookmark from the future means that its clock went back.
+        # A group that Redis has lost begins again at 0. But a committed offset from the future means that its clock
+        # went back.
         stays = entry_order(oldest) < entry_order(self.position) and entry_order(self.position)[0] <= now_ms
         is_held = time.monotonic() < self._held_until
         position = self.position if stays or is_held else oldest
@@ -217,7 +223,7 @@ class Bookmark:
         return True
 
     def _take(self, saved: SavedBookmark, *, without: Collection[uuid.UUID]) -> None:
-        """The bookmark stands for these events now. Others may have been committed meanwhile."""
+        """Drop the events that the saved offset now covers. Others may have been committed meanwhile."""
         self.proof = Proof(
             deployment=saved.deployment,
             saved_at=saved.saved_at,

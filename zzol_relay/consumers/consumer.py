@@ -122,7 +122,7 @@ class Consumer:
 
     @property
     def kind_of_handler(self) -> str:
-        """For the texts of errors."""
+        """The kind of the handler, as error messages name it."""
         return "an async def" if self.is_async else "a plain def"
 
     @property

@@ -59,14 +59,14 @@ _log = get_logger("zzol_relay.consumer")
 
 _LAYOUT_INTERVAL = 0.2
 _ROUND = 2.0
-"""A consumer that has nothing to read reports after this many seconds that it is alive."""
+"""An idle consumer reports its liveness within this time."""
 
 
 class Consumers(Part):
     """The consumers of one relay. They run on the application's event loop, or on their own if it has none.
 
-    ``streams`` has the present number of each stream's shards. When it changes, the stream's consumers start again.
-    ``share`` is that of the engine's pool.
+    When a stream's number of shards changes, its consumers restart. ``share`` limits how many connections they take
+    from the engine's pool.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class Consumers(Part):
         return {name: held for name, held in found.items() if held is not None}
 
     def durations(self) -> dict[str, Histogram]:
-        """By consumer, those of its handler's calls. A webhook has no handler."""
+        """The durations of handler calls, by consumer. A webhook has no handler."""
         with_handler = {name for name, each in self.declared.copy().items() if not each.webhook}
         return {name: timer.durations for name, timer in self._timers.copy().items() if name in with_handler}
 
@@ -302,7 +302,7 @@ class Consumers(Part):
             ),
             batch=settings.consumer_batch,
             patience=settings.consumer_gap_wait,
-            # The last attempt is made alone, so that one event's crash does not make dead letters of its neighbours.
+            # The last attempt is made alone, so that one event's crash does not make dead letters of other events.
             suspect=2 if settings.max_attempts <= 2 else 3,
             workers=settings.consumer_concurrency,
         )

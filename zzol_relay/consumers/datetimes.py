@@ -1,4 +1,4 @@
-"""Hooks for msgspec, which knows no subclass of ``datetime``. In a test with freezegun, each one is of a subclass."""
+"""msgspec hooks for subclasses of ``datetime``, which it rejects. Under freezegun, every datetime is one."""
 
 from __future__ import annotations
 

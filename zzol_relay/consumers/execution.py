@@ -1,8 +1,9 @@
 """Runs a consumer's transactions. ``failure_policy`` decides what happens to entries that fail.
 
 ``def`` handlers run on threads, ``async def`` handlers on the event loop; the code around them is the same. Each batch
-has one transaction. If a handler fails, the entries before it are committed. If the whole
-transaction fails, each entry is tried in one of its own, so that only the entry that is to blame is charged.
+has one transaction, and entries from one or more lanes (channels' queues). If a handler fails, the entries before it
+are committed. If the whole transaction fails, each entry is tried in one of its own, so that only the faulty entry
+loses an attempt.
 """
 
 from __future__ import annotations
@@ -59,16 +60,16 @@ _log = get_logger("zzol_relay.consumer")
 _log.logger.addFilter(RepeatedTracebacks())
 
 _FIRST_ALONE = 2
-"""The first delivery that can be noted beforehand, and made alone. The one before it only says that it was read."""
+"""The first delivery that can be counted in advance and run alone. Delivery 1 only means that the entry was read."""
 _DEADLOCK = 1213
 
 
 class OutageError(Exception):
-    """The database or Redis is unavailable. Nothing was changed, and no entry is to blame."""
+    """The database or Redis is unavailable. Nothing was changed, and no entry is at fault."""
 
 
 class _NothingToCommitError(Exception):
-    """The first handler of a transaction failed. Rolling back also tells the application's listeners so."""
+    """The first handler of a transaction failed. Rolling back also notifies the application's listeners."""
 
 
 class Execution:
@@ -159,7 +160,7 @@ class Execution:
             results = [BatchResult(batch) for batch in taken.begun]
         except Exception as error:
             return await self._after_rollback(taken, error, has_begun=watch.has_begun)
-        # What follows a failure can take seconds.
+        # Release the unstarted lanes first, because handling a failure can take seconds.
         taken.put_back()
         for result in results:
             if result.handled:
@@ -234,7 +235,7 @@ class Execution:
         # The idle poll has its own transaction, because that of a handler must be traced.
         if not self._has_replays and await self._run_transaction(find, Watch(), tracing=untraced) is None:
             return
-        # A try that a stop cancels has not finished, so this is no "finally".
+        # Not a "finally": an attempt that a shutdown cancels must count as unfinished.
         try:
             await self._in_transaction(replay, watch)
         except Exception:
@@ -416,18 +417,18 @@ class Execution:
         return self._lanes.is_closed or self._is_paused()
 
     async def _after_rollback(self, taken: Taken, error: Exception, *, has_begun: bool) -> list[BatchResult]:
-        """Decide what happens to the lanes of a transaction that failed as a whole. ``has_begun``: a handler has."""
+        """Decide what happens to the lanes of a rolled-back transaction. ``has_begun``: a handler was called."""
         if isinstance(error, NotUndoneError):
-            # The handlers before it run again. Once is enough.
+            # The earlier handlers must run again. Stop sharing transactions, so that this happens only once.
             self._shares = False
         batches = taken.begun
-        # Before the first handler, any lane of the page may be to blame.
+        # Before the first handler, any lane of the batch may be at fault.
         is_only_entry = len(batches) == 1 and len(batches[0].entries) == 1 and (has_begun or not taken.ahead)
         if is_only_entry:
             return [await self._policy.after_failure(batches[0], error, has_begun=has_begun, is_rolled_back=True)]
         if has_begun:
             self._warn_of_deadlock(error)
-        # Try each entry alone to find out which one is to blame.
+        # Try each entry alone to find out which one is at fault.
         if not is_unavailable(error):
             return [BatchResult(each, alone=True) for each in batches]
         results = [BatchResult(each, Trouble.OUTAGE, repr(error), alone=True) for each in batches]
@@ -435,7 +436,7 @@ class Execution:
         return results
 
     def _warn_of_deadlock(self, error: Exception) -> None:
-        """Another time, the database may choose the application's transaction as the victim."""
+        """Warn once, because next time the database may choose the application's transaction as the victim."""
         is_deadlock = is_retryable(error) and error_code(error) == _DEADLOCK
         if is_deadlock and not self._warned_of_deadlock:
             self._warned_of_deadlock = True
@@ -448,7 +449,7 @@ class Execution:
 
 @contextmanager
 def _hiding_parameters() -> Iterator[None]:
-    """An error will be logged, and the parameters of its statement may come from the payload."""
+    """Hide a failed statement's parameters: the error is logged, and they may come from the payload."""
     try:
         yield
     except StatementError as error:

@@ -1,4 +1,4 @@
-"""Notes a consumer's failed attempts for operators, without the data of their events."""
+"""Records a consumer's failed attempts for operators, without the data of their events."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _log = get_logger("zzol_relay.consumer")
 
 
 def is_unavailable(error: BaseException) -> bool:
-    """Whether something that the consumer needs is away. That costs no attempt."""
+    """Whether a dependency of the consumer is unavailable. That costs no attempt."""
     # A missing table usually means that a migration has not run yet.
     return is_outage(error) or is_missing_table(error) or isinstance(error, BrokerUnavailableError)
 
 
 class FailureNotes:
-    """Of one consumer. It writes on the relay's own connections, with up to ``threads`` at a time."""
+    """Stores one consumer's failures on the relay's own connections, with up to ``threads`` at a time."""
 
     def __init__(self, consumer: Consumer, books: Bookkeeping, threads: int) -> None:
         self._consumer = consumer
@@ -36,7 +36,7 @@ class FailureNotes:
         self._threads = OwnThreads("failures", threads)
 
     async def note(self, received: Received, error: Exception, retry_in: float | None) -> bool:
-        """Note a failed attempt. Returns False if an operator has discarded the event."""
+        """Record a failed attempt. Returns False if an operator has discarded the event."""
         try:
             return await self._store(received, self._report(received, error), retry_in)
         except Exception as problem:
@@ -45,9 +45,9 @@ class FailureNotes:
             return True
 
     async def note_outage(self, received: Received, error: Exception, retry_in: float) -> bool:
-        """Note what looks like an outage. Returns whether the database has answered, so that it may be none.
+        """Record an apparent outage. Returns True if the database responded, so that the event may be the cause.
 
-        For example, a handler that outlasts ``wait_timeout`` loses its connection each time.
+        For example, a handler that exceeds ``wait_timeout`` loses its connection each time.
         """
         report = self._report(received, error)
         if is_outage(error):
@@ -80,7 +80,7 @@ class FailureNotes:
         return {} if event is None else {"event_id": str(event.event_id), "channel": event.channel}
 
     def data(self, received: Received) -> object:
-        """What no text about this entry may contain."""
+        """The payload, which must be redacted from every text about this entry."""
         event = decode_or_none(self._consumer, received)
         return None if event is None else event.data
 

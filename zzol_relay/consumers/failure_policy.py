@@ -2,12 +2,12 @@
 
 Handlers and webhooks share this policy. While an entry waits, so does its lane (its channel's queue).
 
-| An entry's handler | Costs an attempt | Stands in ``retries`` |
+| An entry's handler | Costs an attempt | Listed in ``retries`` |
 |---|---|---|
 | raises, or exceeds its ``timeout`` | yes | yes, and in the end it is a dead letter |
 | raises ``RetryLater`` | no | yes |
-| meets an outage, or causes what looks like one | no | yes, if the database answers the relay |
-| cannot begin | no | no: the event has no part in that |
+| meets an outage, or causes what looks like one | no | yes, if the database is reachable |
+| cannot begin | no | no: the event is not the cause |
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ _log = get_logger("zzol_relay.consumer")
 
 _DEADLOCKS = 5
 _RETRY_STOPPED = 2.0
-"""Seconds until a lane that cannot go on is tried again."""
+"""Seconds until a lane that cannot continue is tried again."""
 _SHORTEST_WAIT = 0.1
-"""Seconds. With ``RetryLater(after=0)``, a worker would do nothing else."""
+"""The min delay of ``RetryLater``. With ``after=0``, a worker would spin."""
 
 
 _Work = Callable[[Transaction[Any]], BatchResult]
@@ -82,14 +82,14 @@ class FailurePolicy:
     ) -> BatchResult:
         """Decide what happens to the only entry of this batch, which has failed.
 
-        ``for_good``: it gets no retry. ``has_begun`` is False if the transaction failed before it came to the entry.
-        ``is_rolled_back``: the transaction has failed as a whole, and not only the handler.
+        ``is_permanent``: it gets no retry. ``has_begun`` is False if the transaction failed before it came to the
+        entry. ``is_rolled_back``: the transaction has failed as a whole, and not only the handler.
         """
         (received,) = batch.entries
         if isinstance(error, LaneHeldError):
             return BatchResult(batch, Trouble.HELD, alone=True)
         if isinstance(error, PausedError):
-            # The handler publishes to a paused stream. That costs no attempt, and other lanes go on.
+            # The handler publishes to a paused stream. That costs no attempt, and other lanes continue.
             await self._notes.note(received, error, _RETRY_STOPPED)
             return BatchResult(batch, alone=True, retry_in=_RETRY_STOPPED)
         if isinstance(error, RetryLater):
@@ -97,10 +97,10 @@ class FailurePolicy:
         if is_unavailable(error):
             longest_pause = self._settings.reconnect_delay_max
             if has_begun and await self._notes.note_outage(received, error, longest_pause):
-                # The database answers, so this entry may be the cause.
+                # The database responds, so this entry may be the cause.
                 return BatchResult(batch, Trouble.OUTAGE, repr(error), alone=True)
             if not has_begun and is_missing_table(error):
-                # This does not end by itself as an outage does.
+                # Unlike an outage, a missing table needs an operator.
                 await self._notes.note(received, error, longest_pause)
             trouble = Trouble.OUTAGE_FOR_ALL if is_rolled_back else Trouble.OUTAGE
             return BatchResult(batch, trouble, repr(error), alone=batch.alone)
@@ -163,7 +163,7 @@ class FailurePolicy:
         self._observe(ConsumerDeadLettered(self._consumer.name, dead.entry_id, text))
 
     async def let_replay_wait(self, dead: ConsumerDeadLetter, error: Exception, waiting: WaitingReplays) -> bool:
-        """Let the replays of other channels go on, if this error costs no attempt and the database answers."""
+        """Let the replays of other channels continue, if this error costs no attempt and the database responds."""
         received = received_again(dead)
         reason = ""
         if isinstance(error, RetryLater):

@@ -18,7 +18,7 @@ from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.watch import Watch
 
 _TIME_SLICE = 0.5
-"""Seconds. A further handler begins only if the transaction would be no older when it ends, judged by the last one."""
+"""A transaction's time budget. Another handler starts only if it fits, assuming it takes as long as the last one."""
 
 
 class HandlerExitError(Exception):
@@ -59,7 +59,7 @@ class HandlerCalls:
     """The calls of one transaction, each in a savepoint of ``scope``.
 
     ``applied`` counts those that have succeeded, and ``seconds`` is the time of all, without our own statements.
-    ``was_committed``: a handler ran a statement that commits, and so the lanes are no longer locked.
+    ``was_committed``: a handler ran a statement that commits, and so the channels are no longer locked.
     ``needs_commit``: no other handler may follow the last one; see ``sharing``.
     """
 

@@ -23,7 +23,7 @@ _SLOW_SECONDS = 30.0
 
 
 class HandlerTimer:
-    """One instance per consumer. Thread-safe."""
+    """Times handler calls. One instance per consumer. Thread-safe."""
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer

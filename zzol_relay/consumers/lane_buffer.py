@@ -66,7 +66,7 @@ class LaneBuffer:
 
     @property
     def filled_by(self) -> int:
-        """The number of lanes, if they have used up the room for ids, and otherwise 0. Only lanes that wait do that."""
+        """The number of lanes if they have used up the capacity for ids, otherwise 0. Only waiting lanes do that."""
         return len(self._lanes) if len(self._held) >= self._max_ids else 0
 
     def holds(self, stream_key: str, entry_id: str) -> bool:
@@ -96,7 +96,7 @@ class LaneBuffer:
         return found
 
     def load(self, stream_key: str, names: Iterable[str], fetched: Iterable[Received]) -> None:
-        """Give these lanes the entries that ``to_load`` asked for."""
+        """Give these lanes the entries that ``to_load`` requested."""
         by_key = {key_of(one): one for one in fetched}
         with self._lock:
             for name in names:
@@ -160,7 +160,7 @@ class LaneBuffer:
                 self._on_refill(lane)
 
     def first_skipped(self, stream_key: str) -> str | None:
-        """The id from which on the lanes have entries of this shard that they do not hold."""
+        """The lowest id of this shard that is in the third tier."""
         with self._lock:
             firsts = [lane.skipped[stream_key][0] for lane in self._lanes.values() if stream_key in lane.skipped]
         return min(firsts, key=entry_order, default=None)
@@ -183,7 +183,7 @@ class LaneBuffer:
             self._to_find.setdefault(next(iter(lane.skipped)), {})[lane.name] = None
 
     def evict(self, lane: Lane, keep: int) -> None:
-        """Take from a lane what it cannot use now, if room is short. It keeps the ids of ``keep`` entries."""
+        """Evict what a lane cannot use now, if capacity is short. It keeps the ids of ``keep`` entries."""
         if self._loaded > self._capacity // 2:
             for slot in lane.waiting:
                 self._unload(slot)

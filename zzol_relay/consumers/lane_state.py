@@ -38,17 +38,17 @@ class Lane:
     waiting: list[QueuedEntry] = dataclasses.field(default_factory=list)
     """Entries that wait for earlier events."""
     skipped: dict[str, tuple[str, str]] = dataclasses.field(default_factory=dict)
-    """By shard, the first and the last id between which the lane has more entries behind ``slots``."""
+    """By shard, the first and the last id between which the lane has more entries after ``slots``."""
     taken: int = 0
     """How many of its entries a transaction is handling."""
     taken_at: float = 0.0
     is_ahead: bool = False
-    """It is in a page, and its turn has not come yet."""
+    """The lane is part of a batch, and its handler has not started yet."""
     was_passed: bool = False
-    """It cannot join a transaction, and a lane behind it has joined one."""
+    """The lane cannot share a transaction, and a later lane has overtaken it to join one."""
     queued: bool = False
     delayed: bool = False
-    """It waits for its time, or for a place among the retries."""
+    """The lane is in backoff, or waits for a retry slot."""
     alone: int = 0
     """How many of the next entries need their own transaction."""
     limit: int | None = None
@@ -56,7 +56,7 @@ class Lane:
     seconds: float = 0.0
 
     def learn_from(self, result: BatchResult, now: float, *, was_retry: bool) -> None:
-        """Set what its next batch may be like."""
+        """Set the limits of the lane's next batch from this result."""
         taken = len(result.batch.entries)
         # After a batch of 10 has failed as a whole, the lane's next 10 entries get a transaction each.
         self.alone = max(self.alone, taken) if result.alone else max(0, self.alone - taken)

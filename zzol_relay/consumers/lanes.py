@@ -32,10 +32,10 @@ from zzol_relay.consumers.retry_places import Retry, RetryPlaces
 SLOW = 0.01
 """A lane whose handler took longer than this for an entry, in seconds, does not join the transaction of other lanes."""
 _FULL_PAGE = 100
-"""A page with so many entries takes no further lane."""
+"""A batch with this many entries takes no further lane."""
 _UNORDERED_LANES = 64
 _RETRIES_AT_ONCE = 16
-"""At most so many lanes whose delay has ended stand in the queue before a lane that has not failed."""
+"""At most this many lanes whose backoff has ended are queued ahead of a lane that has not failed."""
 
 
 def lane_of(stream: str, received: Received) -> str:
@@ -63,11 +63,12 @@ def channel_of(lane: str) -> str:
 
 
 class Lanes:
-    """The lanes of one consumer in this process.
+    """Schedules the lanes of one consumer in this process.
 
     They hold up to ``capacity`` entries, and ``depth`` for each lane. ``batch`` is how many entries of a lane are taken
-    at once. An entry waits ``patience`` seconds for earlier ones. An entry that was delivered ``suspect`` times may
-    have crashed its process, so it is taken alone. ``workers`` is how many batches are handled at the same time.
+    at once. An entry waits ``gap_timeout`` seconds for earlier ones. An entry that was delivered ``suspect_deliveries``
+    times may have crashed its process, so it is taken alone. ``workers`` is how many batches are handled at the same
+    time.
     """
 
     def __init__(
@@ -148,7 +149,7 @@ class Lanes:
         """Take the next entries of the lane that has been ready for longest. Return them with ``give_back``.
 
         ``joining``: they join a transaction that has begun. Lanes that are slow or may fail are left out then.
-        ``most``: more entries than this are of no use.
+        ``max_entries``: the caller needs at most this many.
         """
         with self._lock:
             if self._closed:
@@ -184,13 +185,13 @@ class Lanes:
                 self._queue.extendleft(reversed(passed))
 
     def take_page(self, size: int, *, most: int) -> list[Batch]:
-        """``take`` up to ``size`` lanes. Call ``begin`` for each whose turn comes, and ``put_back`` for the others."""
+        """Take up to ``size`` lanes for one transaction. Call ``begin`` as each starts, and ``put_back`` the rest."""
         first = self.take(most=most)
         if first is None:
             return []
         page = [first]
         entries = len(first.entries)
-        # The others would have to wait for its retry, or until Redis has noted its delivery.
+        # The others would have to wait for its retry, or until Redis has recorded its delivery.
         is_shared = not first.alone and not any(one.needs_counting for one in first.entries)
         while is_shared and len(page) < size and entries < _FULL_PAGE and self._lanes[first.lane].seconds <= SLOW:
             batch = self.take(joining=True, most=most)
@@ -205,7 +206,7 @@ class Lanes:
         self._lanes[batch.lane].is_ahead = False
 
     def put_back(self, batches: Sequence[Batch]) -> None:
-        """Return lanes whose turn has not come. They go first, but for the lanes that they have passed."""
+        """Return unstarted lanes to the front of the queue, after the lanes that they had overtaken."""
         with self._lock:
             passed = []
             while self._queue and self._queue[0].was_passed:
@@ -246,7 +247,7 @@ class Lanes:
         self.ready.set()
 
     def end_long_waits(self) -> None:
-        """Let entries go on that have waited ``patience`` seconds for earlier ones."""
+        """Let entries continue that have waited ``gap_timeout`` seconds for earlier ones."""
         with self._lock:
             for lane in [lane for lane in self._lanes.values() if lane.waiting and not lane.taken]:
                 if any(map(self._has_waited, lane.waiting)):
@@ -254,7 +255,7 @@ class Lanes:
                     self._after_change(lane)
 
     def next_in(self) -> float | None:
-        """Seconds until a lane can be taken, None if no lane has a time for it."""
+        """Seconds until a lane can be taken, or None if none is scheduled."""
         with self._lock:
             if self._closed:
                 return None
@@ -272,7 +273,7 @@ class Lanes:
         most = min(self._batch, lane.limit or self._batch)
         slots = [lane.slots[0]] if alone else list(itertools.takewhile(fits, itertools.islice(lane.slots, most)))
         waited = frozenset(slot.received.id for slot in slots if self._has_waited(slot))
-        # Entries that have waited in vain are sorted within their batch, so they must stay together.
+        # Entries whose gap timeout has expired are sorted within their batch, so they must stay together.
         if not waited:
             slots = slots[:wanted]
         return Batch(
@@ -323,13 +324,13 @@ class Lanes:
                 lane.taken -= 1
 
     def _park(self, lane: Lane, retry: Retry) -> None:
-        """Let a lane wait for a place among the retries."""
+        """Let a lane wait for a retry slot."""
         lane.delayed = True
         self._places.park(lane, retry)
         self.buffer.evict(lane, self._depth)
 
     def _unpark(self) -> None:
-        """Give the free places to lanes that wait for one. They have had their turn in the queue, so they go first."""
+        """Give free retry slots to parked lanes. They have already waited in the queue, so they go first."""
         while (unparked := self._places.unpark()) is not None:
             lane, retry = unparked
             lane.delayed = False
@@ -354,7 +355,7 @@ class Lanes:
                 self._after_change(lane)
 
     def _after_change(self, lane: Lane, *, goes_first: bool = False) -> None:
-        """After any change of a lane: queue it, ask for the entries that it needs, or remove it."""
+        """After any change of a lane: queue it, request the entries that it needs, or remove it."""
         if not lane.slots and lane.name in self._retrying:
             self._retrying.remove(lane.name)
             self.ready.set()
@@ -384,5 +385,5 @@ def _retry_of(lane: Lane, batch: Batch) -> Retry | None:
 
 
 def _identities(entries: Iterable[Received]) -> set[tuple[EntryKey, str]]:
-    """After a loss in Redis, another entry may have got the id of one of these. Its life differs."""
+    """The keys with their generations, because Redis may reuse an id after it has lost data."""
     return {(key_of(one), one.life) for one in entries}

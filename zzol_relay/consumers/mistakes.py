@@ -1,4 +1,4 @@
-"""Notices mistakes with which events would count as done although the handler's work has never run."""
+"""Detects mistakes in a consumer that would mark events as done although the handler's work never ran."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _log = get_logger("zzol_relay.consumer")
 
 
 class ResultCheck:
-    """Judges what the handler of one consumer returns.
+    """Checks what the handler of one consumer returns.
 
     If it is certain that the handler's code has not run, the event fails. If the result is other work that is not done,
     that gets one warning: the handler may have done its own work before it returned that.
@@ -113,7 +113,7 @@ class SkippedVersions:
 
 
 def warn_of_flask_session(consumer: Consumer) -> None:
-    """The constructor of that class takes ``db`` where we pass the engine. A subclass with its own may work."""
+    """Warn of Flask-SQLAlchemy's session, whose constructor takes ``db``, not an engine. A subclass may fix that."""
     chosen = consumer.session_class
     if chosen is not None and getattr(chosen.__init__, "__module__", None) == "flask_sqlalchemy.session":
         _log.warning(
@@ -138,7 +138,7 @@ def warn_of_impossible_types(consumer: Consumer) -> None:
 
 
 def _cure_for(declared: object) -> str:
-    """An empty text if events can have this type."""
+    """How to fix this declared type, or '' if it is valid."""
     if not isinstance(declared, str):
         return "write its .value, or use a StrEnum" if isinstance(declared, Enum) else "write the type as a string"
     if "*" in declared:

@@ -1,4 +1,4 @@
-"""Pages: the ready entries of many lanes, whose books one transaction locks and reads together.
+"""Sizes batches: the ready entries of several lanes (channels' queues) that one transaction handles together.
 
 The batching policy:
 
@@ -27,11 +27,11 @@ SHARED_TIME = 0.05
 longer. With less, four busy threads that share one interpreter would have few lanes in each transaction."""
 _MOST_LANES = 16
 _LONGEST_READ = 0.005
-"""Seconds for which a page waits for the other shards that are being read."""
+"""Seconds for which a batch waits for the other shards that are being read."""
 _LIGHT_LOAD = 20.0
-"""Lanes a second."""
+"""Up to this rate, each batch has only one lane."""
 _BURST = 40
-"""A consumer is under load once it has run so many lanes more than a light load has, or so many are waiting."""
+"""A consumer is under load once it has run this many lanes above the light rate, or this many are waiting."""
 
 
 class Taken:
@@ -55,7 +55,7 @@ class Taken:
 
 
 class _Load:
-    """Whether a consumer has enough traffic for pages. That ends two seconds after the traffic, at the latest."""
+    """A leaky bucket that shows whether traffic justifies batching. That ends at most two seconds after the traffic."""
 
     def __init__(self) -> None:
         self._excess = 0.0
@@ -74,9 +74,10 @@ class _Load:
 
 
 class PageSize:
-    """How much the next page of a consumer takes: up to ``lanes`` lanes, and up to ``width`` entries of each.
+    """How much the next batch of a consumer takes: up to ``lanes`` lanes, and up to ``width`` entries of each.
 
-    An entry is decoded and looked up even if its turn never comes. Any thread may use this; the last one wins.
+    Oversized batches waste work, because each entry is decoded and looked up even if it is put back. Any thread may use
+    this; the last write wins.
     """
 
     def __init__(self, batch: int, *, shares: bool) -> None:
@@ -95,9 +96,9 @@ class PageSize:
             self._load.add(lanes)
 
     def after_page(self, lanes: int, seconds: float, per_handler: float, *, is_cut_short: bool) -> None:
-        """So many ``lanes`` have run in ``seconds``. ``is_cut_short``: the last handler has failed, or needs a commit.
+        """Adapt the size after ``lanes`` ran in ``seconds``. ``is_cut_short``: a handler failed, or needs a commit.
 
-        If 4 lanes took 10 ms, the next page may have 8. If they took 100 ms, it has 2. If the third has cut the page
+        If 4 lanes took 10 ms, the next batch may have 8. If they took 100 ms, it has 2. If the third has cut the batch
         short, it has 3.
         """
         self._load.add(lanes)
@@ -110,7 +111,7 @@ class PageSize:
             self._lanes = max(1, min(fitting, 2 * self.lanes, _MOST_LANES))
 
     def after_transaction(self, last_handled: int, *, needs_commit: bool) -> None:
-        """If each handler needs a commit, lanes give one entry at a time. If the fifth has needed one, nine."""
+        """Adapt ``width``: 1 if each handler needs its own commit, and 9 if the fifth handler needed one."""
         wanted = 2 * last_handled - 1 if needs_commit else 2 * self.width
         self.width = min(wanted, self._batch)
 
@@ -130,7 +131,7 @@ class Linger:
 
     @contextlib.asynccontextmanager
     async def read(self) -> AsyncIterator[None]:
-        """Put it around the read of a shard that has just got an entry."""
+        """Wraps the read of a shard that has just received an entry."""
         if not self._seconds or self._size.lanes == 1:
             yield
             return

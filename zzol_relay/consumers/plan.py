@@ -1,4 +1,4 @@
-"""Plans what a consumer does with the next events of one lane, from what the books say. It runs no statement.
+"""Plans what a consumer does with the next events of a lane (a channel's queue), from the inbox state. No I/O.
 
 The plan assumes that each handler succeeds. A transaction follows it until one fails, or until its time is over.
 """
@@ -26,7 +26,7 @@ from zzol_relay.consumers.sequence_check import (
 from zzol_relay.consumers.sql.inbox import LaneProgress
 
 OUTCOMES = {Decision.APPLY: "applied", Decision.STALE: "stale", Decision.DECLINED: "declined"}
-"""What the inbox notes for these decisions. The others get no row."""
+"""What the inbox records for these decisions. The others get no row."""
 
 
 class Arrival(NamedTuple):
@@ -38,7 +38,7 @@ class Arrival(NamedTuple):
 
 
 class Step(NamedTuple):
-    """``event`` is as the handler gets it. ``checkpoint`` is that of the lane when the step is done."""
+    """The decision for one event. ``event`` is what the handler gets, and ``checkpoint`` the lane's afterwards."""
 
     received: Received
     event: InboundEvent
@@ -114,7 +114,7 @@ def _step_of_known(
 
 
 def _step_of_ignored(consumer: Consumer, arrival: Arrival, progress: LaneProgress, checkpoint: int) -> Step:
-    """An ignored event needs no row in the inbox. But it keeps its place, or the next event would miss it."""
+    """An ignored event needs no row in the inbox. But it keeps its position, or the next event would see a gap."""
     received, event, has_waited = arrival
     assert event.sequence is not None
     if progress.blocks(event.sequence):

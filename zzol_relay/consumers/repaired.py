@@ -25,9 +25,9 @@ _ENTRY_ID = re.compile(rb"(?<!\S)\d{1,20}-\d{1,20}(?!\S)")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RepairedEntries:
-    """Most need nothing special: they come in order, and the inbox knows those that were handled.
+    """Handles the special cases of republished entries. Most arrive in order, and the inbox deduplicates them.
 
-    The inbox remembers an event for ``memory`` seconds at least.
+    The inbox remembers an event for ``dedup_seconds`` seconds at least.
     """
 
     consumer: Consumer
@@ -42,7 +42,8 @@ class RepairedEntries:
         return first is not None and first <= self.store.start(connection, self.consumer.name, received.key)
 
     def mark(self, received: Received, event: InboundEvent, outcome: str | None, checkpoint: int) -> InboundEvent:
-        """The event, with ``replayed`` set as it has to be after a repair. ``outcome`` is what the inbox has noted."""
+        """The event, with ``replayed`` set as it has to be after a repair. ``outcome`` is what the inbox has
+        recorded."""
         is_late = outcome is None and event.sequence is not None and event.sequence <= checkpoint
         is_failed_replay = event.replayed and outcome == "dead"
         if not is_late and not is_failed_replay:
@@ -51,9 +52,9 @@ class RepairedEntries:
         if first is None:
             return event
         if not is_late:
-            # The operator has asked for one replay, and it has failed.
+            # The operator has requested one replay, and it has failed.
             return dataclasses.replace(event, replayed=False)
-        # It stood behind later events before it was lost. It must not be dropped as stale if it was never handled.
+        # It came after later events before it was lost. It must not be dropped as stale if it was never handled.
         ms_since_first_entry = entry_order(received.id)[0] - first[0]
         inbox_would_know_it = ms_since_first_entry < self.memory * 1000
         if inbox_would_know_it:

@@ -1,4 +1,4 @@
-"""What a process keeps about replayed dead letters: which of them wait, and how often one has never finished."""
+"""Tracks replayed dead letters: which ones are delayed, and how many attempts have never finished."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class _Wait(NamedTuple):
     event_id: uuid.UUID | None
     until: float
     reason: str
-    """Empty unless the handler has asked for the wait."""
+    """Empty unless the handler has requested the wait."""
 
 
 class WaitingReplays:
@@ -46,7 +46,7 @@ class WaitingReplays:
         self.channels[dead.channel] = _Wait(dead.event_id, time.monotonic() + seconds, reason)
 
     def reason(self) -> str:
-        """That of a handler which has asked to wait, or an empty text. Thread-safe."""
+        """The reason of any handler that has raised ``RetryLater``, or ''. Thread-safe."""
         return next((each.reason for each in self.channels.copy().values() if each.reason), "")
 
     def event_ids(self) -> list[uuid.UUID]:
@@ -65,9 +65,9 @@ class WaitingReplays:
 
 
 class UnfinishedTries:
-    """Redis notes each process that begins a replay, until that try has ended. A crash leaves the note behind.
+    """Detects replays that crash their process. Each attempt sets a marker in Redis, which a crash leaves behind.
 
-    The database would roll such a note back. While Redis is away, replays go on, and nothing is counted.
+    The database would roll such a marker back. While Redis is unavailable, replays continue uncounted.
     """
 
     def __init__(self, group: Group) -> None:
@@ -75,7 +75,7 @@ class UnfinishedTries:
         self._token = secrets.token_hex(8)
 
     def begin(self, dead: ConsumerDeadLetter, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
-        """Call it while the dead letter is locked, so that no other try runs. Raises if too many have not finished."""
+        """Set the marker, or raise if too many were left behind. Hold the dead letter's lock, to exclude others."""
         unfinished = 0
         if is_on_loop:
             unfinished = await_(self._begin(dead))

@@ -1,7 +1,7 @@
 """Keeps retries from taking all workers, because a retry may hang as its failure did.
 
-With four workers, three may run retries, and two of those may run retries of failures that were slow. A lane that finds
-no place is *parked* until one is free.
+With four workers, three may run retries, and two of those may run retries of failures that were slow. A lane (a
+channel's queue) without a free slot is *parked* until it gets one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Retry(Enum):
 
 
 class RetryPlaces(Generic[L]):
-    """The places go by the names of lanes. The caller holds the lock."""
+    """Concurrency slots for retries, keyed by lane name. The caller holds the lock."""
 
     def __init__(self, workers: int) -> None:
         self._most = max(1, workers - 1)
@@ -32,20 +32,20 @@ class RetryPlaces(Generic[L]):
         self._order = itertools.count()
 
     def take(self, name: str, retry: Retry) -> bool:
-        """Whether the lane has a place now. It keeps that until ``free``."""
+        """Try to acquire a slot. Returns whether the lane has one, which it keeps until ``free``."""
         if name not in self._taken and self._has_room(retry):
             self._taken[name] = retry
         return name in self._taken
 
     def free(self, name: str) -> bool:
-        """False if the lane had no place."""
+        """Release the lane's slot. False if it had none."""
         return self._taken.pop(name, None) is not None
 
     def park(self, lane: L, retry: Retry) -> None:
         self._parked[retry].append((next(self._order), lane))
 
     def unpark(self) -> tuple[L, Retry] | None:
-        """Of the parked lanes that can ``take`` a place, the one that has waited longest."""
+        """Remove and return the longest-parked lane for which a slot is free."""
         kinds = [retry for retry, parked in self._parked.items() if parked and self._has_room(retry)]
         if not kinds:
             return None

@@ -1,7 +1,7 @@
-"""Runs one consumer: entries come from the shards into lanes, are handled, and are acknowledged after the commit.
+"""Runs one consumer: reads entries into lanes (channels' queues), handles them, and acknowledges after the commit.
 
 If the process dies between the commit and the acknowledgement, the entry is delivered again, and the inbox recognises
-it. All loops run as asyncio tasks. A loop that fails is logged and starts again after a pause.
+it. All loops run as asyncio tasks. A loop that fails is logged and restarts with backoff.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class ConsumerRunner:
         return max(failing, key=lambda one: one.attempts, default=None)
 
     def waiting(self) -> str:
-        """The reason of an event whose handler has asked to wait, or an empty text. Thread-safe."""
+        """The reason of an event whose handler has asked to wait, or an empty string. Thread-safe."""
         reasons = (each.error for key, (_, each) in self._waiting.copy().items() if self._lanes.buffer.holds(*key))
         return next(reasons, "") or self._execution.waiting_replays.reason()
 
@@ -179,7 +179,7 @@ class ConsumerRunner:
         self._readers = [self._spawn(shard.loop, shard.read) for shard in self._shards]
         name = f"consumer {self.name}"
         self._others = [
-            # Each shard has its own loops, because it may be on a server that is away.
+            # Each shard has its own loops, because it may be on a server that is unavailable.
             *(self._spawn(f"{name} acks", functools.partial(self._acknowledge, key)) for key in self._groups),
             *(self._spawn(f"{name} lanes", functools.partial(self._refill, shard)) for shard in self._shards),
             self._spawn(f"{name} lanes", self._end_long_waits),
@@ -246,7 +246,7 @@ class ConsumerRunner:
             await asyncio.sleep(_PAUSE / 4)
 
     async def _next_page(self) -> list[Batch]:
-        """Only one idle worker watches the lanes. Otherwise each entry would wake them all."""
+        """Wait for the next batch. Only one idle worker watches the lanes, or each entry would wake them all."""
         size = self._execution.page_size
         async with self._watching:
             while True:
@@ -309,7 +309,7 @@ class ConsumerRunner:
         await self._store_deliveries(Group.note, [one for one in batch.entries if one.needs_counting])
 
     async def _refund(self, results: Sequence[BatchResult]) -> None:
-        """Take that number back while entries wait. Otherwise each restart would cost them an attempt."""
+        """Decrement the delivery count while entries wait. Otherwise each restart would cost them an attempt."""
         try:
             await self._store_deliveries(Group.refund, [one for result in results for one in result.refunded])
         except Exception:
@@ -362,7 +362,7 @@ class ConsumerRunner:
                 self._pause_lane(result)
 
     def _pause_lane(self, result: BatchResult) -> None:
-        """Only this handler misses something. Its lane waits, and the worker goes on with others."""
+        """Delay a lane whose handler lacks a dependency. The worker continues with other lanes."""
         attempts = self._note_failure(result.batch, result.why)
         pause = self._outages.pause_after(attempts)
         result.retry_in = max(result.retry_in, pause)
@@ -400,7 +400,7 @@ class ConsumerRunner:
         handled = self._acks[key]
         while True:
             while handled:
-                # More may be added while Redis answers.
+                # More may be added while Redis responds.
                 count = len(handled)
                 await self._groups[key].ack(handled[:count], self._bookmarks[key].kept_proof)
                 del handled[:count]
@@ -426,7 +426,7 @@ class ConsumerRunner:
     async def _replay(self) -> None:
         while True:
             await self._wait_while_paused()
-            # So that stop() waits for it. A cancelled transaction may never give its connection back to the pool.
+            # Make stop() wait for it. A cancelled transaction may never give its connection back to the pool.
             self._busy += 1
             waits_ended = self._waits_ended
             try:

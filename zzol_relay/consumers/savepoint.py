@@ -1,7 +1,7 @@
 """Runs a handler in a savepoint, and finds out what became of the transaction meanwhile.
 
 The savepoint lets us undo one handler and keep the work of the others. It also shows whether the transaction is still
-the same: a handler can catch the error of a deadlock and go on in a new one, and SQLAlchemy does not notice that.
+the same: a handler can catch the error of a deadlock and continue in a new one, and SQLAlchemy does not notice that.
 
 It is made in SQL, because ``Session.begin_nested()`` would call the application's ``after_commit`` listeners.
 """
@@ -27,7 +27,7 @@ _ROLLED_BACK = (
 
 
 class Ending(NamedTuple):
-    """``error``: what the handler raised; its open changes are undone. ``committed``: it has committed."""
+    """How a handler ended: the ``error`` that undid its open changes, and whether it has ``committed``."""
 
     error: Exception | None
     committed: bool

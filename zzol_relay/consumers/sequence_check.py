@@ -47,8 +47,8 @@ def decide(
     """Decide what to do with one event of a channel.
 
     ``sequence`` is the event's, None if it has none. ``checkpoint`` is the last sequence that was handled in the
-    channel, 0 if none was. ``outcome`` is what the inbox noted for this event before. ``waited``: the event has waited
-    for earlier ones long enough.
+    channel, 0 if none was. ``outcome`` is what the inbox recorded for this event before. ``waited``: the event has
+    waited for earlier ones long enough.
     """
     if is_done(outcome, replayed):
         return Decision.DUPLICATE
@@ -84,10 +84,10 @@ def has_gap(sequence: int | None, checkpoint: int) -> bool:
 
 
 def next_checkpoint(checkpoint: int, sequence: int | None, *, replayed: bool) -> int:
-    """The channel's checkpoint after the event was handled. It never goes back.
+    """The channel's checkpoint after the event was handled. It never decreases.
 
     A replayed event moves the checkpoint only if it is the very next one. Otherwise events between the two, which may
-    still be on their way, would be ignored as stale. At checkpoint 4, a replayed 5 moves it, and a replayed 7 does not.
+    still be in flight, would be ignored as stale. At checkpoint 4, a replayed 5 moves it, and a replayed 7 does not.
     """
     if sequence is None or sequence <= checkpoint or (replayed and sequence > checkpoint + 1):
         return checkpoint

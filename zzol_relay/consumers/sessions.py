@@ -28,13 +28,13 @@ class Scope(Protocol):
 
     @property
     def connection(self) -> Connection:
-        """For the statements of the inbox."""
+        """The connection for the inbox's statements."""
         ...
 
     def call_handler(self, event: InboundEvent, /) -> object: ...
 
     def flush(self) -> None:
-        """Send the changes that the ORM has kept back."""
+        """Flush the ORM's pending changes."""
         ...
 
     def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
@@ -42,7 +42,7 @@ class Scope(Protocol):
         ...
 
     def prepare_for_next(self) -> bool:
-        """After a handler has succeeded. False if another one must not share the transaction; see ``sharing``."""
+        """Reset after a successful handler. False if no other may share the transaction; see ``sharing``."""
         ...
 
     def may_commit_after_failure(self) -> bool:

@@ -87,19 +87,19 @@ class ShardReader:
         self._about = {"consumer": consumer.name, "stream_key": group.key}
         self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._about)
         self._lease_number = 0
-        """The number of leases that this process has asked for."""
+        """The number of leases that this process has requested."""
         self._has_lease = False
         self._resumed_lease = 0
-        """The last lease in which the bookmark was compared with the database."""
+        """The last lease in which the committed offset was compared with the database."""
         self._should_read = False
         """False if another member should take over the shard, to share the work evenly."""
         self._last_takeover = 0.0
         self._life = ""
-        """The life of the shard in which the entries in the lanes were read."""
+        """The generation of the shard in which the entries in the lanes were read."""
         self._deliveries: dict[str, int] = {}
-        """Those of the entries that the lanes have dropped, until the next lease has taken them over."""
+        """The delivery counts of entries that the lanes have dropped, until the next lease has claimed them."""
         self._began_behind: str | None = None
-        """The end at which this process has created the group, until the database has it."""
+        """The entry id after which this process has created the group, until the database has stored it."""
         self._trimmed_after = 0.0
         self._unreadable = ""
         """An entry of an unknown format. This process stays out of the shard until another one has handled it."""
@@ -113,7 +113,7 @@ class ShardReader:
         try:
             await self._read()
         except UnknownFormatError as error:
-            # What was read stays pending. Make way for a process of a later release.
+            # What was read stays pending. Leave the shard to a process of a later release.
             self._unreadable = error.entry_id or self._unreadable
             self._has_lease = False
             self._lanes.drop_shard(self.group.key)
@@ -127,7 +127,7 @@ class ShardReader:
             self._unreadable = ""
         if not self.group.member:
             await self._take_name()
-        # Always ask for a new lease. After the old one ended, another process may have read entries and died; these
+        # Always request a new lease. After the old one ended, another process may have read entries and died; these
         # must be taken over first.
         self._has_lease = False
         self._lease_number += 1
@@ -187,13 +187,13 @@ class ShardReader:
             may_have_more = len(received) == most
             is_announced = not may_have_more and await self.group.wait(last)
             if time.monotonic() - self._last_takeover > self._settings.consumer_idle and self._lanes.buffer.free > 0:
-                # In this loop and not beside it: entries must be added in order.
+                # In this loop and not in another task: entries must be added in order.
                 await self._take_over(self._settings.consumer_idle)
             self._beat(time.monotonic() - started)
             await asyncio.sleep(0)
 
     async def refill(self) -> bool:
-        """Bring back entries that the lanes had no room for. False if they need none."""
+        """Fetch entries that did not fit into the lanes' buffer. False if they need none."""
         asked = self._lease_number
         try:
             return await self._refill()
@@ -214,7 +214,7 @@ class ShardReader:
             first, last = span
             pending = await self.group.pending(first, last, _MAX_READ)
             if len(pending) == _MAX_READ:
-                # The span may have more. The next search begins behind these.
+                # The span may have more. The next search begins after these.
                 last = pending[-1].id
             self._lanes.buffer.found(key, first, last, [(lane_of(stream, one), one) for one in pending])
         return bool(wanted or span)
@@ -251,7 +251,7 @@ class ShardReader:
             reported = True
 
     async def trim(self) -> None:
-        """Delete old entries and member names. This asks the database, which must not hold up ``maintain``."""
+        """Delete old entries and member names. This queries the database, which must not block ``maintain``."""
         while True:
             await asyncio.sleep(self._pause)
             if self._has_lease:
@@ -269,7 +269,7 @@ class ShardReader:
                     await self.bookmark.keep()
 
     async def refund(self, idle: Collection[Received]) -> None:
-        """Before another process takes over, so that a deploy costs these entries no attempt."""
+        """Decrement the delivery counts before a handover, so that a deploy costs these entries no attempt."""
         if self._has_lease:
             await self.group.refund(idle)
 
@@ -281,7 +281,7 @@ class ShardReader:
             await self.group.release_name(self._token)
 
     async def _ensure_group(self) -> None:
-        """Only a new group may begin at the end. One that Redis has lost would miss all that came since."""
+        """Create the group if it is missing. Only a new one may start at the end: a lost one would skip entries."""
         name = self._consumer.name
         key = self.group.key
         if not await self.group.exists():
@@ -363,7 +363,7 @@ class ShardReader:
             self._observe(EntriesTakenOver(self._consumer.name, taken))
 
     async def _wait_for_lanes(self) -> bool:
-        """Returns False if the lease has ended, or has to."""
+        """Wait until the lanes accept entries. Returns False if the lease has ended, or must end."""
         # An entry that was read counts as delivered, so a paused consumer reads none.
         while self._may_go_on() and (self._lanes.buffer.free <= 0 or self._flow.is_paused()):
             # The handlers may wait for the database. This loop is not stuck.

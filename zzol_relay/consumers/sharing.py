@@ -1,16 +1,17 @@
-"""Decides whether the next handler may use the same transaction, without anybody noticing.
+"""Decides whether the next handler may use the same transaction, with no visible difference.
 
 A savepoint separates what handlers write on one connection, and nothing else. So we do not try to imitate a commit or a
 rollback. A handler shares only if its writes are all that it leaves behind:
 
 | The session | What follows |
 |---|---|
-| has a listener for the begin or end of a transaction, or a class with a life of its own | No handler shares it. |
+| has a listener for the begin or end of a transaction, or a class with its own lifecycle | No handler shares it. |
 | or its connection was changed: ``info``, an attribute, a listener, an option | That handler is the last. |
 | was changed by a handler that failed, so that a commit would show it | Everything is rolled back. |
 
-Recording writes to ``info``, and sets an attribute of the connection. So a handler that has recorded is the last, also
-if it used another session on that connection, and no other asks for a row while its channel is locked.
+Recording an event writes to ``info``, and sets an attribute of the connection. So a handler that has recorded is the
+last, also if it used another session on that connection, and no other handler waits for a row lock while its channel is
+locked.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ _IMMUTABLE = (str, bytes, int, float, type(None))
 
 
 class NotUndoneError(Exception):
-    """A handler has failed, and going back to its savepoint does not undo all that it has done."""
+    """A handler has failed, and rolling back to its savepoint does not undo all that it has done."""
 
 
 class _Surroundings(NamedTuple):
@@ -88,7 +89,7 @@ class Sharing:
         )
 
     def may_commit_after_failure(self) -> bool:
-        """Whether a commit would save nothing of a handler that has failed, and tell none of its listeners."""
+        """Whether a commit would save nothing of a handler that has failed, and notify none of its listeners."""
         return self._surroundings() == self._first_surroundings and not self._is_listened_to()
 
     def listens_before_commit(self) -> bool:
@@ -113,7 +114,7 @@ class Sharing:
         return _Surroundings(len(connections), self._connection.get_execution_options())
 
     def _attributes(self) -> list[tuple[str, int]]:
-        """Each with the identity of its value, because the application's objects may not be comparable."""
+        """The attributes' names and the ids of their values, which may not be comparable themselves."""
         sessions = [self._session] if self._outer is None else [self._session, self._outer]
         found = [(name, id(value)) for each in sessions for name, value in vars(each).items() if name not in _INTERNAL]
         for name, value in vars(self._connection).items():
@@ -127,7 +128,7 @@ def _snapshot(info: dict[Any, Any]) -> dict[Any, object]:
 
 
 def _comparable(value: object) -> object:
-    """A value that could hide a change equals nothing."""
+    """A stand-in for comparisons. A mutable value could hide a change, so its stand-in equals nothing."""
     if isinstance(value, _IMMUTABLE):
         return value
     is_empty_collection = type(value) in (dict, list, set) and not value
@@ -145,7 +146,7 @@ def _is_plain(session: object, base: type) -> bool:
 
 
 def _has_foreign(collections: Iterable[Iterable[object]]) -> bool:
-    """The relay's own listeners do nothing for a session that has not recorded."""
+    """Whether any listener is the application's. The relay's own do nothing unless the session has recorded events."""
     # A partial keeps its function in ``func``.
     functions = (getattr(listener, "func", listener) for listeners in collections for listener in listeners)
     modules = (str(getattr(function, "__module__", "")) for function in functions)

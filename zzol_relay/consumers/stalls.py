@@ -1,4 +1,4 @@
-"""Notices when the events of a consumer wait although no handler has failed."""
+"""Detects stalls: lanes (channels' queues) that wait although no handler has failed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zzol_relay.consumers.lanes import channel_of
 _FIRST_PAUSE = 0.02
 _LONGEST_PAUSE = 2.0
 _NOTABLE = 5.0
-"""Seconds. When a shard moves to another process, a handler of the former one may still run for a moment."""
+"""Shorter locks are normal: after a shard has moved, a handler of the previous process may still run briefly."""
 _EXAMPLES = 32
 """``status`` checks for each of them whether a replay holds it. Each process replays in one channel at a time."""
 
@@ -29,7 +29,7 @@ class HeldLanes:
         self._first_entries: dict[str, tuple[str, str]] = {}
 
     def note(self, result: BatchResult) -> float:
-        """Returns the pause of a lane that is held: as long as it has been, so each is twice the one before."""
+        """Track whether the lane is locked, and return its backoff: the time locked so far, so it doubles."""
         lane = result.batch.lane
         if result.trouble is not Trouble.HELD:
             self._forget(lane)
@@ -59,7 +59,7 @@ class HeldLanes:
 
 
 class Progress:
-    """For how long each batch that the workers took has hung, met an outage, or found its lane held.
+    """Measures how long all batches have hung, met an outage, or found their lane locked.
 
     A failed handler and a wait for an earlier event count as progress. Operators learn of those in other ways.
     """
@@ -85,6 +85,6 @@ class Progress:
             self._since = None
 
     def stalled_for(self) -> float:
-        """Any thread may ask."""
+        """Seconds without progress. Thread-safe."""
         since = self._since
         return 0.0 if since is None else time.monotonic() - since

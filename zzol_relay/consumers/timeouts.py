@@ -30,7 +30,7 @@ class HandlerTimeoutError(RelayError):
 
 
 class HandlerTimeout:
-    """One instance per transaction. Create it in the task that runs the handler."""
+    """Enforces the timeout. One instance per transaction. Create it in the task that runs the handler."""
 
     def __init__(self, consumer: str, seconds: float) -> None:
         task = asyncio.current_task()
@@ -76,7 +76,7 @@ class HandlerTimeout:
         raise HandlerTimeoutError(message).with_traceback(traceback) from None
 
     async def release_locks(self, timeout: float) -> None:
-        """Call it after the transaction. The server goes on with a statement even if its connection is closed."""
+        """Kill the database session after the transaction. Closing its connection does not stop a statement."""
         if not self._own_cancellations or self._session is None:
             return
         try:
@@ -101,7 +101,7 @@ class HandlerTimeout:
 
     def _abort_on_sqlite(self, driver: Any) -> None:
         """Closing would wait for the statement, and keep the locks for as long as a traceback refers to its cursor."""
-        # A handler that goes on must not write outside the transaction.
+        # A handler that continues must not write outside the transaction.
         refuse_writes = driver.execute("PRAGMA query_only = ON")
         # Each step has its own task, so that all are in the driver's queue before SQLAlchemy closes the connection.
         for step in (driver.interrupt(), refuse_writes, driver.rollback()):

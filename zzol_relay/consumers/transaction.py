@@ -1,7 +1,7 @@
-"""The books of a consumer's transaction: it locks and reads them for a page, follows the plan, and writes them once.
+"""A consumer's transaction: locks the batch's checkpoints, reads the inbox, follows the plan, and writes both once.
 
-The handlers' changes, the inbox rows and the checkpoints commit together or not at all. So each event has its effect
-once, even if its entry is delivered again.
+Each lane (a channel's queue) has one checkpoint. The handlers' changes, the inbox rows and the checkpoints commit
+together or not at all. So each event has its effect once, even if its entry is delivered again.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from zzol_relay.consumers.sql.inbox import LaneProgress, OpenBooks
 from zzol_relay.consumers.undone import Screened
 
 _RETRY_UNSURE = 0.25
-"""Seconds until a lane is tried again if the database may have gone back."""
+"""Seconds until a lane is tried again if the database may have lost commits."""
 _RETRY_UNKNOWN = 60.0
-"""Seconds until an event is looked at again that waits for a newer release. That release takes it over at once."""
+"""How often an event that waits for a newer release is checked. That release takes it over at once."""
 _FINAL = ("applied", "rejected", "discarded")
 """Outcomes that not even a replay changes."""
 
 
 class Handlers(Protocol):
-    """What gets the events: ``HandlerCalls``, or the request of a webhook."""
+    """The receiver of the events: ``HandlerCalls``, or the request of a webhook."""
 
     @property
     def can_go_on(self) -> bool: ...
@@ -55,8 +55,8 @@ H = TypeVar("H", bound=Handlers)
 class Decoded:
     """The events of a batch, up to the first entry that is ``invalid``, or is left to a newer release.
 
-    ``result`` has the entries that are finished without the books. Of the events that the consumer ignores, only those
-    with a sequence are among the ``arrivals``.
+    ``result`` has the entries that are finished without the inbox state. Of the events that the consumer ignores, only
+    those with a sequence are among the ``arrivals``.
     """
 
     result: BatchResult
@@ -87,18 +87,18 @@ class Transaction(Generic[H]):
     def can_go_on(self) -> bool:
         return self.failure is None and self.handlers.can_go_on
 
-    # Pages
+    # Batches
 
     def decode(self, page: Sequence[Batch]) -> list[Decoded]:
         screened = self._books.undone.screen(self.connection, [one for batch in page for one in batch.entries])
         return [self._decode_batch(batch, screened) for batch in page]
 
     def lock(self, page: Sequence[Decoded]) -> None:
-        """Lock the lanes that no other transaction holds, and read their books. May raise ``LaneHeldError``."""
+        """Lock the lanes that no other transaction holds, and read their inbox state. May raise ``LaneHeldError``."""
         self._books.inbox.open(self.connection, self._open, *self._asked_by(page))
 
     def peek(self, page: Sequence[Decoded]) -> dict[str, LaneProgress]:
-        """Read the books without a lock. ``finish`` does not write them."""
+        """Read the inbox state without a lock. ``finish`` does not write it."""
         return self._books.inbox.peek(self.connection, *self._asked_by(page))
 
     def handle(self, decoded: Decoded, retry_in: float, must_stop: Callable[[], bool]) -> BatchResult:
@@ -112,9 +112,9 @@ class Transaction(Generic[H]):
     def follow_plan(
         self, decoded: Decoded, progress: LaneProgress | None, retry_in: float, must_stop: Callable[[], bool]
     ) -> BatchResult:
-        """A blocked lane waits ``retry_in`` seconds. No handler begins once ``must_stop()`` is true.
+        """Run the planned steps of one lane. No handler begins once ``must_stop()`` is true.
 
-        ``progress`` is None if the lane has no arrivals.
+        A blocked lane waits ``retry_in`` seconds. ``progress`` is None if the lane has no arrivals.
         """
         result = decoded.result
         if progress is None:
@@ -162,7 +162,7 @@ class Transaction(Generic[H]):
     # Single events
 
     def enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> LaneProgress:
-        """For rare steps. They wait briefly, or a replay would never find a busy lane free.
+        """Lock one lane and read its inbox state. Waits briefly, or a replay would never get a busy lane's lock.
 
         Raises ``LaneHeldError``.
         """
@@ -171,7 +171,7 @@ class Transaction(Generic[H]):
         return self._open.lanes[lane]
 
     def reject(self, batch: Batch, reason: str) -> BatchResult:
-        """Record that the handler rejected the only entry for good."""
+        """Record that the handler rejected the only entry permanently."""
         if self._is_unsure(batch):
             return BatchResult(batch, alone=True, retry_in=_RETRY_UNSURE)
         event = self._decode_rejected(batch.entries[0])
@@ -183,7 +183,8 @@ class Transaction(Generic[H]):
         return _finished(batch, "rejected")
 
     def dead_letter(self, batch: Batch, error: str) -> BatchResult:
-        """Make the only entry a dead letter. The inbox notes it, so that another delivery does not add a second one."""
+        """Make the only entry a dead letter. The inbox records it, so that another delivery does not add a second
+        one."""
         if self._is_unsure(batch):
             return BatchResult(batch, alone=True, retry_in=_RETRY_UNSURE)
         consumer = self._consumer
@@ -225,7 +226,7 @@ class Transaction(Generic[H]):
         if decision is Decision.DECLINED:
             text = 'declined: later events of its channel were handled, and the consumer has on_replay="decline"'
             self._books.dead_letters.put_back(self.connection, dead.id, text)
-            # The replay may have waited, and then stands in the list of retries.
+            # The replay may have waited, and then is in the list of retries.
             self._books.failures.end(self.connection, consumer.name, id_of(event))
             return
         if decision is Decision.APPLY:
@@ -239,7 +240,7 @@ class Transaction(Generic[H]):
         self._books.dead_letters.finish(self.connection, dead.id)
 
     def _is_unsure(self, batch: Batch) -> bool:
-        """Whether the database may have gone back since the entry's handler ran."""
+        """Whether the database may have lost commits since the entry's handler ran."""
         return bool(self._books.undone.screen(self.connection, batch.entries).unsure)
 
     def _note(
@@ -279,7 +280,7 @@ class Transaction(Generic[H]):
         return decoded
 
     def _add_event(self, decoded: Decoded, received: Received) -> Exception | None:
-        """Returns the error of an entry that holds up its lane."""
+        """Returns the error of an entry that blocks its lane."""
         consumer = self._consumer
         result = decoded.result
         try:
@@ -302,7 +303,7 @@ class Transaction(Generic[H]):
         return None
 
     def _finish_unknown(self, result: BatchResult, received: Received, event: InboundEvent) -> None:
-        """Other types are left out on purpose. But a newer version of one of its own is work that is lost."""
+        """Finish an ignored event. A newer version of a declared type is lost work, so it counts as skipped."""
         # With "leave", an event comes here only if it was handled or discarded.
         is_lost = self._consumer.unknown != "leave" and self._consumer.handles(event.type)
         if is_lost:
@@ -310,14 +311,14 @@ class Transaction(Generic[H]):
         result.finish(received, "unknown")
 
     def _is_final(self, lane: str, event: InboundEvent) -> bool:
-        """For an event that would hold up its lane: whether an operator has discarded it, or another process did it."""
+        """Whether an event that would block its lane was discarded by an operator, or handled by another process."""
         if event.event_id is None:
             return False
         progress = self._books.inbox.peek(self.connection, [lane], [event.event_id])[lane]
         return progress.outcomes.get(event.event_id) in _FINAL
 
     def _decode_rejected(self, received: Received) -> InboundEvent:
-        """Without the upcast, if it is the upcast that rejects the event."""
+        """Decode a rejected event, without the upcast if that is what rejects it."""
         try:
             return self._decode(received)
         except RejectedError:

@@ -23,11 +23,11 @@ class UndeclaredGroups:
         self._database = database
         self._redis = redis
         self._known: dict[str, tuple[frozenset[str], dict[str, str]]] = {}
-        """By shard, the groups that the database knows, and their bookmarks."""
+        """By shard, the groups that the database knows, and their committed offsets."""
 
     def trim(self, retentions: Mapping[str, float]) -> None:
         """Delete the entries that are past their shard's retention, and that every group has handled."""
-        # Direct events go on without the database, and must not fill Redis meanwhile.
+        # Direct events continue without the database, and must not fill Redis meanwhile.
         with suppress(SQLAlchemyError, SchemaError):
             for key in retentions:
                 store = GroupStore(self._database, logical_stream(key))

@@ -1,4 +1,8 @@
-"""Keeps a consumer's transaction from building on what the database has lost. See ``zzol_relay.recovery.failover``."""
+"""Keeps a consumer's transaction from building on commits that the database has lost.
+
+An event is *undone* if Redis has its entry, but a lossy failover has removed its outbox row. A worker scans for such
+entries, and the *timeline* stores how far it has got. See ``zzol_relay.recovery.failover``.
+"""
 
 from __future__ import annotations
 
@@ -19,23 +23,23 @@ from zzol_relay.recovery.failover.timeline import ABSENCE_MS, Identity, Timeline
 from zzol_relay.recovery.failover.undone import is_listed
 
 _PATIENCE = ABSENCE_MS / 1000 + 300
-"""Seconds for which entries without a row wait for a timeline that does not move. A worker may have to wait nearly as
-long before it judges them. Workers of earlier releases never do."""
+"""How long entries without an outbox row wait for a scan that does not advance. A worker may have to wait nearly as
+long before it evaluates them. Workers of earlier releases never do."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Screened:
-    """Entries by shard and id. One that is ``unsure`` waits, and so do those behind it in its lane."""
+    """Entries that must not be applied, by shard and id. One that is ``in_doubt`` waits, and blocks its channel."""
 
     unsure: set[tuple[str, str]] = dataclasses.field(default_factory=set)
     undone: set[tuple[str, str]] = dataclasses.field(default_factory=set)
 
 
 class UndoneCheck:
-    """Of one consumer, with the ``bookmarks`` of its shards. Any thread may use it.
+    """Checks one consumer's entries against the ``bookmarks`` (committed offsets) of its shards. Thread-safe.
 
     ``used`` has the databases that the deployment has had, and ``redis`` the id of this process's Redis. The inbox
-    remembers an event for ``memory`` seconds.
+    remembers an event for ``dedup_seconds`` seconds.
     """
 
     def __init__(
@@ -52,10 +56,10 @@ class UndoneCheck:
         self._redis = redis
         self._memory = memory
         self._stuck_since = (-1, 0.0)
-        """The time of the timeline that entries wait behind, and since when."""
+        """The scan position at which entries are waiting, and since when."""
 
     def screen(self, connection: Connection, entries: Sequence[Received]) -> Screened:
-        """Call it in the transaction, before the entries of a page are handled."""
+        """Find the entries that are undone or in doubt. Call it in the transaction, before the batch is handled."""
         screened = Screened()
         for key in {one.key for one in entries}:
             bookmark = self._bookmarks[key]
@@ -77,13 +81,13 @@ class UndoneCheck:
         return screened
 
     def note(self, received: Received, event_id: uuid.UUID, *, is_new: bool = True) -> None:
-        """The transaction adds this event to the inbox, or has found it there."""
+        """Record that the transaction adds this event to the inbox, or has found it there."""
         self._bookmarks[received.key].note(received, event_id, is_new=is_new)
 
     def reuses_sequence(self, received: Received) -> bool:
-        """For an event that the inbox does not have, at or below its channel's checkpoint: whether it is news.
+        """Whether an event is new although it is at or below its channel's checkpoint. The inbox does not have it.
 
-        The outbox sends a channel in order. So if such an event comes behind all that was handled, an undone event has
+        The outbox sends a channel in order. So if such an event comes after all that was handled, an undone event has
         had its sequence. Redis says so too, unless it has forgotten the channel.
         """
         assert received.entry is not None
@@ -94,11 +98,11 @@ class UndoneCheck:
         return is_first_sending(received.entry) and is_beyond_bookmark and inbox_would_know
 
     def _unjudged(self, connection: Connection, without_row: Sequence[Received], bookmark: Bookmark) -> list[Received]:
-        """Those that come from this database, and that no scan has passed yet."""
+        """The entries that come from this database, and that no scan has passed yet."""
         timeline = self._store.timeline(connection)
         if timeline is None and not bookmark.has_gone_back:
             return []
-        # A database from before the worker's first round has passed no entry.
+        # A database from before the worker's first scan has checked no entry.
         timeline = (timeline or Timeline(origin="", count=-1, checked_to=0)).for_redis(self._redis())
         ours = {timeline.origin, *(each.origin for each in self._used())}
         unjudged = [

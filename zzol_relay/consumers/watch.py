@@ -1,4 +1,4 @@
-"""Follows the handlers of one transaction, also when that ends with an error."""
+"""Opens and closes the span of each handler call in a transaction, also when the transaction fails."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SpanOf = Callable[[InboundEvent], AbstractContextManager[object]]
 
 
 def nested(outer: SpanOf, inner: SpanOf) -> SpanOf:
-    """Opens both for each event."""
+    """Combine two span factories into one that opens both spans."""
 
     @contextmanager
     def span_of(event: InboundEvent) -> Iterator[None]:
@@ -24,7 +24,7 @@ def nested(outer: SpanOf, inner: SpanOf) -> SpanOf:
 class Watch:
     """Knows whether a handler has begun, and keeps its span open until ``end``. The span times and traces the call.
 
-    Put it around the transaction with ``with``. That ends the span of a handler whose work goes on in the commit.
+    Put it around the transaction with ``with``. That ends the span of a handler whose work continues in the commit.
     """
 
     def __init__(self, span_of: SpanOf | None = None) -> None:

@@ -1,6 +1,6 @@
 """One consumer group on one shard: reading, acknowledging, and taking over entries from members that died.
 
-asyncio. This module only talks to Redis. ``zzol_relay.consumers`` decides what happens with an entry.
+This asyncio module only talks to Redis. ``zzol_relay.consumers`` decides what happens with an entry.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ _BLOCK = 1.0
 _ACKS_AT_ONCE = 1000
 _AGAIN_AT_ONCE = 200
 _KEEP_SKIPPED_MS = 24 * 3600 * 1000
-"""``status`` shows skipped events for so long after the last one. Their process is usually gone much sooner."""
+"""``status`` shows skipped events for this long after the last one. Their process is usually gone much sooner."""
 _KEEP_REPLAY_MS = 24 * 3600 * 1000
-"""The unfinished tries of a replay are forgotten so long after the last one has begun."""
+"""The TTL of a replay's unfinished attempts, from the start of the last one."""
 _MEMBER_LEASE = read_script(__package__, "member_lease.lua")
 _SHARD_LEASE = read_script(__package__, "shard_lease.lua")
 _STORE_DELIVERIES = read_script(__package__, "store_deliveries.lua")
 
 
 class _ShardAction(enum.Enum):
-    """What ``shard_lease.lua`` is asked to do. It describes the arguments and the reply of each."""
+    """The actions of ``shard_lease.lua``, which describes the arguments and the reply of each."""
 
     CREATE = "create"
     TAKE = "take"
@@ -53,7 +53,7 @@ class _ShardAction(enum.Enum):
 
 
 class _NameAction(enum.Enum):
-    """The same for ``member_lease.lua``."""
+    """The actions of ``member_lease.lua``."""
 
     TAKE = "take"
     KEEP = "keep"
@@ -76,8 +76,8 @@ class NewerVersion(NamedTuple):
 class Received:
     """An entry that this member holds. ``entry`` is None if it was trimmed. ``deliveries`` includes this one.
 
-    Its id only has a meaning in its ``life``; see ``Group``. ``is_counted`` is False if Redis has not counted even its
-    first delivery, because that was taken back.
+    Its id only has a meaning in its ``generation``; see ``Group``. ``is_counted`` is False if Redis has not counted
+    even its first delivery, because that was taken back.
     """
 
     key: str
@@ -91,13 +91,13 @@ class Received:
 
     @property
     def needs_counting(self) -> bool:
-        """Whether ``Group.note`` must come before its handler. Reading a new entry counts by itself."""
+        """Whether ``Group.count_delivery`` must come before its handler. Reading a new entry counts by itself."""
         return self.deliveries > 1 or not self.is_counted
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class KeptProof:
-    """What Redis keeps of a consumer's last commits, and for how many ``seconds``."""
+    """An encoded commit watermark (see ``bookmark``), and its TTL in Redis."""
 
     value: bytes = b""
     seconds: float = 0.0
@@ -114,7 +114,7 @@ class Trimmed:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ShardLease:
-    """``ours``: this member may read the shard now. ``due``: it is the one that should read this shard."""
+    """The state of a lease. ``ours``: this member may read the shard now. ``due``: the shard is assigned to it."""
 
     ours: bool
     due: bool
@@ -123,10 +123,10 @@ class ShardLease:
 class Group:
     """The group ``name`` on the shard ``key``. ``member`` is the name under which this process reads.
 
-    ``life`` is that of the shard when the last lease was asked for. It changes when Redis is emptied, restarted or
+    ``generation`` is the shard's generation at the last lease request. It changes when Redis is emptied, restarted or
     replaced. From then until the next lease, nothing is read or acknowledged. It also changes with ``deliver_again``.
 
-    Raises ``BrokerUnavailableError`` if Redis does not answer or refuses every command, and ``GroupGone``.
+    Raises ``BrokerUnavailableError`` if Redis does not respond or refuses every command, and ``GroupGone``.
     """
 
     def __init__(self, settings: Settings, key: str, name: str) -> None:
@@ -145,7 +145,7 @@ class Group:
         return f"{self._shard_life} {self._returns}"
 
     async def ensure(self, start: str = "0") -> str | None:
-        """Create the group behind ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""
+        """Create the group after ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""
         created = await self._lease_script(_ShardAction.CREATE, self.name, start)
         return None if created is None else str(created.decode())
 
@@ -170,7 +170,7 @@ class Group:
             await self._execute(*format_command(self.key, entry_id))
 
     async def take_lease(self, token: str, lease: int, number: int) -> ShardLease:
-        """Ask for a new lease on the shard. Only one member has it at a time.
+        """Request a new lease on the shard. Only one member has it at a time.
 
         ``lease`` numbers the leases of this member, and ``number`` is the shard's. It also renews the membership.
         """
@@ -204,7 +204,7 @@ class Group:
         return [self._received(id_, fields) for id_, fields in reply[1]]
 
     async def wait(self, after: str) -> bool:
-        """Wait for an entry behind ``after``, for up to a second. Returns whether there is one."""
+        """Wait for an entry after ``after``, for up to a second. Returns whether there is one."""
         (found,) = await self._waiting.execute(
             ("XREAD", "COUNT", 1, "BLOCK", round(_BLOCK * 1000), "STREAMS", self.key, after), wait=_BLOCK
         )
@@ -220,8 +220,8 @@ class Group:
         """Take over pending entries that any member has left alone for ``idle`` seconds.
 
         Returns the next cursor ('0-0' at the end) and up to ``count`` entries from ``cursor`` on, in order. They count
-        one more delivery, which ``note`` must store when it takes place. Entries for which ``is_ours`` is true are
-        left out.
+        one more delivery, which ``count_delivery`` must store when it takes place. Entries for which ``is_ours`` is
+        true are left out.
         """
         (reply,) = await self._in_this_life(
             ("XAUTOCLAIM", self.key, self.name, self.member, round(idle * 1000), cursor, "COUNT", count, "JUSTID")
@@ -231,7 +231,7 @@ class Group:
         return reply[0].decode(), [self._received(id_, None) for id_ in reply[2]] + again
 
     async def ack(self, received: Sequence[Received], proof: KeptProof | None = None) -> None:
-        """Acknowledge entries. Those that are not pending, or are of another life, are ignored."""
+        """Acknowledge entries. Those that are not pending, or are of another generation, are ignored."""
         for some in batched(received, _ACKS_AT_ONCE):
             life = self.life
             ids_by_skipped: dict[NewerVersion | None, list[str]] = {}
@@ -239,7 +239,7 @@ class Group:
                 if one.life == life:
                     ids_by_skipped.setdefault(one.skipped, []).append(one.id)
             for skipped, ids in ids_by_skipped.items():
-                # The life may change while Redis answers.
+                # The generation may change while Redis responds.
                 if life == self.life:
                     await self._ack(ids, proof or KeptProof(), skipped)
 
@@ -247,7 +247,7 @@ class Group:
         await self._ack((), proof)
 
     async def proof(self) -> bytes | None:
-        """The value of the last proof that any member has stored."""
+        """The value of the last watermark that any member has stored."""
         value: bytes | None = await self._execute("GET", self._proof_key)
         return value
 
@@ -321,7 +321,8 @@ class Group:
         return received
 
     async def begin_replay(self, replay: str, token: str) -> int:
-        """Note that the process ``token`` begins a replay. Returns how many others have begun it, and not ended it."""
+        """Record that the process ``token`` begins a replay. Returns how many others have begun it, and not ended
+        it."""
         key = self._replay_key(replay)
         replies = await self._ask(("HSET", key, token, 1), ("PEXPIRE", key, _KEEP_REPLAY_MS), ("HLEN", key))
         unfinished = int(replies[-1])
@@ -344,7 +345,8 @@ class Group:
     ) -> Trimmed:
         """Drop entries that are older than ``retention`` seconds and that every group of the stream has handled.
 
-        Drops nothing while a group that is ``known`` to the database is lost, and nothing from a group's bookmark on.
+        Drops nothing while a group that is ``known`` to the database is lost, and nothing from a group's committed
+        offset on.
         """
         if known is not None and await self.lost_groups(known):
             return Trimmed(0, 0.0)
@@ -380,6 +382,7 @@ class Group:
 
     @property
     def _proof_key(self) -> str:
+        # "proof" is the stored name of the commit watermark.
         return f"{self.key}:group:{self.name}:proof"
 
     def _replay_key(self, replay: str) -> str:

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Manage the names of a consumer group's members. Each name belongs to one process at a time.
 --
--- It also runs while Redis is full: consumers must go on, or nothing can be trimmed.
+-- It also runs while Redis is full: consumers must continue, or nothing can be trimmed.
 --
 -- KEYS  1 the stream
 --       2 lease of the name

@@ -2,26 +2,27 @@
 -- Decide which member of a consumer group may read a shard. Only one reads at a time, so that the entries of a channel
 -- stay in order.
 --
--- It also runs while Redis is full: consumers must go on, or nothing can be trimmed.
+-- It also runs while Redis is full: consumers must continue, or nothing can be trimmed.
 --
 -- KEYS  1 the stream
 --       2 the member that reads now (a lease)
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
 --       4 hash of the shard (birth, format)
---       5 the proof of the group's last commits (see consumers/bookmark.py)
+--       5 the group's commit watermark (see consumers/bookmark.py)
 --       6 only for skip: hash of the skipped events (count, since: time of the oldest entry, type and version of the last)
 -- ARGV  1 action  2 token of the member  3 number of this lease, counted by the member  4 and more: arguments
 --         create group, id of the entry to begin after        create the group; replies that id, or nil if it exists
---         take   lease in milliseconds, number of the shard   start a new lease; replies {ours, due, life}
---         keep   the same, and the life                       extend this lease; replies {ours, due, life}
---         read   group, member name, count, life              replies {1, entries}, or {0} if the lease has ended
---         ack    group, life, proof, its milliseconds, ids    acknowledge entries of this life, and store the proof
+--         take   lease in ms, number of the shard             start a new lease; replies {ours, due, generation}
+--         keep   the same, and the generation                 extend this lease; replies {ours, due, generation}
+--         read   group, member name, count, generation        replies {1, entries}, or {0} if the lease has ended
+--         ack    group, generation, watermark, its TTL in ms, acknowledge entries of this generation, and store the
+--                ids                                          watermark
 --         skip   as ack, and before the ids: milliseconds     the same for events of a newer version, and count them
 --                to keep the count, type, version
 --         oldest group                                        replies {the oldest entry that it needs, the time}
 --         again  group, member name, id, count                make entries that it has read pending again, from that
 --                                                             id on; replies their ids
---         life                                                replies the life
+--         life                                                replies the generation
 --         give                                                end this lease; replies {0}
 --         leave                                               end this lease and the membership; replies {0}
 --
@@ -31,8 +32,8 @@
 -- A lease that has ended cannot be extended, even if nobody else has taken one since: another member may have read
 -- entries and died. The next lease begins with these pending entries.
 --
--- The life changes when Redis is emptied, restarted or replaced. It ends the lease, which an older copy may still have.
--- An entry id of another life may be missing, or may belong to another event.
+-- The generation changes when Redis is emptied, restarted or replaced. It ends the lease, which an older copy may still
+-- have. An entry id of another generation may be missing, or may belong to another event.
 
 -- include formats.lua
 
@@ -60,10 +61,10 @@ end
 
 local about, birth = redis.pcall('INFO', 'server'), redis.pcall('HGET', KEYS[4], 'birth')
 local server = type(about) == 'string' and string.match(about, 'run_id:(%x+)') or ''
-local life = server .. ' ' .. (type(birth) == 'string' and birth or '')
+local generation = server .. ' ' .. (type(birth) == 'string' and birth or '')
 
 if action == 'life' then
-  return life
+  return generation
 end
 
 local function count_skipped(acknowledged)
@@ -78,7 +79,7 @@ local function count_skipped(acknowledged)
 end
 
 if action == 'ack' or action == 'skip' then
-  if ARGV[5] ~= life then
+  if ARGV[5] ~= generation then
     return false
   end
   if ARGV[6] ~= '' then
@@ -128,7 +129,7 @@ if action == 'oldest' or action == 'again' then
 end
 
 if action == 'read' then
-  if holder ~= lease or ARGV[7] ~= life then
+  if holder ~= lease or ARGV[7] ~= generation then
     return {0}
   end
   local reply = redis.call('XREADGROUP', 'GROUP', ARGV[4], ARGV[5], 'COUNT', ARGV[6], 'STREAMS', KEYS[1], '>')
@@ -160,7 +161,7 @@ end
 local living = redis.call('ZRANGE', KEYS[3], 0, -1)
 table.sort(living)
 local due = living[ARGV[5] % #living + 1] == token
-local ours = holder == lease and ARGV[6] == life
+local ours = holder == lease and ARGV[6] == generation
 if action == 'take' then
   -- We may still hold an earlier lease, if Redis did not get our message that it ended.
   ours = ours or (holder and holder:sub(1, #token + 1) == token .. ':') or (not holder and due)
@@ -168,4 +169,4 @@ end
 if ours then
   redis.call('SET', KEYS[2], lease, 'PX', ARGV[4])
 end
-return {ours and 1 or 0, due and 1 or 0, life}
+return {ours and 1 or 0, due and 1 or 0, generation}

@@ -4,7 +4,7 @@
 -- KEYS  1 the stream
 -- ARGV  1 group  2 member name  3 number of deliveries  4 and more: ids
 --
--- It leaves out entries that were trimmed. XCLAIM would remove them from the pending list without a word, and the next
+-- It leaves out entries that were trimmed. XCLAIM would remove them from the pending list silently, and the next
 -- member could not count them as lost.
 
 for i = 4, #ARGV do

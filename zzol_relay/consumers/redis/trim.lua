@@ -3,7 +3,7 @@
 -- KEYS  1 the stream
 --       2 hash of the shard (trimmed_from, trimmed_to, retention_ms)
 -- ARGV  1 retention in milliseconds
---       2 and more: pairs of a group's name and its bookmark
+--       2 and more: pairs of a group's name and its committed offset
 --
 -- Replies {number of deleted entries, retention_ms of the shard}. If retention_ms is above 0, publishers also trim the
 -- shard, and they only look at the time.
@@ -42,7 +42,7 @@ for _, reply in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   if pending[1] > 0 then
     needed = pending[2]
   end
-  -- If the database has gone back, the group needs entries again that it has acknowledged.
+  -- If the database has lost commits, the group needs entries again that it has acknowledged.
   local bookmark = bookmarks[group['name']]
   if bookmark and below(bookmark, needed) then
     needed = bookmark

@@ -1,4 +1,4 @@
-"""Trims a shard behind its consumer groups, for a process that runs none of them."""
+"""Trims what all consumer groups of a shard have handled, for a process that runs none of them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _TRIM = read_script(__package__, "trim.lua")
 
 
 def trim_command(key: str, retention: float, bookmarks: Mapping[str, str]) -> tuple[Any, ...]:
-    """``trim.lua`` describes the reply."""
+    """The command that runs ``trim.lua``, which describes the reply."""
     pairs = [word for pair in bookmarks.items() for word in pair]
     return ("EVAL", _TRIM, "2", key, ShardKeys(key).shard, str(round(retention * 1000)), *pairs)
 
@@ -24,7 +24,7 @@ def trim_command(key: str, retention: float, bookmarks: Mapping[str, str]) -> tu
 def trim_behind_groups(
     servers: Servers, key: str, retention: float, known_groups: Collection[str], bookmarks: Mapping[str, str]
 ) -> None:
-    """As ``Group.trim``. After an error of Redis it ends quietly, because the circuit breaker reports outages."""
+    """The synchronous ``Group.trim``. Ignores Redis errors, because the circuit breaker reports outages."""
     with suppress(RedisError):
         groups: Any = servers.of(key).xinfo_groups(key)
         has_lost_a_group = not {group["name"] for group in groups}.issuperset(known_groups)

@@ -3,7 +3,8 @@
 1. ``inbox``: which events a consumer has handled.
 2. ``dead_letters``: those that it could not handle. ``dead_letter_list`` shows them to operators.
 3. ``groups``: which consumer groups exist, in case Redis loses them.
-4. ``bookmarks``: from where it reads again if the database goes back.
+4. ``bookmarks``: its committed offsets, from which it reads again after a lossy failover.
 5. ``isolation`` and ``savepoints``: the statements around a transaction, and around each handler.
 6. ``routing``: their connection, if the handler's session has several.
+7. ``server_sessions``: kills the database session of a handler that has timed out.
 """

@@ -1,6 +1,7 @@
-"""The bookmarks of consumers, and what else shows a consumer that its database has gone back.
+"""Stores the committed offsets of consumers, and reads the evidence that their database has lost commits.
 
-A bookmark is a row of ``inbox_checkpoint``. Its number is an entry id, and its time rises with each save.
+An offset is stored as a *bookmark*: a row of ``inbox_checkpoint``. Its ``last_sequence`` encodes an entry id, and its
+``updated_at`` rises with each save.
 
 An entry id says nothing about another Redis. So each save also writes a row for the Redis that the consumer reads. For
 example, a consumer has got to 100 in one Redis, and then to 900 in another. Back in the first, it needs 101 to 899 too.
@@ -29,9 +30,9 @@ _PER_MILLISECOND = 1_000_000
 
 
 class SavedBookmark(NamedTuple):
-    """``position`` is '' and ``saved_at`` is None if the shard has no bookmark.
+    """A stored offset. ``position`` is '' and ``saved_at`` is None if the shard has none.
 
-    ``handled`` are those of the events asked for that the inbox has. ``deployment`` is the id of the tables.
+    ``handled`` are the queried events that the inbox has. ``deployment`` is the id of the tables.
     """
 
     position: str
@@ -42,10 +43,10 @@ class SavedBookmark(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class Traces:
-    """What a transaction finds of some events.
+    """What the database has stored about some events.
 
     ``handled`` are in the inbox. ``rows`` has the sequence of each that the outbox has. ``listed`` has the ids of each
-    one's undone entries. ``saved_at`` is the time of the bookmark that was asked for.
+    one's undone entries. ``saved_at`` is the time of the committed offset that was requested.
     """
 
     handled: set[uuid.UUID] = dataclasses.field(default_factory=set)
@@ -55,7 +56,7 @@ class Traces:
 
 
 class BookmarkStore:
-    """The bookmarks of one consumer. ``key`` is that of a shard, and ``redis`` the id of its Redis if known.
+    """The committed offsets of one consumer. ``key`` is that of a shard, and ``redis`` the id of its Redis if known.
 
     ``schemas`` is the ``schema_translate_map`` of the handlers' engine, which decides where their inbox rows are.
     """
@@ -80,10 +81,10 @@ class BookmarkStore:
         events: Collection[uuid.UUID],
         redis: str = "",
     ) -> SavedBookmark | None:
-        """Save and return the bookmark, if ``holds`` is true of the present one. Otherwise returns None."""
+        """Save and return the committed offset, if ``holds`` is true of the present one. Otherwise returns None."""
         t = self._tables.checkpoint
         milliseconds, number = entry_order(position)
-        # Other programs may choose ids that are no times.
+        # Other programs may choose ids that are not timestamps.
         as_number = min(milliseconds * _PER_MILLISECOND + min(number, _PER_MILLISECOND - 1), 2**63 - 1)
         values = {"last_sequence": as_number, "updated_at": utc_now()}
         rows = [{"consumer": self._consumer, "channel": lane, **values} for lane in _lanes(key, redis)]
@@ -108,9 +109,9 @@ class BookmarkStore:
     def traces(
         self, connection: Connection, key: str, witnesses: Sequence[uuid.UUID], recorded: Sequence[uuid.UUID]
     ) -> Traces:
-        """Looks for the bookmark, for ``witnesses`` in the inbox, and for ``recorded`` events in the outbox.
+        """Look up the offset, ``watermark_events`` in the inbox, and ``recorded`` events in the outbox.
 
-        Each transaction of a consumer asks this. So it is one statement, and written as text.
+        Each transaction of a consumer runs this. So it is one statement, and written as text.
         """
         name = connection.dialect.identifier_preparer.format_table
         mark = "?" if connection.dialect.name == "sqlite" else "%s"
@@ -167,7 +168,8 @@ class BookmarkStore:
 def read_bookmarks(
     database: Database, keys: Collection[str], consumers: Collection[str] = ()
 ) -> dict[str, dict[str, str]]:
-    """The bookmarks in each of these shards, by consumer. Without ``consumers``, one more query finds all names."""
+    """The committed offsets in each of these shards, by consumer. Without ``consumers``, one more query finds all
+    names."""
     c = database.tables.checkpoint.c
     shards = {_lane(key): key for key in keys}
 

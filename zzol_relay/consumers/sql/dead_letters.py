@@ -104,7 +104,8 @@ class DeadLetterQueue:
     ) -> ConsumerDeadLetter | None:
         """The oldest replayed dead letter of a consumer, locked until the commit.
 
-        If channels are ``passed_over``, it is the oldest of the first other channel that has one from ``first_id`` on.
+        If channels are ``skipped_channels``, it is the oldest of the first other channel that has one from ``first_id``
+        on.
         """
         c = self._t.c
         is_replayed = (c.status == "PENDING") & (c.consumer == consumer)

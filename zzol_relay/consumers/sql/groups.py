@@ -18,7 +18,7 @@ _PER_MILLISECOND = 1_000_000
 
 
 class GroupStore:
-    """The groups of one stream. Where a group has begun is a row of ``inbox_checkpoint``, with an id as its number."""
+    """The groups of one stream. A group's start offset is stored as a row of ``inbox_checkpoint``."""
 
     def __init__(self, database: Database, stream: str) -> None:
         self._db = database
@@ -31,7 +31,7 @@ class GroupStore:
         return progress.shards.get(key, ShardState())
 
     def retention_of(self, stream: Stream) -> float:
-        """The stream's retention, or the deployment's if that protects more. It does not ask the database."""
+        """The stream's retention, or the deployment's if that protects more. It does not query the database."""
         return self._db.agreement.retention_of(stream)
 
     def bookmarks(self, key: str) -> dict[str, str]:
@@ -39,7 +39,7 @@ class GroupStore:
         return read_bookmarks(self._db, [key])[key]
 
     def note_start(self, consumer: str, key: str, entry_id: str) -> None:
-        """Remember that the consumer has begun behind this entry, and does not want those up to it."""
+        """Store that the consumer has started after this entry, and skips all entries up to it."""
         t = self._t
         milliseconds, number = entry_order(entry_id)
         position = milliseconds * _PER_MILLISECOND + min(number, _PER_MILLISECOND - 1)
@@ -47,14 +47,14 @@ class GroupStore:
 
         def work(connection: Connection) -> None:
             connection.execute(delete(t).filter_by(**row))
-            # Other programs may choose ids that are no times.
+            # Other programs may choose ids that are not timestamps.
             if 0 < position < 2**63:
                 connection.execute(t.insert().values(**row, last_sequence=position, updated_at=utc_now()))
 
         self._db.run("groups", work)
 
     def start(self, connection: Connection, consumer: str, key: str) -> tuple[int, int]:
-        """The ``entry_order`` of the entry behind which the consumer has begun; (0, 0) if it wants all."""
+        """The ``entry_order`` of the entry after which the consumer has begun; (0, 0) if it wants all."""
         c = self._t.c
         layout = self._db.tables.layout.c
         was_resharded = select(layout.name).where(layout.name == self._stream, layout.resharded != 0)

@@ -1,11 +1,11 @@
 """The inbox: which events a consumer has handled, and how far it is in each lane.
 
-A lane is what a consumer handles in order: one channel, or a part of a stream's unordered events.
+A lane (a channel's queue) is what a consumer handles in order: one channel, or a part of a stream's unordered events.
 
 All statements run on the handler's connection. The inbox row, the checkpoint and the handler's own writes therefore
 commit together or not at all. The checkpoint's row is also a lock: if two processes hold events of one lane, because
-one of them seemed dead, they take turns. No worker waits for its turn in the database: the transactions of a host that
-has vanished keep their locks for hours.
+one of them seemed dead, they run serially. No worker waits for that lock in the database: the transactions of a host
+that has vanished keep their locks for hours.
 
 A webhook holds no transaction while its backend works. It uses ``peek`` before a request, and ``write`` after it.
 """
@@ -32,7 +32,7 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.reporting.error_report import MAX_ERROR
 
 _LOCKED = (1205, 3572)
-"""The wait for a lock has timed out; MySQL's answer to NOWAIT."""
+"""The wait for a lock has timed out; MySQL's response to NOWAIT."""
 _CHECKPOINT_COLUMNS = "consumer, channel, last_sequence, updated_at"
 _BRIEFLY = 2
 """Seconds that a transaction waits for a lane, if it waits at all."""
@@ -48,7 +48,7 @@ class LaneHeldError(Exception):
 
 @dataclasses.dataclass(slots=True)
 class LaneProgress:
-    """How far a consumer is in a lane: the last sequence (0 for none), and by event id the outcomes asked for.
+    """How far a consumer is in a lane: the last sequence (0 for none), and by event id the queried outcomes.
 
     ``blocked_at`` is the sequence of a dead letter that blocks the lane: events from there on have to wait. It is 0
     for a dead letter without a sequence, and None if nothing blocks.
@@ -56,7 +56,7 @@ class LaneProgress:
     ``entered`` is the database's time when the lane was entered. ``mark`` is a time that this transaction has written
     to the checkpoint, if it has.
 
-    Change ``last`` and call ``note`` while you handle events. ``Inbox.close`` writes both.
+    Change ``last`` and call ``record`` while you handle events. ``Inbox.close`` writes both.
     """
 
     last: int
@@ -172,9 +172,9 @@ class Inbox:
             raise RelayError(f"the database does not return the name of the channel {min(missing)!r}; use utf8mb4")
 
     def close(self, connection: Connection, books: OpenBooks) -> None:
-        """Write what was noted since ``open``, in one statement for each table."""
+        """Write what was recorded since ``open``, in one statement for each table."""
         noted = [pair for progress in books.lanes.values() for pair in progress.rows.items()]
-        # Two lanes may have noted the same event. Its last outcome counts.
+        # Two lanes may have recorded the same event. Its last outcome counts.
         rows = {id_: row for id_, row in noted if row["outcome"] == books.outcomes[id_]}
         again = [id_.bytes for id_ in rows if id_ in books.stored_events]
         if again:
@@ -199,7 +199,7 @@ class Inbox:
         c = self._checkpoint.c
         chosen = select(c.channel, c.last_sequence).where(c.consumer == self._consumer, c.channel.in_(lanes))
         last = {row.channel: row.last_sequence for row in connection.execute(chosen)}
-        # After the checkpoints: an event that another process notes in between must not look stale.
+        # After the checkpoints: an event that another process records in between must not look stale.
         found = connection.execute(self._outcomes, {"ids": [id_.bytes for id_ in ids]})
         outcomes = {uuid.UUID(bytes=bytes(id_)): outcome for id_, outcome in found}
         blocked = self._blocked_at(connection, lanes)
@@ -320,7 +320,7 @@ class Inbox:
         return f"{preparer.quote_schema(schema)}.{name}" if schema else name
 
     def _blocked_at(self, connection: Connection, lanes: Collection[str]) -> dict[str, int]:
-        """Has only the lanes that are blocked."""
+        """By blocked lane, the sequence of its first open dead letter."""
         if not self._blocks:
             return {}
         d = self._dead.c
@@ -343,7 +343,7 @@ def _noticing_locks(connection: Connection, lane: str) -> Iterator[None]:
 
 @contextmanager
 def _waiting_briefly(connection: Connection) -> Iterator[None]:
-    """MySQL has this limit only for a whole session, which may be the application's."""
+    """Lower the lock timeout, and restore it: MySQL sets it per session, and that may be the application's."""
     former = int(connection.exec_driver_sql("SELECT @@innodb_lock_wait_timeout").scalar_one())
     connection.exec_driver_sql(f"SET SESSION innodb_lock_wait_timeout = {min(former, _BRIEFLY)}")
     try:

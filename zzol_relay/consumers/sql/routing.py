@@ -38,7 +38,7 @@ _PLACE = text("SELECT @@server_id, @@hostname, @@port, @@datadir, DATABASE()")
 
 
 class Routing:
-    """For the sessions of one consumer. ``copy`` is the relay's ``engine`` with the consumer's isolation level."""
+    """Routes one consumer's sessions. ``copy`` is the relay's ``engine`` with the consumer's isolation level."""
 
     def __init__(self, consumer: str, tables: Tables, engine: Engine, copy: Engine | AsyncEngine) -> None:
         self._consumer = consumer
@@ -52,7 +52,7 @@ class Routing:
         self._has_warned = False
 
     def connection_of(self, session: Session) -> Connection:
-        """Call it once, before the session's first statement."""
+        """The inbox's connection. Call it once, before the session's first statement."""
         if not is_routed(session):
             return session.connection()
         written = bind_in_flush(session, clause=self._empty_write) or session.get_bind()
@@ -63,7 +63,7 @@ class Routing:
         return session.connection(bind_arguments={"bind": ours})
 
     def _in_place_of(self, bind: Any, session: Session) -> Any:
-        """A session opens a connection for each engine, so the engine and its copy would be two transactions."""
+        """Replace the engine with its copy. A session connects once per engine, so both would be two transactions."""
         # Recording refuses a session whose ``binds`` name another engine than ``get_bind`` does.
         return self._copy if bind is self._engine and not session_binds(session) else bind
 
@@ -86,13 +86,13 @@ class Routing:
         return True
 
     def _twin_of(self, ours: Bind, session: Session) -> Engine | None:
-        """The session's engine for reads, if that is a second way to the database of ``ours``."""
+        """The session's engine for reads, if that is a second route to the database of ``ours``."""
         try:
             read = self._in_place_of(session.get_bind(), session)
         except Exception as error:
             if is_interruption(error):
                 raise
-            # The application has not written it for this question.
+            # The application's get_bind() does not support a call without arguments.
             return None
         if read is ours or not isinstance(read, Engine) or not isinstance(ours, Engine):
             return None

@@ -32,6 +32,6 @@ def send_to_driver(connection: Connection, statement: str) -> None:
             connection.invalidate(raised)
         raise error from raised
     except BaseException as raised:
-        # A task that was cancelled has not read the server's answer.
+        # A task that was cancelled has not read the server's response.
         connection.invalidate(raised)
         raise

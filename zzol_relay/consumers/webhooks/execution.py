@@ -1,15 +1,15 @@
 """Runs a consumer whose events go to a URL.
 
-A request has three steps: read in the inbox which events are new, send them, and note them in the inbox. No connection
-and no thread is held between the first and the last. So a crash repeats a request, and never loses one.
+A request has three steps: read in the inbox which events are new, send them, and record them in the inbox. No
+connection and no thread is held between the first and the last. So a crash repeats a request, and never loses one.
 
-If a request fails, each of its lanes goes on alone with half of its entries, until the bad event is alone. After each
-request that is accepted, the number doubles again.
+If a request fails, each of its lanes (channels' queues) is retried separately with half of its entries, until the bad
+event is alone. After each request that is accepted, the number doubles again.
 
 A relay that dies costs the events that it had read an attempt, but only a failure of their own makes them dead letters.
 
-``Retry-After`` stops all requests if it comes with 429, or if the empty lists fail with it. Otherwise only the lanes of
-the request wait, and a refused input does not wait at all. After 502, 503 or 504, the request's lanes pause.
+``Retry-After`` stops all requests if it comes with 429, or if the health probes fail with it. Otherwise only the lanes
+of the request wait, and a refused input does not wait at all. After 502, 503 or 504, the request's lanes back off.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ T = TypeVar("T")
 _log = get_logger("zzol_relay.consumer")
 
 _MAX_BYTES = 64 * 1024
-"""Of a request with more than one event. Express refuses more than 100 KB by default."""
+"""The limit for a request with more than one event. Express refuses more than 100 KB by default."""
 _THREADS = 2
 """Each uses one connection of the relay's pool at a time."""
 _RETRY_BLOCKED = 2.0
@@ -76,7 +76,7 @@ class _UnsentError(Exception):
 
 
 class _Request:
-    """Takes the place of a handler: it only lists the ``events`` that one would get."""
+    """Stands in for a handler: it only lists the ``events`` that one would get."""
 
     can_go_on = True
 
@@ -127,7 +127,7 @@ class WebhookExecution:
         await self._client.close()
 
     async def run(self, taken: Taken) -> list[BatchResult]:
-        # Its pages never grow, because a request has limits of its own.
+        # Its batches never grow, because a request has limits of its own.
         (first,) = taken.page
         batches = self._gather(first)
         try:
@@ -274,7 +274,7 @@ class WebhookExecution:
             return [BatchResult(batch, Trouble.OUTAGE_FOR_ALL, str(error), limit=_half(batch)) for batch in batches]
         pause = 0.0 if error.refuses_content else error.retry_after
         if entry is not None and failure.blame is Blame.LATER:
-            # This may go on for ever too.
+            # This may continue for ever too.
             await self._notes.note(entry, error, max(pause, self._settings.reconnect_delay_max))
             return [BatchResult(batches[0], Trouble.OUTAGE, str(error), limit=1, retry_in=pause)]
         if entry is not None:
@@ -286,7 +286,7 @@ class WebhookExecution:
         return [BatchResult(batch, limit=_half(batch), retry_in=max(throttle, pause)) for batch in batches]
 
     async def _after_blame(self, batch: Batch, error: WebhookError, began: float) -> BatchResult:
-        """The only entry of the batch is to blame."""
+        """The only entry of the batch is at fault."""
         player = player_of(batch.entries[0])
         if player is None or not error.refuses_content:
             return await self._policy.after_failure(batch, error, least_pause=error.retry_after)
@@ -342,7 +342,7 @@ def _unsent(batch: Batch, outage: str) -> BatchResult:
 
 
 def _size(received: Received) -> int:
-    """At least that of its JSON. Binary data grows by a third."""
+    """An upper bound of the entry's size as JSON. Binary data grows by a third."""
     if received.entry is None:
         return 0
     raw_bytes = sum(map(len, received.entry.fields.values()))

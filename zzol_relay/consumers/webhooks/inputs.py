@@ -1,12 +1,12 @@
-"""Remembers whose inputs a webhook's backend has refused, so that one player cannot hold up a room.
+"""Remembers whose inputs a webhook's backend has refused, so that one player cannot block a room.
 
 It takes several requests to find one bad input, and a player can send them faster than that. So a player *floods* a
-lane if the backend has refused three of their inputs there, and the lane is more than a second behind at that pace. For
-example, a refusal took 0.2 s, and six events wait. Then all inputs of that player in a refused request become dead
-letters together.
+lane (a channel's queue) if the backend has refused three of their inputs there, and the lane is more than a second
+behind at that pace. For example, a refusal took 0.2 s, and six events wait. Then all inputs of that player in a refused
+request become dead letters together.
 
-A single refused input is sent a second time, and becomes a dead letter if empty lists are accepted. An anonymous client
-counts as a new player with each connection.
+A single refused input is sent a second time, and becomes a dead letter if the health probes succeed. An anonymous
+client counts as a new player with each connection.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class _Refusals:
 
 
 class RefusedInputs:
-    """If it has too many lanes or players, it forgets those whose last refusal is oldest."""
+    """Recent refusals by lane and player. When full, it evicts those whose last refusal is oldest."""
 
     def __init__(self) -> None:
         self._lanes: dict[str, dict[str, _Refusals]] = {}
 
     def add(self, lane: str, player: str, seconds: float) -> None:
-        """Note that the backend has refused a single input, and that it took ``seconds`` to find that out."""
+        """Record that the backend has refused a single input, and that it took ``seconds`` to find that out."""
         players = self._players(lane)
         before = players.pop(player, None)
         count = 1 if before is None else before.count + 1
@@ -61,7 +61,7 @@ class RefusedInputs:
             del self._lanes[next(iter(self._lanes))]
 
     def has(self, lane: str) -> bool:
-        """Whether an input of this lane was refused lately."""
+        """Whether an input of this lane was refused recently."""
         return bool(self._players(lane))
 
     def flooding(self, batch: Batch) -> set[str]:

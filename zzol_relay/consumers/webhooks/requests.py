@@ -1,8 +1,9 @@
-"""The requests of a webhook: their body and their signature (Standard Webhooks), and what one answer says.
+"""The requests of a webhook: their body and their signature (Standard Webhooks), and how a response is classified.
 
-Any status from 200 to 299 counts, whatever follows it: a body with 204, a body that is cut off, or invalid headers.
+Any status from 200 to 299 is a success, whatever follows it: a body with 204, a body that is cut off, or invalid
+headers.
 
-410 and ``Retry-After`` count for less than in the standard, so that one wrong deployment cannot hold up the events
+410 and ``Retry-After`` count for less than in the standard, so that one wrong deployment cannot block the events
 until somebody notices. The standard suggests retries over days, and a timeout of 15 to 30 seconds. Here the later
 events of a channel wait for a failing one, so both are shorter.
 """
@@ -68,7 +69,7 @@ class Request:
 
     @classmethod
     def of(cls, events: Sequence[InboundEvent]) -> Request:
-        """The same events get the same id in each attempt. Each empty list gets a new one."""
+        """The same events get the same id in each attempt. Each probe (an empty list) gets a new one."""
         ids = " ".join(str(event.event_id) for event in events) or secrets.token_hex(16)
         digest = hashlib.sha256(ids.encode()).hexdigest()
         body = msgspec.json.encode({"events": [_as_json(event) for event in events]}, enc_hook=encode_datetime)
@@ -76,10 +77,10 @@ class Request:
 
 
 class WebhookError(Exception):
-    """The backend has not accepted a request. The text has nothing of the answer's body.
+    """The backend has not accepted a request. The text has nothing of the response's body.
 
-    ``status`` is None without an answer. ``reached`` is false if the backend has not looked at the events.
-    ``retry_after`` is the pause that it has asked for, in seconds.
+    ``status`` is None without a response. ``reached`` is false if the backend has not looked at the events.
+    ``retry_after`` is the delay that it has requested, in seconds.
     """
 
     def __init__(self, text: str, *, reached: bool, status: int | None = None, retry_after: float = 0.0) -> None:
@@ -90,7 +91,7 @@ class WebhookError(Exception):
 
     @property
     def refuses_content(self) -> bool:
-        """Frameworks and firewalls answer so if they do not like a body: with 400, 403, or a redirect to a notice."""
+        """Whether the body was refused. Frameworks and firewalls do that with 400, 403, or a redirect to a notice."""
         return self.status is not None and self.status < 500 and self.status not in _NOT_NOW
 
     @property
@@ -99,7 +100,7 @@ class WebhookError(Exception):
 
     @property
     def allows_more(self) -> bool:
-        """Whether another request may follow at once. Without an answer, that could take the whole timeout again."""
+        """Whether another request may follow at once. Without a response, that could take the whole timeout again."""
         asks_for_pause = self.retry_after > 0 and not self.refuses_content
         return self.reached and self.status is not None and not asks_for_pause
 
@@ -133,7 +134,7 @@ class WebhookClient:
         return WebhookError(text, reached=not is_limited, status=answer.status, retry_after=pause)
 
     def keep_quiet(self, seconds: float) -> None:
-        """Send nothing for so long."""
+        """Send nothing for this long."""
         self._quiet_until = max(self._quiet_until, time.monotonic() + seconds)
 
     async def close(self) -> None:
@@ -179,7 +180,8 @@ def _key(where: str, secret: object) -> bytes:
         key = b""
     if len(key) < _SHORTEST_KEY:
         raise ConfigurationError(
-            f"{where}: its secret must be at least {_SHORTEST_KEY} bytes in Base64, with or without whsec_ before them;"
+            f"{where}: its secret must be at least {_SHORTEST_KEY} bytes in Base64,"
+            " with or without whsec_ before them;"
             " 'openssl rand -hex 32' makes one"
         )
     return key

@@ -1,19 +1,19 @@
 """Sends the events of a webhook, and finds out whether a failure is theirs or the backend's.
 
-A status does not tell a bad event from a wrong secret or a broken server. An empty list cannot be bad, so it shows how
-the backend is. But one URL is several servers, and one request proves nothing about another: if a load balancer takes
-turns between a good and a sick server, the events may always get the sick one, and the empty list the good one.
+A status code does not distinguish a bad event from a wrong secret or a broken server. An empty list of events cannot be
+bad, so it serves as a health *probe*. But one URL may be several servers: with round-robin between a healthy and an
+unhealthy one, the events may always reach the unhealthy server, and the probe the healthy one.
 
-So the sender compares series of requests. Events are blamed in two cases:
+So the sender compares series of requests. It attributes a failure to the events in two cases:
 
-1. The backend is steady: it accepts several empty lists in a row, and has not failed a good request lately.
-2. It is unsteady, but the events fail several times in a row while it accepts at least half of the empty lists.
+1. The backend is healthy: it accepts several probes in a row, and has not failed a good request recently.
+2. It is flaky, but the events fail several times in a row while it accepts at least half of the probes.
 
-Both series are longer if the failure would make a dead letter. With one sick server of two, chosen at random, a good
-event fails 12 times in a row once in 4,096 cases.
+Both series are longer if the failure would make a dead letter. With one unhealthy server of two, chosen at random, a
+good event fails 12 times in a row once in 4,096 cases.
 
-While the backend is unsteady, a failed request is repeated at once, so that another server gets it. One that gets no
-answer, 502 or 504 is not repeated at once, and counts only if all empty lists are accepted.
+While the backend is flaky, a failed request is repeated at once, so that another server gets it. One that gets no
+response, 502 or 504 is not repeated at once, and counts only if all probes are accepted.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.webhooks.requests import Request, WebhookClient, WebhookError
 
 _UNSTEADY_FOR = 30.0
-"""Seconds for which a backend is unsteady after it has failed a good request and accepted another."""
+"""Seconds for which a backend is flaky after it has failed a good request and accepted another."""
 _TRIES = 4
 _TRIES_BEFORE_DEAD_LETTER = 12
-"""How often in a row events are sent to an unsteady backend."""
+"""How often in a row events are sent to a flaky backend."""
 _EMPTY_LISTS = (2, 3)
-"""How many follow a failure, in turn. With one number, each retry could meet the same server."""
+"""How many probes follow a failure, alternating. With a fixed number, each retry could reach the same server."""
 _EMPTY_LISTS_BEFORE_DEAD_LETTER = 8
 _PROOF_LASTS = 10.0
-"""For so many seconds after the long series was accepted, a short one is enough."""
+"""For this many seconds after the long series was accepted, a short one is enough."""
 _REMEMBERED_REQUESTS = 1000
 
 
 class Stake(Enum):
-    """What it costs the events if they are blamed."""
+    """What it costs the events if they have caused the failure."""
 
     NOTHING = auto()
     """They are sent again in smaller requests."""
@@ -60,11 +60,11 @@ class Blame(Enum):
     UNREACHED = auto()
     """The backend has not looked at the events."""
     DOWN = auto()
-    """It accepts no request at all. One of the events may have made it so."""
+    """The backend accepts no request at all. One of the events may have made it so."""
     LATER = auto()
-    """It accepts some requests. It wants these events later, or it is not clear why it has failed."""
+    """The backend accepts some requests. It wants these events later, or it is not clear why it has failed."""
     EVENTS = auto()
-    """It works, and fails on one of these events."""
+    """The backend works, and fails on one of these events."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -74,7 +74,8 @@ class Failure:
 
 
 class WebhookSender:
-    """Remembers how the backend has answered lately. It begins no repeat later than ``timeout`` after the first try."""
+    """Sends events, and tracks the backend's health. No resend starts later than ``timeout`` after the first
+    request."""
 
     def __init__(self, client: WebhookClient, timeout: float) -> None:
         self._client = client
@@ -97,13 +98,13 @@ class WebhookSender:
             return Failure(error, Blame.UNREACHED)
         fails_always = len(errors) >= _tries_if_unsteady(errors, stake)
         if fails_always:
-            # Some of the answers may be those of a sick server.
+            # Some of the responses may be those of an unhealthy server.
             error = max(errors, key=lambda each: (each.refuses_content, not each.is_overload))
         asked = self._series_for(error, stake)
         accepted = await self._send_empty_lists(asked)
         if not accepted:
             return Failure(error, Blame.DOWN)
-        # After an outage, the backend may have come back between the events and the empty lists.
+        # After an outage, the backend may have come back between the events and the probes.
         if was_down or error.status == 503:
             return Failure(error, Blame.LATER)
         is_proven = accepted == asked or (fails_always and 2 * accepted >= asked)
@@ -122,7 +123,7 @@ class WebhookSender:
             servers_disagree = error.status is not None and error.status != errors[0].status
             if servers_disagree:
                 self._note_unsteady()
-            # A server that starts or stops answers 503. We know that it has a neighbour which works.
+            # A server that starts or stops returns 503. We know that another one works.
             is_one_server_away = error.status == 503 and self._is_unsteady()
             is_overloaded = all(each.is_overload for each in errors) and not is_one_server_away
             if is_overloaded or not error.allows_more:
@@ -142,7 +143,7 @@ class WebhookSender:
         return 2 if is_refused_input else 1
 
     def _series_for(self, error: WebhookError, stake: Stake) -> int:
-        """How many empty lists must follow this failure."""
+        """How many probes must follow this failure."""
         if stake is Stake.NOTHING:
             return 1
         may_die = stake.is_dead_letter(error) and error.status != 503
@@ -151,8 +152,8 @@ class WebhookSender:
         return next(self._short_series)
 
     async def _send_empty_lists(self, count: int) -> int:
-        """Returns how many the backend has accepted. It goes on until it has one, or the backend is down."""
-        # One failure may be a sick server. If we know of one, there may be more.
+        """Returns how many probes succeeded. Continues past ``count`` until one does, or the backend is down."""
+        # One failure may be an unhealthy server. If we know of one, there may be more.
         failures_of_outage = _TRIES if self._is_unsteady() else 2
         accepted = 0
         errors: list[WebhookError] = []
@@ -176,7 +177,7 @@ class WebhookSender:
 
     def _note_accepted(self, request: Request) -> None:
         self._is_down = False
-        # This also finds a sick server that accepts the empty list.
+        # This also finds an unhealthy server that accepts the empty list.
         if request.id in self._failed:
             del self._failed[request.id]
             self._note_unsteady()

@@ -1,0 +1,6 @@
+"""Retries and dead letters of consumers.
+
+1. ``failure_policy``: decides between a retry, a rejection and a dead letter.
+2. ``failure_recorder``: stores failed attempts for operators.
+3. ``replays``: tracks the dead letters that operators replay.
+"""

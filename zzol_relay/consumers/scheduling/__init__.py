@@ -1,0 +1,9 @@
+"""Decides which entries a consumer's workers handle next. A lane is a channel's queue.
+
+1. ``lanes``: the scheduler, with the ready queue and the backoff timers. ``lane_state`` has the state of one lane.
+2. ``lane_buffer``: bounds the memory of all lanes.
+3. ``lane_batches``: the entries that a worker takes from one lane, and their result.
+4. ``batching``: how many lanes share a transaction, and when the shards are read.
+5. ``retry_slots``: keeps retries from taking all workers.
+6. ``crash_isolation``: runs entries that may have crashed a process one at a time.
+"""
