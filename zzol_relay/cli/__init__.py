@@ -3,9 +3,10 @@
 1. ``program``: the global options, and the list of commands. ``zzol_relay.base.settings_file`` reads ``--config``.
 2. ``context``: the options and the relay that a command works with.
 3. The commands, each in the module with its name. ``status`` is a short one. ``resume`` is in ``pause``,
-   ``dismiss-loss`` in ``republish``, and ``recover`` and ``cleanup`` are in ``worker``. ``serve_checks`` is a part
-   of ``serve``, and ``application`` of ``worker`` and ``schema``.
-4. ``filters``, ``output``, ``logs`` and ``failures``: how commands select events, print, log and fail.
+   ``dismiss-loss`` in ``republish``, and ``recover`` and ``cleanup`` are in ``worker``.
+4. Parts of commands: ``serve_checks`` (``serve``), ``application`` (``worker`` and ``schema``), ``first_steps``
+   (``status``), ``deployment_settings`` (``settings``), ``dead_letter_hints``, and ``replay_wait`` (``--wait``).
+5. ``filters``, ``output``, ``logs`` and ``failures``: how commands select events, print, log and fail.
 
 Each run reads the options of all commands. So a command imports what is slow to load inside its function.
 """

@@ -46,7 +46,7 @@ def check(
 
 
 def check_all(settings: Settings, role: Role = "app", engine: Engine | None = None) -> list[Check]:
-    """All lines of the report. ``engine`` takes the place of ``settings.database_url``."""
+    """Run all checks. ``engine`` overrides ``settings.database_url``."""
     from zzol_relay.operations.checks import DELIVERY_LINES, check_delivery
 
     checks = check_servers(settings, role, engine)
@@ -57,7 +57,7 @@ def check_all(settings: Settings, role: Role = "app", engine: Engine | None = No
 
 
 def check_servers(settings: Settings, role: Role = "app", engine: Engine | None = None) -> list[Check]:
-    """Check both servers with the privileges of ``role``. A server that does not answer is a failed check too.
+    """Check both servers with the privileges of ``role``. A server that is unavailable is a failed check too.
 
     Raises ``ConfigurationError`` for a wrong URL.
     """

@@ -1,4 +1,4 @@
-"""What several commands share: options, the question before a change, and the relay that they work with."""
+"""What several commands share: options, the confirmation prompt, and the relay that they work with."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ def options_of(context: typer.Context) -> Options:
 
 
 def warn_of_misplaced(file: Mapping[str, Any]) -> None:
-    """For each command that reads a file, except ``serve``, which refuses these settings."""
+    """Warn of misplaced settings in the file. ``serve`` refuses them instead."""
     for warning in misplaced(file):
         logs.tell(warning)
 
 
 @contextmanager
 def open_relay(options: Options) -> Iterator[Relay]:
-    """A relay that is not started: it connects when a command asks something, and is closed at the end.
+    """A relay that is not started: it connects on first use, and is closed at the end.
 
     After the command, it reminds you of what is paused.
     """

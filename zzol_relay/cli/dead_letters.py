@@ -225,7 +225,7 @@ def move(
             point_to_other_consumers(relay, consumer)
             filters = ", ".join(f"{name} {value}" for name, value in wanted.given().items())
             if not yes:
-                # Nobody confirms what dies while the question is open.
+                # The confirmation does not cover events that become dead letters while the prompt is open.
                 wanted = dataclasses.replace(wanted, failed_before=letters.store.now())
             total = letters.count(wanted)
             if total:

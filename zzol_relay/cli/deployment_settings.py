@@ -1,4 +1,4 @@
-"""For ``zzol-relay settings``: the values that hold in the deployment, from its database."""
+"""Reads the deployment's effective settings from its database, for ``zzol-relay settings``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, Settings
 from zzol_relay.cli.failures import explain
 
 PATIENCE = 2.0
-"""Seconds for the database. People also ask for the settings to find out why it does not answer."""
+"""The database timeout. It is short, because people also run this command to debug an unavailable database."""
 
 
 class Shown(NamedTuple):
@@ -43,7 +43,7 @@ def read_deployment(settings: Settings) -> dict[str, Shown] | str:
             # The text of a driver's error may have a part of the URL.
             answer.set_result(f"the database driver has raised {type(error).__name__}")
 
-    # A thread, because no timeout of the driver covers the lookup of a name.
+    # A thread, because no timeout of the driver covers the DNS lookup.
     threading.Thread(target=ask, name="zzol-settings", daemon=True).start()
     with suppress(TimeoutError):
         return answer.result(PATIENCE)
@@ -95,7 +95,7 @@ def _of_stream(reading: Reading, stream: str) -> Iterator[tuple[str, Shown]]:
 
 
 def _with_source(agreement: Agreement, key: str, value: Any, *, otherwise: str) -> Shown:
-    """A stored value outlives the processes that name it, so that source comes first."""
+    """Pair a value with its source. A stored value outlives the processes that name it, so that source comes first."""
     if agreement.stored.get(key) == value:
         return Shown(value, "stored")
     if agreement.pending_value(key) == value:

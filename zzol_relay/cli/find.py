@@ -97,7 +97,7 @@ def _row(event: OutboxRecord | DirectEvent) -> tuple[object, ...]:
 
 
 def _print_dead_letters(relay: Relay, letters: Sequence[ConsumerDeadLetter], json: bool, payload: bool) -> None:
-    """A dead letter outlasts its event, so there may be no history to print."""
+    """Print dead letters and their histories. A dead letter outlasts its event, so there may be no history to print."""
     if json:
         rows = [dataclasses.asdict(letter) for letter in letters]
         print_json([{name: value for name, value in row.items() if name != "fields"} for row in rows])

@@ -50,7 +50,7 @@ _ABOUT_PROCESSES = "zzol-relay status --json"
 
 
 def first_step(finding: Finding) -> str:
-    """For example ``zzol-relay retries list --consumer billing`` for ``failing:billing``.
+    """Suggest a command, such as ``zzol-relay retries list --consumer billing`` for ``failing:billing``.
 
     It is not the finding's ``command``, because programs may run that one and expect the problem to be solved.
     """

@@ -309,7 +309,7 @@ def _check_search(plan: LoadPlan, *, find_capacity: bool, max_rooms: int | None,
 
 
 def _writable(path: Path) -> Path:
-    """Find that out before the run, not after it."""
+    """Check that the report can be written, before the run and not after it."""
     existed = os.path.lexists(path)
     try:
         path.open("a").close()
@@ -331,7 +331,7 @@ def _scenario_of(plan: LoadPlan) -> RunLoad:
 
 
 def _run(plan: LoadPlan, html: Path, json: bool) -> int:
-    """Returns the exit code."""
+    """Run the test, write its report, and return the exit code."""
     run = _scenario_of(plan)
     with _needs_the_extra():
         from zzol_relay.loadtest.page import render
@@ -348,7 +348,7 @@ def _run(plan: LoadPlan, html: Path, json: bool) -> int:
 
 
 def _search(plan: LoadPlan, max_rooms: int, html: Path, json: bool) -> int:
-    """Returns the exit code."""
+    """Run the test, write its report, and return the exit code."""
     run = _scenario_of(plan)
     with _needs_the_extra():
         from zzol_relay.loadtest.capacity.report import print_capacity, render_capacity

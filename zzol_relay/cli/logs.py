@@ -40,14 +40,14 @@ def configure(level: str, *, json: bool) -> None:
 
 
 def enable_ours() -> None:
-    """By default, ``dictConfig`` and ``fileConfig`` disable all loggers that exist. By then, ours do."""
+    """Enable our loggers again. By default, ``dictConfig`` and ``fileConfig`` disable all existing loggers."""
     for logger in _our_loggers():
         logger.disabled = False
 
 
 @contextmanager
 def surviving_configuration() -> Iterator[None]:
-    """For the import of an application, which may configure logging.
+    """Keep our logging working during the import of an application, which may configure logging.
 
     If the import succeeds, the application's handlers and levels count. If it fails, stderr is ours again.
     """

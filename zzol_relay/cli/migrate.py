@@ -66,6 +66,9 @@ def migrate(
 
 
 def _has_redis(options: Options) -> bool:
-    """Migrations need no Redis. So the default URL may not be this deployment's, even if ``init`` has written it."""
+    """Whether a Redis URL was set explicitly.
+
+    Migrations need no Redis. So the default URL may not be this deployment's, even if ``init`` has written it.
+    """
     is_given = origins(os.environ, options.given)["redis_url"] != "default"
     return is_given or options.settings.redis_url != Settings().redis_url

@@ -39,7 +39,7 @@ def print_json_line(value: object) -> None:
 
 
 def _printable(json: bytes) -> str:
-    """The same value. These characters can only stand within its strings."""
+    """Escape line breaks and control characters. They occur only inside strings, so the value stays the same."""
     return _BREAKS_AND_CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", json.decode())
 
 

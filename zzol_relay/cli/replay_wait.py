@@ -31,7 +31,7 @@ Wait = Annotated[
 
 
 class ReplayWaiter:
-    """Create it before the replay, and pass its ``tag`` to the replay."""
+    """Waits for a replay's result. Create it before the replay, and pass its ``tag`` to the replay."""
 
     def __init__(self, relay: Relay, timeout: float) -> None:
         database = process_of(relay).database

@@ -98,7 +98,7 @@ def move(
             if waiter and moved:
                 waiter.report(moved)
         else:
-            # Nobody confirms what begins to fail while the question is open.
+            # The confirmation does not cover events that begin to fail while the prompt is open.
             wanted = dataclasses.replace(wanted, failed_before=relay.retries.store.now())
             spared = 0 if ids else relay.retries.store.count_spared(wanted)
             total = len(ids) if ids else max(0, relay.retries.count(wanted) - spared)

@@ -134,7 +134,7 @@ def discard(
         raise typer.BadParameter("filters need --all")
     with open_relay(options_of(context)) as relay:
         undone = relay.undone_events
-        # Nobody confirms what is found while the question is open.
+        # The confirmation does not cover events that are found while the prompt is open.
         wanted = dataclasses.replace(wanted, failed_before=undone.store.now())
         total = len(ids) or undone.count(wanted)
         if total:

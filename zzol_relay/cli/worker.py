@@ -78,7 +78,7 @@ def worker(
         on_loop = RelayOnLoop(relay)
         run, stop = on_loop.run, on_loop.stop
         stop_within = relay.settings.shutdown_timeout + _TIME_TO_EXIT
-    # The garbage collector need not look at the imported modules again and again: that slows a backlog down.
+    # The garbage collector need not rescan the imported modules: that slows down draining a backlog.
     gc.freeze()
     news: _News = queue.SimpleQueue()
     _report_signals(news)
@@ -90,7 +90,7 @@ def worker(
         except BaseException as error:
             news.put(error)
 
-    # Serve them while the relay starts, runs and stops.
+    # Serve the probes while the relay starts, runs and stops.
     with nullcontext() if probe_port is None else _probes(relay, probe_host, probe_port):
         try:
             # On a thread, so that a signal works even while the start waits for the database.
@@ -167,7 +167,10 @@ def _check_schema(relay: Relay) -> None:
 
 
 def _report_signals(news: _News) -> None:
-    """The signals are not blocked, because the programs that a consumer starts would inherit that."""
+    """Queue SIGTERM and SIGINT as reasons to stop.
+
+    The signals are not blocked, because the programs that a consumer starts would inherit that.
+    """
     for number in _SIGNALS:
         # A signal handler may interrupt the main thread anywhere. This kind of queue allows that.
         signal.signal(number, lambda number, frame: news.put(signal.Signals(number)))

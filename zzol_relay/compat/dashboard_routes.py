@@ -20,7 +20,7 @@ _ADVICE = "Use /consumer-dead-letters."
 
 
 async def inbox(today: Callable[[Request], Awaitable[Response]], request: Request) -> Response:
-    """Answers itself, because scripts do not follow redirects."""
+    """Serve the old route directly, because scripts do not follow redirects."""
     deprecated("The dashboard's /inbox", _ADVICE)
     _tell_operator()
     return await today(request)

@@ -27,7 +27,10 @@ def make_event(
     data: Any = _MISSING,
     **fields: Any,
 ) -> None:
-    """``reply()`` and ``dataclasses.replace()`` pass a channel too. Then the old fields change their parts of it."""
+    """Construct an event from the old fields.
+
+    ``reply()`` and ``dataclasses.replace()`` pass a channel too. Then the old fields change their parts of it.
+    """
     first = {"channel": channel, "type": type, "data": data}
     fields |= {name: value for name, value in first.items() if value is not _MISSING}
     given = {name: fields.pop(name) for name in _ADDRESS if name in fields}
@@ -62,7 +65,10 @@ def _channel(stream: Any, aggregate_type: Any, aggregate_id: Any) -> str:
 
 
 class _InvalidChannel(str):
-    """Programs expect the error from ``record()`` or ``publish()``, not from ``Event()``. These split the channel."""
+    """A channel that defers its validation error until it is split.
+
+    Programs expect the error from ``record()`` or ``publish()``, not from ``Event()``. These split the channel.
+    """
 
     error: InvalidEventError
     address: dict[str, Any]
@@ -72,7 +78,7 @@ class _InvalidChannel(str):
 
 
 class OldEvent:
-    """Also for other things that have a channel."""
+    """The old attributes of ``Event``, and of other classes that have a channel."""
 
     channel: str
 

@@ -35,7 +35,7 @@ class FakeBroker:
         return self
 
     def stop(self) -> None:
-        """An outage. Safe to call twice."""
+        """Simulate an outage. Safe to call twice."""
         if self._server.running:
             self._at_stop = self._streams()
             self._server.stop(keep_data=True)

@@ -20,7 +20,10 @@ _UNCHANGED: Any = object()
 def make_filter(
     today: Callable[..., None], self: object, *, stream: Any = _UNCHANGED, aggregate: Any = _UNCHANGED, **fields: Any
 ) -> None:
-    """``dataclasses.replace()`` passes a channel too. Then the old fields change their parts of it."""
+    """Construct a filter from the old fields.
+
+    ``dataclasses.replace()`` passes a channel too. Then the old fields change their parts of it.
+    """
     if stream is not _UNCHANGED or aggregate is not _UNCHANGED:
         deprecated("DeadLetterFilter(stream=, aggregate=)", 'Use channel="room" or channel="room:ABCD".')
         stream = _stream(fields.get("channel")) if stream is _UNCHANGED else stream

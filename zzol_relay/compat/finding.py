@@ -48,7 +48,7 @@ class OldRecord:
 
     @property
     def updated_at(self) -> datetime:
-        """A row that waits to be published does not note when it last changed."""
+        """The time of the last change. An unpublished row does not store that, so its creation time is used."""
         return self.created_at if self.status in UNPUBLISHED else self.due_at
 
     @property

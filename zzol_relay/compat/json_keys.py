@@ -19,7 +19,7 @@ def of_channel(channel: str | None) -> dict[str, Any]:
 
 
 def of_record(record: OutboxRecord) -> dict[str, Any]:
-    """Without a warning, because nobody knows whether the script reads them."""
+    """The old keys of an outbox row. No warning, because we cannot know whether a script reads them."""
     old = {name: vars(OldRecord)[name].__get__(record) for name in ("claimed_by", "updated_at")}
     return of_channel(record.channel) | old
 
@@ -32,7 +32,10 @@ def of_instance(instance: Any, settings: Settings) -> dict[str, Any]:
 
 
 def of_status(status: RelayStatus, findings: Sequence[Finding], settings: Settings) -> dict[str, Any]:
-    """``live``: a worker runs, and no running process hangs. ``ready``: a worker is ready."""
+    """The old keys of ``status``.
+
+    ``live``: a worker runs, and no running process hangs. ``ready``: a worker is ready.
+    """
     running = [each for each in status.instances if not is_silent(each, settings)]
     in_use = [each for each in running if each.redis_standing != "retired"]
     workers = [each.reported("health") for each in in_use if "worker" in each.role]

@@ -37,7 +37,7 @@ def variable(name: str, spelled: str, others: Collection[str]) -> str | None:
 
 @functools.lru_cache(maxsize=64)
 def _tell_operator(spelled: str, advice: str) -> None:
-    """Python hides the warning in a command or a server, and that is where variables are set."""
+    """Log the deprecation. Python hides the warning in a command or a server, and that is where variables are set."""
     _log.warning("a variable is deprecated", extra={"variable": spelled, "fix": advice})
 
 

@@ -2,10 +2,11 @@
 
 ``relay.dashboard(…)`` creates it, ``zzol-relay dashboard`` serves it. It needs the extra ``dashboard``.
 
-To read the code, begin with ``app``, which has the routes. A request passes ``headers``, and then ``auth`` and
-``origins`` on its way through ``pages``. Each page has a module: ``overview`` (with ``live`` and ``charts``),
-``failure_lists`` (with ``payloads``), ``job_pages`` (with ``jobs``), ``events``, ``scheduled``, ``pauses``,
-``clients``, and ``login`` (with ``rate_limit``). ``forms`` reads what browsers send.
+To read the code, begin with ``app``, which has the routes. A request passes the middleware in ``headers`` and
+``root_path``. ``pages`` then checks it with ``auth`` and ``origins``. Each page has a module: ``overview`` (with
+``live``, ``charts`` and ``consumer_rows``), ``failure_lists`` (with ``payloads``), ``job_pages`` (with ``jobs``),
+``events``, ``scheduled``, ``pauses``, ``clients``, and ``login`` (with ``rate_limit``). ``forms`` parses POST bodies,
+and ``menu`` counts dead letters for the navigation.
 """
 
 import sys

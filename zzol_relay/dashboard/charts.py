@@ -10,11 +10,11 @@ from zzol_relay.operations.formatting import format_duration, format_rate
 from zzol_relay.operations.last_hour import LastHour, Minutes
 
 _LOWEST = 2.0
-"""In per cent. A lower bar would look like none."""
+"""A lower bar would be invisible."""
 
 
 class Bar(NamedTuple):
-    """``place`` counts minutes from the left, and ``height`` is in per cent."""
+    """One bar. ``place`` counts minutes from the left, and ``height`` is in per cent."""
 
     place: int
     height: float
@@ -23,7 +23,7 @@ class Bar(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Chart:
-    """``top`` is the highest value. ``unknown`` are the places of minutes without data."""
+    """A bar chart. ``top`` is the highest value. ``unknown`` are the positions of minutes without data."""
 
     title: str
     top: str

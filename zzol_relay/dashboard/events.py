@@ -24,13 +24,13 @@ _AUDITED = 300
 _LONGEST_SEARCH = 300
 _FOUND = 25
 _SEARCH_TIME = 0.02
-"""A search without an index stops after so many seconds. The page then offers to go on."""
+"""The time limit of a search without an index. The page then offers to continue."""
 _FURTHER_TIME = 2.0
-"""The same, if the viewer has asked to go on."""
+"""The time limit once the viewer has chosen to continue."""
 
 
 class EventPages:
-    """What became of an event, and what operators did."""
+    """The pages for an event's history, the search and the audit log."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
@@ -60,7 +60,7 @@ class EventPages:
         return settings_among(parts.instances(), parts.stored_settings(), self._site.settings)
 
     async def find(self, request: Request, viewer: Viewer) -> Response:
-        """Search both kinds of events. ``only`` and ``after`` go on with one of them."""
+        """Search both kinds of events. ``only`` and ``after`` continue with one of them."""
         wanted, only, after = (request.query_params.get(name, "").strip() for name in ("q", "only", "after"))
         wanted, events = wanted[:_LONGEST_SEARCH], self._site.parts.events
         event_id = parse_event_id(wanted)

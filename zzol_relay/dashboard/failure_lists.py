@@ -1,6 +1,6 @@
 """Lists dead letters, retries and undone events, and acts on one, some, a group, or all that match a filter.
 
-A preview says how many it will be. A background job then moves them, and its page shows what became of each.
+A preview shows how many are affected. A background job then acts on them, and its page shows each outcome.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time
 from zzol_relay.operations.sql.retries import Retry
 
-# The lists, and their addresses.
+# The lists, and their URL paths.
 EVENTS = "dead-letters"
 """Events that could not be published."""
 CONSUMERS = "consumer-dead-letters"
@@ -59,7 +59,7 @@ _SELECTED = 500
 
 
 class Query:
-    """A filter as text, as it appears in addresses and forms."""
+    """A filter as text, as it appears in URLs and forms."""
 
     NAMES = ("channel", "type", "error", "older_than", "newer_than", "consumer", "group", "stream", "aggregate")
     """``DeadLetterFilter`` takes the last two as old names."""  # compat
@@ -123,7 +123,7 @@ class ListPages:
         return await self._show(request, viewer, request.query_params, text="")
 
     async def search(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        """The filter's form. It is a POST, because access logs would keep the payload text of an address."""
+        """The filter's form. It is a POST, because access logs would keep payload text in a URL."""
         values = {name: form.get(name) for name in (*Query.NAMES, "order", "after", "offset")}
         text = form.get("payload").strip()
         if not text:
@@ -241,7 +241,7 @@ class ListPages:
 
     async def act(self, request: Request, viewer: Viewer, form: Form) -> Response:
         choice = await self._choice(form)
-        # No more than the preview counted: nobody has confirmed what died since then.
+        # No more than the preview counted: the confirmation does not cover newer dead letters.
         number = len(choice.ids) if choice.selected else parse_number(form.get("expected")) or 0
         if not number:
             raise HTTPException(400, "There is nothing to do: nothing is selected.")
@@ -305,7 +305,7 @@ class ListPages:
         return _Choice(action, selected=True, ids=ids, query=query, spared=max(0, len(listed) - len(ids)))
 
     def _position(self, text: str) -> ListCursor | None:
-        """The place that ``after`` in an address names. None for anything invalid."""
+        """Parse the pagination cursor in the URL parameter ``after``. None for anything invalid."""
         id, _, key = text.partition("@")
         if not id.isdecimal() or len(id) > 18 or not key or not key.isascii():
             return None

@@ -27,7 +27,7 @@ class Form:
 
 
 async def read_form(request: Request) -> Form:
-    """The fields of a POST. Answers 413 above 256 KiB, 415 for another content type, and 400 for invalid text."""
+    """The fields of a POST. Raises 413 above 256 KiB, 415 for another content type, and 400 for invalid text."""
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/x-www-form-urlencoded":
         raise HTTPException(415, "send a form")

@@ -1,4 +1,4 @@
-"""Middleware: security headers, the checks of the head and of the host name, and an answer for unexpected errors."""
+"""Middleware: security headers, validation of request headers and the host name, and a fallback error response."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class SecurityHeaders:
 
 
 class LastResort:
-    """Logs an unexpected error and sends ``answer`` instead."""
+    """Logs an unexpected error and sends a fallback response."""
 
     def __init__(self, app: ASGIApp, answer: Callable[[Scope], Response]) -> None:
         self._app = app
@@ -74,7 +74,10 @@ class LastResort:
 
 
 class HeadCheck:
-    """Refuses a head that is too large or ambiguous, and a login that may be a trailer. Some servers pass these on."""
+    """Refuses oversized or ambiguous headers, and trusted ones that may be HTTP trailers.
+
+    Some servers pass these on.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app

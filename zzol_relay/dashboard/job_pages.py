@@ -28,7 +28,7 @@ _BY_AUDIT_PREFIX = {"consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
 _PAGE = 50
 _CACHED_TRACKERS = 50
 _IDLE_TIMEOUT_SECONDS = 600.0
-"""A page stops updating itself if its counts have not changed for so long."""
+"""A page stops updating itself if its counts have not changed for this long."""
 
 
 class JobPages:

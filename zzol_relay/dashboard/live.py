@@ -21,7 +21,7 @@ class Crowded(Exception):  # noqa: N818 - not an error
 
 
 class Live:
-    """Calls ``look`` on a thread to take a sample, at most every ``interval`` seconds, for up to ``most`` viewers."""
+    """Calls ``look`` on a thread, at most every ``interval`` seconds, for up to ``most`` viewers."""
 
     def __init__(self, look: Callable[[], Sample], *, interval: float = 3.0, most: int = 50) -> None:
         self._look = look

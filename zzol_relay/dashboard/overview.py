@@ -28,7 +28,7 @@ from zzol_relay.operations.sample import Sample
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
 
 NO_STREAMING = "zzol_relay.no_streaming"
-"""This key in a request's scope says that the server cannot keep the answer open. The browser then asks again."""
+"""This key in a request's scope says that the server cannot stream the response. The browser then polls."""
 _MAX_SHARDS_SHOWN = 128
 
 
@@ -134,7 +134,7 @@ class OverviewPages:
 
 
 def _shown_shards(shards: Sequence[StreamLength]) -> list[StreamLength]:
-    """Those whose consumers are furthest behind, in the given order."""
+    """The shards with the highest consumer lag, in the given order."""
     by_delay = sorted(shards, key=lambda shard: -max((group.behind for group in shard.groups), default=0.0))
     shown = {shard.key for shard in by_delay[:_MAX_SHARDS_SHOWN]}
     return [shard for shard in shards if shard.key in shown]

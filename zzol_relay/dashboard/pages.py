@@ -101,7 +101,7 @@ class Site:
         return endpoint
 
     async def read_header(self, request: Request) -> None:
-        """Let the answer to this request begin with the number of dead letters, and with what is paused."""
+        """Load the data for the page header: the dead letter counts and the active pauses."""
         request.state.pauses = await self.ask(self.parts.pauses.list)
         request.state.dead_letters = await self.ask(DeadLetterCounts.read, self.parts)
 
@@ -154,7 +154,7 @@ def _path(request: Request) -> str:
 
 
 def _text_and_sql(advice: str) -> list[str]:
-    """Text, then statements, then text again, and so on. Each statement gets a line."""
+    """Split advice into alternating parts of text and SQL. Each statement gets a line."""
     parts = re.split(r"((?:GRANT [^;]+; ?)+)", advice)
     return [part.strip().replace("; GRANT ", ";\nGRANT ") for part in parts]
 

@@ -14,7 +14,7 @@ from zzol_relay.dashboard.pages import Site, root
 
 
 class PausePages:
-    """Forms name their subject as ``consumer:billing``, ``stream:room`` or ``all``."""
+    """The pause page and its actions. Forms name their subject as ``consumer:billing``, ``stream:room`` or ``all``."""
 
     def __init__(self, site: Site) -> None:
         self._site = site

@@ -11,9 +11,9 @@ _REMEMBERED = 10_000
 
 
 class LoginLimiter:
-    """Each client may try ``burst`` passwords at once, and then one every ``pause`` seconds.
+    """A rate limiter. Each client may try ``burst`` passwords at once, and then one every ``pause`` seconds.
 
-    A further attempt waits for its turn, and is refused if that would take more than ``longest`` seconds. Right
+    A further attempt is delayed, or refused if the delay would exceed ``longest`` seconds. Right
     passwords count too: otherwise somebody who knows one password could guess another without a limit.
     """
 

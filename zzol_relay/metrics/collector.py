@@ -86,11 +86,11 @@ class Metrics:
             self._samples.count(event)
 
     def describe(self) -> Iterator[Any]:
-        """The metrics without values. prometheus-client asks for them when it registers this collector."""
+        """Return the metrics without values. prometheus-client calls this when it registers this collector."""
         return self._families({}, {})
 
     def collect(self) -> Iterator[Any]:
-        """The metrics for one scrape. It waits for the database for at most two seconds."""
+        """Yield the metrics for one scrape. It waits for the database for at most two seconds."""
         read = self._read(self._relay) if self._relay is not None else {}
         with self._lock:
             values = {**self._samples.values, **read}

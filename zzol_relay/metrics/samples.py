@@ -77,7 +77,7 @@ event's fields too."""
 
 
 _EVERY_TURN = {telemetry.DirectPublished, telemetry.SubscriptionRead, telemetry.HubDelivered, telemetry.LoopSucceeded}
-"""A busy hub reports these in each turn of its loop. ``COUNTED`` has all their metrics."""
+"""A busy hub reports these in each loop iteration. ``COUNTED`` has all their metrics."""
 
 
 class Samples:

@@ -15,7 +15,7 @@ from zzol_relay.operations.sample import Sample
 
 
 def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
-    """No line if no process runs, as before the first deploy."""
+    """Warn if no process is a worker. No line if no process runs, as before the first deploy."""
     running = _running(sample, settings)
     if not running or any("worker" in each.role for each in running):
         return []
@@ -24,7 +24,7 @@ def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
 
 
 def short_memory(sample: Sample, settings: Settings, has_sent: Callable[[Sequence[str]], bool]) -> list[Check]:
-    """One line if Redis keeps events for longer than the database knows of them.
+    """Warn if Redis retains events for longer than the outbox or the inbox does.
 
     ``has_sent`` says whether these shards get recorded events. A stream with ``retention=0`` is left out: it is meant
     to outlast the outbox, and no ``keep`` would be long enough.

@@ -36,7 +36,7 @@ _CAUSES = (
 
 
 def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Check]:
-    """Call it when both servers have answered. ``engine`` takes the place of ``settings.database_url``."""
+    """Run the delivery checks, once both servers have responded. ``engine`` overrides ``settings.database_url``."""
     source = engine or settings.database_url
     with closing(OutboxPublisher(settings)) as publisher:
         operator = Operator(lambda: DashboardTools(source, settings, publisher, lambda: None), settings)
@@ -78,7 +78,10 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
 
 
 def _has_sent(source: Engine | str, settings: Settings, keys: Sequence[str]) -> bool:
-    """False if that cannot be read, because it only decides about a warning."""
+    """Whether these shards have received recorded events.
+
+    False if that cannot be read, because it only decides about a warning.
+    """
     database = Database(source, settings)
     try:
         return LayoutStore(database).has_sent(keys)

@@ -22,7 +22,10 @@ from zzol_relay.operations.pauses import Pauses
 
 
 class Clients:
-    """``relay.clients``. It needs no hub in this process. The methods raise ``BrokerError`` if Redis is unavailable."""
+    """Inspects and disconnects the clients of all hubs, as ``relay.clients``.
+
+    It needs no hub in this process. The methods raise ``BrokerError`` if Redis is unavailable.
+    """
 
     def __init__(self, settings: Settings, servers: Servers, pauses: Pauses, audit: AuditStore) -> None:
         self._settings = settings
@@ -31,19 +34,19 @@ class Clients:
         self._audit = audit
 
     def hubs(self) -> dict[str, HubReport]:
-        """The figures of each running hub, by its id. They are about a second old."""
+        """Return the statistics of each running hub, by its id. They are about a second old."""
         return self._directory.hubs()
 
     def rooms(self, first: int = 0, count: int = 50) -> tuple[int, list[tuple[str, int]]]:
-        """How many channels have members, and some of them with their number of members, the largest first."""
+        """Return the number of channels with members, and a page of (channel, member count), largest first."""
         return self._directory.channels(first, count)
 
     def members(self, channel: str) -> list[ClientInfo]:
-        """Who is in a channel, ordered by user."""
+        """List the members of a channel, ordered by user."""
         return sorted(self._directory.members(channel), key=lambda each: (each.user, each.client))
 
     def disconnect(self, client: str, *, reconnect: bool = False, actor: str | None = None) -> None:
-        """Close one connection. The client comes back by itself only with ``reconnect``. Its token stays valid."""
+        """Close one connection. The client reconnects only with ``reconnect``. Its token stays valid."""
         validate_text("client", client)
         code = CloseCode.FORCE_RECONNECT if reconnect else CloseCode.FORCE_DISCONNECT
         self._note("reconnect" if reconnect else "disconnect", actor, client=client)
@@ -64,5 +67,5 @@ class Clients:
             publisher.publish(event)
 
     def _note(self, action: str, actor: str | None, **detail: Any) -> None:
-        # Before the action, so that none goes unrecorded.
+        # Write the entry before the action, so that none goes unrecorded.
         self._audit.write(actor=actor or process_user(), action=action, affected=1, detail=detail)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Among(Enum):
-    """The processes in which a setting acts. Only those are compared."""
+    """The processes in which a setting has an effect. Only those are compared."""
 
     ALL = auto()
     POLLERS = auto()
@@ -23,7 +23,7 @@ class Among(Enum):
     """Those that declare the stream, and name the setting."""
     SAME_CONSUMER = auto()
     REMEMBERED = auto()
-    """Those that name it. The others follow the deployment: see ``base/agreement.py``."""
+    """Those that set it explicitly. The others use the stored value: see ``base/agreement.py``."""
 
 
 MUST_AGREE: Mapping[Among, tuple[str, ...]] = {
@@ -54,7 +54,7 @@ MAY_DIFFER = ("poller_delay", "claim_lease")
 def reported_settings(
     settings: Settings, streams: Iterable[Stream], consumers: Iterable[Consumer], *, polls: bool
 ) -> dict[str, Value]:
-    """For ``Heartbeat.settings``. The remembered ones are in ``Heartbeat.named``."""
+    """Build ``Heartbeat.settings``. The settings that the deployment stores are in ``Heartbeat.named``."""
     names = [*MUST_AGREE[Among.ALL], "poller_delay"]
     if polls:
         names += [*MUST_AGREE[Among.POLLERS], "claim_lease"]

@@ -1,4 +1,4 @@
-"""Dead letters in the hands of an operator: list, show, replay, discard."""
+"""The operator's API for dead letters: list, show, replay, discard."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ class FailedEvents(Generic[Letter, Id]):
         self._wake = wake
 
     def count(self, filter: DeadLetterFilter | None = None) -> int:
-        """How many match."""
+        """Count the events that match the filter."""
         return self.store.count(filter or DeadLetterFilter()).number
 
     def groups(self, filter: DeadLetterFilter | None = None, *, limit: int = 20) -> list_of[ErrorGroup]:
-        """The most frequent errors of those that match."""
+        """Group the matching events by error, most frequent first."""
         return self.store.groups(filter or DeadLetterFilter(), limit=limit)
 
     def discard(
@@ -44,11 +44,11 @@ class FailedEvents(Generic[Letter, Id]):
         progress: Progress | None = None,
         tag: str | None = None,
     ) -> int:
-        """Give up events for good. The parameters are those of ``DeadLetters.replay``. Returns how many."""
+        """Discard events permanently. The parameters are those of ``DeadLetters.replay``. Returns how many."""
         return self._move("discard", which, limit=limit, actor=actor, progress=progress, tag=tag)
 
     def audit(self, limit: int = 100) -> list_of[AuditEntry]:
-        """What operators did, newest first. This includes all lists, pauses, and republished events."""
+        """Return the audit log, newest first. This includes all lists, pauses, and republished events."""
         return self._audit.page(limit=limit)
 
     def _move(
@@ -69,7 +69,7 @@ class FailedEvents(Generic[Letter, Id]):
                     progress(total)
         finally:
             if total:
-                # A discard, too, may let the next event of a channel go.
+                # A discard, too, may unblock the next event of a channel.
                 self._wake()
         return total
 
@@ -83,7 +83,7 @@ class DeadLetters(FailedEvents[Letter, Id]):
     """
 
     def list(self, filter: DeadLetterFilter | None = None, *, limit: int = 100, after: int = 0) -> list_of[Letter]:
-        """The first ``limit`` dead letters that match, oldest first; those of consumers are sorted by consumer.
+        """List the first ``limit`` dead letters that match, oldest first; those of consumers are sorted by consumer.
 
         For the next page, pass the last one's ``id`` as ``after``. Raises ``DeadLetterError`` if that one was replayed
         or discarded in the meantime.
@@ -94,7 +94,7 @@ class DeadLetters(FailedEvents[Letter, Id]):
 
     # old_names.attach() wraps show(): old calls go to compat.dead_letters.show.
     def show(self, id: Id) -> Letter:
-        """One dead letter. Raises ``DeadLetterError`` if there is none with this id."""
+        """Return one dead letter. Raises ``DeadLetterError`` if there is none with this id."""
         letter = self.store.find([id], payloads=True).get(id)
         if letter is None:
             raise DeadLetterError(f"{id} does not exist; settled rows are deleted after the retention")

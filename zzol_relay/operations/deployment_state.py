@@ -33,17 +33,17 @@ T = TypeVar("T")
 _log = get_logger("zzol_relay.dashboard")
 
 _TIMEOUT = 3.0
-"""Seconds that the database and Redis each have to answer, times ``patience``."""
+"""The timeout for each query of the database or Redis. It is multiplied by ``timeout_factor``."""
 _SHARDS_PER_TIMEOUT = 256
-"""Redis gets that time once more for so many shards. A silent Redis still fails after ``redis_timeout``."""
+"""Redis gets one more timeout per this many shards. An unresponsive Redis still fails after ``redis_timeout``."""
 _REFRESH = 30.0
-"""Seconds between two reads of what is slow to read and changes nothing for the operator."""
+"""The refresh interval for values that are expensive to read and not urgent."""
 _HOUR_REFRESH = 30.0
 _HOUR_TIMEOUT = 2.0
 
 
 class Sampler:
-    """Takes samples, one at a time, on the thread that asks.
+    """Takes samples, one at a time, on the calling thread.
 
     ``groups``: read the streams and their groups even if all consumers run. ``hour``: also read the last hour.
     """
@@ -150,7 +150,7 @@ class Sampler:
         )
 
     def _refresh_hour(self, overview: Overview, instances: Sequence[Instance]) -> None:
-        """Read it in the background. Wait for it only if what we have is of no use."""
+        """Refresh the last hour in the background. Wait only if the cached one is missing or stale."""
         age = overview.cleanup_age
         now = time.monotonic()
         retention = settings_among(instances, self._stored, self._operator.settings).retention
@@ -193,7 +193,7 @@ class Sampler:
         inspector = self._operator.parts.redis
         absent = self._absent_consumers
         keys = self._keys
-        # If Redis is away, the next call says so.
+        # If Redis is unavailable, the next call reports it.
         with suppress(BrokerUnavailableError):
             keys = [key for key in keys if key not in self._foreign]
         state = inspector.look(keys, groups=self._groups or bool(absent))

@@ -38,13 +38,13 @@ _CONSUMER_BEHIND = 60.0
 _UNVERIFIED = 60.0
 _CLEANUP_OVERDUE = 26 * 3600.0
 _CLEANUP_BUSY = 0.5
-"""A cleanup that needs this part of its time falls behind at twice as many events."""
+"""A cleanup that is busy for this fraction of its period would fall behind at twice the event rate."""
 _MEMORY_FULL = 0.9
 _CLIENTS_FULL = 0.9
 _LONGEST_MOVE = 15 * 60.0
 """A rolling deploy is over by then. Processes that still disagree about their Redis are a mistake."""
 _WORKER_LEFT_BEHIND = 60.0
-"""A Redis that was left has no worker. If it has one again, the move was probably a mistake."""
+"""A retired Redis has no worker. If it has one again, the move was probably a mistake."""
 _CLOCKS_DIFFER = 60.0
 """``republish`` goes by the clock of the database, and the id of an entry by that of Redis."""
 _FAILURES_IN_A_ROW = 3
@@ -112,7 +112,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
 
 
 def group_alike(findings: Iterable[Finding]) -> list[list[Finding]]:
-    """Findings of one level with the same advice, which people want to read once. The order stays."""
+    """Group findings by level and advice, so that each advice is shown once. Keeps their order."""
     groups: dict[tuple[Level, str], list[Finding]] = {}
     for finding in findings:
         groups.setdefault((finding.level, finding.advice), []).append(finding)
@@ -120,7 +120,7 @@ def group_alike(findings: Iterable[Finding]) -> list[list[Finding]]:
 
 
 def is_well(findings: Iterable[Finding]) -> bool:
-    """Whether nothing is wrong. A loss that was repaired is only news."""
+    """Whether nothing is wrong. A loss that was repaired is only informational."""
     return all(finding.name == "repaired" for finding in findings)
 
 
@@ -267,7 +267,7 @@ def _streams(sample: Sample) -> Iterator[Finding]:
 
 
 def _setbacks(sample: Sample, settings: Settings) -> Iterator[Finding]:
-    """The database has gone back, or may have."""
+    """Report that the database has lost commits in a failover or restore (a "setback"), or may have."""
     running = [each for each in sample.instances if not is_silent(each, settings)]
     reasons = {each.heartbeat.setback_waits for each in running} - {""}
     for reason in sorted(reasons):
@@ -299,7 +299,7 @@ def _other_redis(sample: Sample, settings: Settings) -> Iterator[Finding]:
 
 
 def _by_redis(processes: Iterable[Instance]) -> str:
-    """For example "redis://a/0 (current): app:1, app:2; redis://a/1: cron:1"."""
+    """List processes by their Redis: "redis://a/0 (current): app:1, app:2; redis://a/1: cron:1"."""
     names: dict[str, list[str]] = {}
     for each in sorted(processes, key=lambda each: (each.redis_standing != "current", each.name)):
         heartbeat = each.heartbeat
@@ -398,7 +398,7 @@ def _retries(sample: Sample) -> Iterator[Finding]:
 
 
 def _waiting(sample: Sample, why: Wait) -> dict[str, list[WaitingEvent]]:
-    """By consumer. The event that has waited longest comes first."""
+    """Group the waiting events by consumer. The event that has waited longest comes first."""
     events = sample.overview.waiting if sample.overview is not None else []
     found: dict[str, list[WaitingEvent]] = {}
     for event in sorted(events, key=lambda event: (event.consumer, -event.seconds)):
@@ -427,7 +427,7 @@ def _asked_waits(sample: Sample) -> Iterator[Finding]:
 
 
 def _interrupted_again(sample: Sample) -> dict[str, list[WaitingEvent]]:
-    """A connection that is lost once or twice says nothing about its event."""
+    """The events whose transactions were interrupted repeatedly. One or two lost connections may be coincidence."""
     found = _waiting(sample, Wait.INTERRUPTED)
     again = {name: [each for each in events if each.tries >= _FAILURES_IN_A_ROW] for name, events in found.items()}
     return {name: events for name, events in again.items() if events}
@@ -452,7 +452,7 @@ def _interruptions(sample: Sample) -> Iterator[Finding]:
 def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if sample.overview is None:
         return
-    # By name, so that the findings do not change places with every heartbeat.
+    # Sort by name, so that the order of the findings is stable between heartbeats.
     states = [(each, process_state(each, settings)) for each in sorted(sample.instances, key=lambda each: each.name)]
     # A process of a retired Redis delivers nothing, and its own finding says why.
     states = [(each, state) for each, state in states if each.redis_standing != "retired" or state == "silent"]
@@ -494,7 +494,7 @@ def _processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 f"health:{instance.name}", "critical", f"The process {instance.name} hangs: {reasons}.",
                 "Restart this process. Other workers take over the events that it was working on.",
             )  # fmt: skip
-        # If Redis is away, no worker is ready. One finding is enough for that.
+        # If Redis is unavailable, no worker is ready. One finding is enough for that.
         if state == "not ready" and not (sample.redis_error and instance.circuit == "open"):
             yield Finding(
                 f"health:{instance.name}", "warning" if worker_is_ready else "critical",
@@ -626,7 +626,7 @@ def _may_poll(instance: Instance) -> bool:
 
 
 def _earlier_workers(running: Iterable[Instance]) -> list[str]:
-    """Those that know neither the loss check nor ``keep``."""
+    """The workers of earlier releases, which support neither the loss check nor ``keep``."""
     return [each.name for each in running if "worker" in each.role and not each.heartbeat.repairs_losses]
 
 
@@ -699,7 +699,7 @@ def _cleanup(sample: Sample) -> Iterator[Finding]:
 
 
 def _unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
-    """The cleanup waits for a consumer group only so long, also for a paused one."""
+    """Warn before the cleanup deletes unhandled events. Its wait for a group is limited, even for a paused one."""
     from zzol_relay.cleanup.sql.store import longest_hold
 
     left: dict[str, float] = {}
@@ -721,7 +721,7 @@ def _unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
 
 
 def _stopped_consumers(sample: Sample) -> Iterator[Finding]:
-    """A restart is over within ``_LATE``, and is not reported."""
+    """Report consumers that no process runs. A restart is over within ``_LATE``, and is not reported."""
     if sample.overview is None or sample.redis is None or sample.is_another_redis:
         return
     for name, seconds in sorted(sample.unattended.items()):
@@ -915,7 +915,7 @@ def _projections(sample: Sample, settings: Settings) -> Iterator[Finding]:
 
 
 def _suspicions(sample: Sample, settings: Settings) -> Iterator[Finding]:
-    """Processes with the same code suspect the same, so each name is one finding."""
+    """Report the warnings in the heartbeats. Processes with the same code repeat them, so deduplicate by name."""
     running = [each for each in sample.instances if not is_silent(each, settings)]
     by_name = {suspicion.name: suspicion for each in running for suspicion in each.heartbeat.suspicions}
     for name, suspicion in sorted(by_name.items()):

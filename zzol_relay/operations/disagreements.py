@@ -1,4 +1,4 @@
-"""Finds where the processes of a deployment have different settings, and which values hold. Nothing here does I/O.
+"""Finds settings that differ between the processes of a deployment, and their effective values. No I/O.
 
 ``compared_settings.py`` says which settings must agree. ``diagnose`` reports all of this as warnings.
 """
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
 
 _GROUP_BEHIND = 300.0
-"""A group that nobody declares is named after so many seconds, or after its stream's retention if that is shorter."""
+"""An undeclared consumer group is reported at this lag, or at its stream's retention if that is shorter."""
 _RESTART = 30.0
-"""It is never named sooner, because its program may only be restarting."""
+"""An undeclared group is never reported sooner, because its program may only be restarting."""
 _DURATIONS = ("retention", "_delay", "_delay_max", "_window", "_ttl", "keep", "_lease", "_interval")
 
 
@@ -60,7 +60,7 @@ def deployment_settings(sample: Sample, settings: Settings) -> Settings:
 
 
 def deployment_agreement(sample: Sample, settings: Settings) -> Agreement:
-    """What the running processes name, and what is stored. It is only for reports."""
+    """The effective settings, from the running processes and the stored values. Only for reports."""
     return _agreement(_running(sample.instances, settings), sample.stored)
 
 
@@ -88,7 +88,7 @@ def _agreement(running: Iterable[_Process], stored: Values) -> Agreement:
 
 
 def _of_workers(name: str, running: Iterable[_Process], agreement: Agreement) -> Any:
-    """Any worker may be the one that acts, so this is the value that protects least. None if no worker tells."""
+    """The least safe value among the workers, because any of them may act. None if no worker reports it."""
     named = [each.heartbeat.named for each in running if each.polls and each.heartbeat.named is not None]
     # The daily cleanup follows a shorter retention only when that is stored.
     values = [agreement.value(name, each.get(name, LEFT_OUT[name]), cautious=name in RETENTIONS) for each in named]
@@ -138,7 +138,7 @@ def _different_per_user(running: Sequence[_Process], agreement: Agreement) -> It
 
 
 def _contradictions(running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
-    """Each process has checked its own settings. These pairs come from different ones."""
+    """Find settings of different processes that contradict each other. Each process validates only its own."""
 
     def numbers(key: str) -> list[tuple[float, str]]:
         found = ((each.heartbeat.settings.get(key), each.name) for each in running)
@@ -235,7 +235,7 @@ def _by_value(key: str, by_value: Mapping[Value, Sequence[str]]) -> str:
 
 
 def _shown(key: str, value: Value) -> str:
-    """Rounded only if nothing is lost, so that two values never look the same."""
+    """Format a value without losing precision, so that two values never look the same."""
     if isinstance(value, bool):
         return str(value)
     if isinstance(value, str):

@@ -1,4 +1,4 @@
-"""Everything that happened to an event, and how to tell it step by step. Nothing here does any I/O."""
+"""The history of an event, and its rendering as a timeline. Nothing here does any I/O."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Step:
 @unpickle_with_defaults
 @dataclasses.dataclass(frozen=True, slots=True)
 class EventHistory:
-    """What became of an event. ``record`` is its row in the outbox, or a ``DirectEvent``.
+    """The history of an event. ``record`` is its row in the outbox, or a ``DirectEvent``.
 
     ``entry`` says whether Redis still has the event: ``present``, ``absent``, ``trimmed`` (gone because of its age),
     ``unreachable`` (Redis does not answer), or None if the event was not published or its entry id is unknown.
@@ -99,7 +99,7 @@ class EventHistory:
     audit_complete: bool = True
 
     def steps(self) -> list[Step]:
-        """All of this in the order of time."""
+        """Return the history as steps in chronological order."""
         steps = [*_publishing(self.record), *(step for failure in self.failures for step in _attempts(failure))]
         steps += [Step(each.at, f"{_ACTIONS.get(each.action, each.action)} by {each.actor}") for each in self.audit]
         steps += [
@@ -117,7 +117,7 @@ class EventHistory:
 
 
 def direct_event(stream_key: str, entry: Entry) -> DirectEvent | None:
-    """None if the entry is not an event."""
+    """Decode a stream entry. None if the entry is not an event."""
     try:
         event_id = uuid.UUID(entry.event_id)
         at = added_at(entry.id)
@@ -157,7 +157,7 @@ def as_sent(undone: UndoneEvent) -> DirectEvent:
 
 
 def reached_redis_at(record: OutboxRecord) -> datetime:
-    """Of a published row. That is marked up to half a second later, but Redis knows the time itself."""
+    """When a published event reached Redis. Uses the entry id, because the row is marked up to 0.5 s later."""
     at = added_at(record.stream_entry_id) if record.stream_entry_id else record.due_at
     return min(max(at, record.created_at), record.due_at)
 

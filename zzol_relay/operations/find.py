@@ -1,4 +1,4 @@
-"""Finds events in the outbox and in the streams, and says what became of them."""
+"""Finds events in the outbox and in the streams, and reconstructs their history."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _CAUSED = 50
 _CLOCKS_DIFFER = 60_000
 """Milliseconds by which the clock of Redis may be behind that of the database."""
 _SOON = 1000
-"""Most effects of an event follow within so many milliseconds."""
+"""Most effects of an event follow within this time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -65,12 +65,12 @@ class Events:
         self._shards = shards
 
     def search(self, text: str = "", *, limit: int = 100, after: str = "", seconds: float = math.inf) -> Found:
-        """Recorded events by channel (``room:ABCD``), key (``ABCD``), type, correlation id or causation id.
+        """Search recorded events by channel (``room:ABCD``), key (``ABCD``), type, correlation id or causation id.
 
         Without ``text``, the newest events. Only channels and keys have an index. For the others, this reads the table
         until it has ``limit`` events, or for ``seconds``.
         """
-        # Channels come from their index, however old they are. So each of the two searches has its own place.
+        # Channels come from their index, however old they are. So each of the two searches has its own cursor.
         places = re.fullmatch("([0-9]{1,18})-([0-9]{1,18})", after)
         below = int(places[1]) if places else _NEWEST
         channels_below = int(places[2]) if places else _NEWEST
@@ -92,35 +92,35 @@ class Events:
         return self._search_streams(text, limit=limit, before=before, seconds=seconds)
 
     def find(self, event_id: uuid.UUID) -> OutboxRecord | None:
-        """The event's row, or None if the outbox does not have it."""
+        """Return the event's row, or None if the outbox does not have it."""
         return self._finder.by_id(event_id)
 
     def of_channel(self, channel: str, *, limit: int = 100) -> list[OutboxRecord]:
-        """The newest ``limit`` events of a channel, in order. Raises ``InvalidEventError``."""
+        """List the newest ``limit`` events of a channel, in order. Raises ``InvalidEventError``."""
         validate_channel(channel)
         return self._finder.by_channel(channel, limit=limit)
 
     def of_correlation(self, correlation_id: str, *, limit: int = 100) -> list[OutboxRecord]:
-        """The newest ``limit`` events with a correlation id, oldest first. Reads the whole table, as there is no
+        """List the newest ``limit`` events with a correlation id, oldest first. Reads the whole table, as there is no
         index."""
         found, _ = self._finder.search(correlation_id, ["correlation_id"], limit=limit, payloads=True)
         return found[::-1]
 
     def waiting_behind(self, event_id: uuid.UUID) -> int:
-        """How many later events of the same channel are not published yet, counted up to 100,000."""
+        """Count the later events of the same channel that are not published yet, up to 100,000."""
         record = self._finder.by_id(event_id)
         return 0 if record is None else self._finder.waiting_behind(record)
 
     def failures(self, event_id: uuid.UUID) -> list[Retry]:
-        """The failed attempts of the poller and of each consumer on an event, with their tracebacks."""
+        """List the failed attempts of the poller and of each consumer on an event, with their tracebacks."""
         return self._retries.of_event(event_id)
 
     def history(
         self, event_id: uuid.UUID, *, audited: int = 10_000, seconds: float = math.inf, entry_id: str = ""
     ) -> EventHistory | None:
-        """What became of an event, or None if it is not in the outbox, not undone, and in no stream that answers.
+        """Return an event's history, or None if it is not in the outbox, the undone events or a reachable stream.
 
-        What operators did is searched in the ``audited`` newest entries of the audit. ``seconds`` limits each search
+        Operator actions are searched in the ``audited`` newest entries of the audit. ``seconds`` limits each search
         without an index. A direct event is found at once if you know its ``entry_id``.
         """
         undone = self._undone.of_events([event_id], payloads=True)
@@ -174,7 +174,10 @@ class Events:
     def _caused(
         self, cause: OutboxRecord | DirectEvent, seconds: float
     ) -> tuple[list[OutboxRecord | DirectEvent], bool]:
-        """Search from the newest event back to the cause. If that takes too long, search right behind the cause too."""
+        """Find the events that ``cause`` has caused.
+
+        Search from the newest event back to the cause. If that takes too long, search right behind the cause too.
+        """
         id_ = str(cause.event_id)
         above = cause.id if isinstance(cause, OutboxRecord) else 0
         search = functools.partial(self._finder.search, id_, ["causation_id"], limit=_CAUSED, above=above)

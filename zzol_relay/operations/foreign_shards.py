@@ -10,13 +10,16 @@ from zzol_relay.recovery.failover.sql.store import TimelineStore
 
 
 class ForeignShards:
-    """The shards with the ``key_prefix`` of another database. Making it asks the database, and raises its errors."""
+    """The shards with the ``key_prefix`` of another database. The constructor queries the database, and may raise."""
 
     def __init__(self, database: Database, redis: Servers, settings: Settings) -> None:
         identity = TimelineStore(database, settings).read(with_shards=False).identity
         self._prefixes = OtherPrefixes(redis, settings.key_prefix, lambda: [identity])
 
     def __contains__(self, stream_key: str) -> bool:
-        """It asks Redis only about other prefixes than ours. Raises ``BrokerUnavailableError``."""
-        # The second question alone would take an outage of Redis for an owner.
+        """Whether another database owns the shard.
+
+        Queries Redis only for other prefixes than ours. Raises ``BrokerUnavailableError``.
+        """
+        # without_owner() alone would mistake an outage of Redis for an owner.
         return self._prefixes.has_living_owner(stream_key) or not self._prefixes.without_owner([stream_key])

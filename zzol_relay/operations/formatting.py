@@ -1,4 +1,4 @@
-"""Times, numbers and payloads as people read and write them. The command line and the dashboard share them."""
+"""Formats and parses times, numbers and payloads. The command line and the dashboard share them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def format_count(number: int | None) -> str:
 
 
 def first_five(texts: Sequence[str], separator: str = ", ") -> str:
-    """Such as ``a, b, c, d, e, and 2 more``."""
+    """Join at most five texts: ``a, b, c, d, e, and 2 more``."""
     more = f"{separator}and {len(texts) - 5} more" if len(texts) > 5 else ""
     return separator.join(texts[:5]) + more
 
@@ -93,7 +93,7 @@ def format_payload(payload: bytes) -> str:
 
 
 def _fits_if_indented(payload: bytes) -> bool:
-    """Count first: 240 kB that are nested 250 levels deep would become 60 MB."""
+    """Estimate the indented size first: 240 kB that are nested 250 levels deep would become 60 MB."""
     size = len(payload)
     depth = 0
     for token in _STRING_OR_MARK.finditer(payload):
@@ -112,7 +112,7 @@ def _fits_if_indented(payload: bytes) -> bool:
 
 
 def parse_number(text: str) -> int | None:
-    """A number from an address or a form. None for anything else."""
+    """A number from a URL or a form. None for anything else."""
     return int(text) if text.isdecimal() and len(text) < 19 else None
 
 
@@ -125,7 +125,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_event_id(text: str) -> uuid.UUID | None:
-    """None if the text is not a UUID."""
+    """Parse an event id. None if the text is not a UUID."""
     try:
         return uuid.UUID(text)
     except ValueError:

@@ -21,7 +21,7 @@ from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, r
 _BATCHES_PER_REFRESH = 10
 _AUDIT_SCAN_LIMIT = 1000
 _MAX_CACHED_IDS = 10
-"""A batch caches the ids of an outcome if they are so few. Otherwise a page could need two queries for each id."""
+"""A batch caches the ids of an outcome up to this number. Otherwise a page could need two queries for each id."""
 
 
 def new_tag(above: int) -> str:

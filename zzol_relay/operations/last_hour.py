@@ -14,13 +14,17 @@ Minutes = Sequence[float | None]
 
 _UNKNOWN = (None,) * MINUTES
 _MOMENT = 1.0
-"""Every event waits for a moment. Only those that wait for more seconds than this count as waiting."""
+"""Every event waits briefly. Only a longer wait than this counts as backlog."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LastHour:
-    """``waiting`` is the most events that waited for Redis at once, and ``longest_wait`` is in seconds. ``published``
-    is in events per second, with direct ones. ``dead_letters`` are new ones, of the outbox and of consumers."""
+    """Time series of the last hour.
+
+    ``waiting`` is the peak number of events that waited for Redis at once, and ``longest_wait`` is in seconds.
+    ``published`` is in events per second, with direct ones. ``dead_letters`` are new ones, of the outbox and of
+    consumers.
+    """
 
     waiting: Minutes = _UNKNOWN
     longest_wait: Minutes = _UNKNOWN
@@ -29,7 +33,7 @@ class LastHour:
     is_estimate: bool = False
 
     def later(self, seconds: float) -> LastHour:
-        """What is known of the hour that ends so much later."""
+        """Shift the series forward by ``seconds``. The new minutes are unknown."""
         gap = _UNKNOWN[: int(seconds // 60)]
         series = self.waiting, self.longest_wait, self.published, self.dead_letters
         waiting, longest_wait, published, dead_letters = ((*gap, *each)[:MINUTES] for each in series)
@@ -43,7 +47,10 @@ class LastHour:
 
 
 def last_hour(rows: HourRows, instances: Iterable[Instance], kept: float | None) -> LastHour:
-    """``kept``: the cleanup has deleted rows that are older than so many seconds. None if it has never run."""
+    """Compute the time series.
+
+    ``kept`` is the age in seconds beyond which the cleanup has deleted rows. None if it has never run.
+    """
     published = _direct_events(instances)
     for each in rows.passages:
         if each.published:
@@ -92,7 +99,10 @@ def _longest_wait(passages: Iterable[Passage]) -> list[float]:
 
 
 def _direct_events(instances: Iterable[Instance]) -> list[float]:
-    """Direct events have no rows, so each process reports its count of about each minute."""
+    """Count direct events per minute.
+
+    Direct events have no rows, so each process reports its count of about each minute.
+    """
     counts = [0.0] * MINUTES
     for instance in instances:
         for (began, before), (ended, after) in itertools.pairwise(instance.heartbeat.direct_totals):

@@ -26,7 +26,10 @@ _INTERVAL = 10.0
 
 
 class Neighbours:
-    """Processes ``announce`` their deployment, and the tools of operators ``find`` the others."""
+    """Discovers other deployments.
+
+    Processes ``announce`` their deployment, and the tools of operators ``find`` the others.
+    """
 
     def __init__(self, database: Database, servers: Servers, settings: Settings) -> None:
         self._db = database
@@ -36,7 +39,7 @@ class Neighbours:
         self._logged: set[str] = set()
 
     def announce(self, process: bytes, streams: Iterable[str]) -> None:
-        """Tell the others about this deployment, and log each new neighbour. Call it after each heartbeat."""
+        """Register this deployment in Redis, and log each new neighbour. Call it after each heartbeat."""
         if time.monotonic() < self._next:
             return
         own = Deployment(
@@ -65,7 +68,7 @@ class Neighbours:
         processes = read_processes(self._db)
 
         def is_other(each: Deployment) -> bool:
-            # A failover changes the place of our tables, and making them anew changes the id. But a copy has the same
+            # A failover changes our tables' address, and recreating them changes the id. But a copy has the same
             # id too, and two servers may have the same name. Only a process that we do not know tells these apart.
             differences = (each.id != id_) + (each.database != database)
             return differences == 2 or (differences == 1 and now - each.at < RUNNING and each.process not in processes)

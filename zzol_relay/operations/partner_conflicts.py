@@ -1,4 +1,4 @@
-"""Finds the mistakes by which several databases that feed one Redis lose or repeat events."""
+"""Finds misconfigurations that make partners (databases that feed the same Redis) lose or repeat events."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Conflict(NamedTuple):
 
 
 class _Proof(msgspec.Struct):
-    """The part of a consumer's proof that says whose inbox it uses. See ``consumers/bookmark.py``."""
+    """The part of a consumer's commit watermark that identifies its inbox. See ``consumers/bookmark.py``."""
 
     deployment: str = ""
 
@@ -34,7 +34,7 @@ class _Proof(msgspec.Struct):
 def find_conflicts(
     database: Database, servers: Servers, settings: Settings, processes: Sequence[Instance]
 ) -> list[Conflict]:
-    """Between our running ``processes`` and the partners. Raises the errors of both servers."""
+    """Find conflicts between our running ``processes`` and the partners. Raises the errors of both servers."""
     own_id, _ = read_identity(database, create=False)
     partners = running_partners(servers, settings, own_id)
     if not partners:

@@ -34,18 +34,19 @@ class Pauses:
         self._own_names = own_names
 
     def list(self) -> list_of[Pause]:
-        """What is paused now."""
+        """List the active pauses."""
         return self._store.all()
 
     def names(self, kind: PauseKind) -> list_of[str]:
-        """The consumers or the streams that processes have declared."""
+        """List the consumers or the streams that processes have declared."""
         others = {name for instance in self._instances.all() for name in instance.declares(f"{kind}s")}
         return sorted(others.union(self._own_names(kind)))
 
     def pause(
         self, kind: PauseKind, name: str = "", *, reason: str, actor: str | None = None, force: bool = False
     ) -> bool:
-        """Pause something. Returns False if it was paused already. ``actor`` is by default the user of this process.
+        """Pause a consumer, a stream, or everything. Returns False if it was paused already. ``actor`` is by default
+        the user of this process.
 
         Raises ``ConfigurationError`` if no process declares the name, because a typing mistake would pause nothing.
         With ``force``, you can pause something before its process starts.

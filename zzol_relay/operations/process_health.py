@@ -34,7 +34,7 @@ _UNCHECKED = "the schema has not been checked yet"
 _UNFIT = "the relay's tables are missing or too old; run 'zzol-relay migrate'"
 _GAUGES = "gauges"
 _GAUGES_LEASE = 90.0
-"""Seconds for which a process that was scraped is the one that reports the backlog."""
+"""The lease that makes one scraped process the reporter of the backlog."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class Health:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RelayStatus:
-    """The answer of ``Relay.status()``: the backlog, this process, and all processes of the deployment."""
+    """The result of ``Relay.status()``: the backlog, this process, and all processes of the deployment."""
 
     backlog: Backlog
     circuit: str
@@ -69,7 +69,7 @@ class RelayStatus:
 
 
 def judge(state: State, schema_problem: str, ages: Mapping[str, float], allowances: Mapping[str, float]) -> Health:
-    """Decide from the age of each loop's last progress and from how long it may take."""
+    """Compute the health by comparing the time since each loop's last progress with its allowance."""
     reason = {"new": "not started", "stopped": "stopping or stopped", "started": schema_problem}[state]
     hung = [
         f"loop {loop} has made no progress for {ages[loop]:.1f} s (allowed: {allowance:g} s)"
@@ -103,7 +103,7 @@ class SingleFlight(Generic[T]):
 
 
 class HealthMonitor:
-    """Knows the health of this process. It also reads the backlog for metrics if this process is to report it."""
+    """Tracks this process's health, and reads the backlog for metrics while it holds the gauges lease."""
 
     def __init__(self, database: Database, leases: LeaseStore, holder: bytes) -> None:
         self._database = database
@@ -117,7 +117,7 @@ class HealthMonitor:
         self.liveness = LivenessTracker({})
 
     def health(self, state: State, problems: Sequence[str], *, only_delivers: bool) -> Health:
-        """The health of this process. It asks no server, so you can call it as often as you like."""
+        """The health of this process. It does no I/O, so you can call it as often as you like."""
         health = judge(state, self._schema_problem, self.liveness.ages(), dict(self.liveness.allowances))
         if not problems or not health.ready:
             return health
@@ -149,7 +149,7 @@ class HealthMonitor:
     def _read_gauges(self) -> Backlog | None:
         """The backlog, or None if another process reports it.
 
-        The first process that asks takes over the reporting, so only a process that is scraped can hold it.
+        The first process to call this takes the lease, so only a process that is scraped can hold it.
         """
         self._reports_gauges = self._leases.take(_GAUGES, self._holder, _GAUGES_LEASE) is not None
         return self._statistics.waiting() if self._reports_gauges else None

@@ -1,4 +1,4 @@
-"""An operator sends lost events again, from the rows that the outbox still has. ``recovery`` does most by itself.
+"""Manual republishing of lost events from the outbox's rows. ``recovery`` repairs most losses automatically.
 
 A Redis that was restored from an older copy still has a part of the events. So every event of the time in question is
 looked up in Redis, and only missing ones are sent.
@@ -60,7 +60,10 @@ class Republished:
 
 @dataclasses.dataclass(slots=True)
 class _Search:
-    """``absent`` holds the ids of missing rows, 8 bytes each. ``newest_lost`` has an entry id for each shard."""
+    """The result of a scan for lost events.
+
+    ``absent`` holds the ids of missing rows, 8 bytes each. ``newest_lost`` has an entry id for each shard.
+    """
 
     counts: Republished
     absent: array[int]
@@ -68,7 +71,7 @@ class _Search:
 
 
 class Republisher:
-    """``relay.republish``."""
+    """Republishes events that Redis has lost, as ``relay.republish``."""
 
     def __init__(
         self,
@@ -101,13 +104,13 @@ class Republisher:
         actor: str | None = None,
         progress: Callable[[Republished], None] | None = None,
     ) -> Republished:
-        """Send the events again that Redis has lost. Each channel keeps its order.
+        """Republish the events that Redis has lost. Each channel keeps its order.
 
         Only events published between ``since`` and ``until`` (default: now) are examined; both need a time zone.
         ``stream`` limits it to one stream. Events that Redis has trimmed because of their age are left out unless you
         set ``include_trimmed``. ``dry_run`` only counts. ``progress`` is called after each batch.
 
-        The entries get the field ``restored`` and stand behind newer ones. You can run it again: nothing is sent twice,
+        The entries get the field ``restored`` and come after newer ones. You can run it again: nothing is sent twice,
         if you repeat an interrupted run within the dedup window. A loss that lies completely within the given time is
         not reported any more. The audit names ``actor`` (default: the user of this process).
 
@@ -146,7 +149,7 @@ class Republisher:
         return done
 
     def loss(self) -> DataLoss | None:
-        """The events that Redis has lost, until somebody has sent them again or dismissed the loss."""
+        """Return the reported data loss, or None. It stays until an operator republishes or dismisses it."""
         return self._losses.loss()
 
     def dismiss(self, until: datetime | None = None, *, actor: str | None = None) -> int:

@@ -1,4 +1,4 @@
-"""Events that have failed and will be tried again, in the hands of an operator: list, retry now, discard."""
+"""The operator's API for failed events that await a retry: list, retry now, discard."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Retries(FailedEvents[Retry, int]):
     store: RetryStore
 
     def list(self, filter: DeadLetterFilter | None = None, *, limit: int = 100) -> list_of[Retry]:
-        """The first ``limit`` that match: those of the outbox, then those of each consumer."""
+        """List the first ``limit`` retries that match: those of the outbox, then those of each consumer."""
         return self.store.page(filter or DeadLetterFilter(), order="oldest", limit=limit).letters
 
     def retry(
@@ -46,9 +46,9 @@ class Retries(FailedEvents[Retry, int]):
         progress: Progress | None = None,
         tag: str | None = None,
     ) -> int:
-        """Give up events for good. The parameters are those of ``DeadLetters.replay``. Returns how many.
+        """Discard events permanently. The parameters are those of ``DeadLetters.replay``. Returns how many.
 
-        A filter spares the events that a consumer leaves to a newer release, and those whose handler has lost its
+        A filter skips the events that a consumer leaves to a newer release, and those whose handler has lost its
         connection or cannot reach Redis. A warning in the log says how many. To discard these, pass their ids.
         """
         spared = self.store.count_spared(which) if isinstance(which, DeadLetterFilter) else 0

@@ -33,7 +33,7 @@ class Point:
 class Sample:
     """The state at ``at`` (Unix time); reading it took ``took`` seconds.
 
-    If the database does not answer, ``overview`` is None and ``database_error`` says why; the same holds for ``redis``
+    If the database is unavailable, ``overview`` is None and ``database_error`` says why; the same holds for ``redis``
     and ``redis_error``. ``settled`` counts published and discarded rows and may be 30 s old.
     """
 
@@ -60,7 +60,7 @@ class Sample:
     stored: Values = dataclasses.field(default_factory=dict)
     """The settings that the deployment has stored."""
     conflicts: Sequence[Conflict] = ()
-    """With other databases that feed the same Redis."""
+    """Conflicts with other databases that feed the same Redis."""
     failing_calls: FailingCalls | None = None
     """Why calls of the stored procedures fail. It may be 30 s old."""
     held_by_replays: Collection[tuple[str, str]] = ()

@@ -10,7 +10,7 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.reporting.observers import AGE_BOUNDS
 
 PATHS = {"after_commit": "published_after_commit", "poller": "published_poller", "direct": "direct_published"}
-"""The ways to publish an event, and the counter of each."""
+"""The publish paths, and the counter of each."""
 COUNTS = (
     "retried",
     "recovered",
@@ -34,7 +34,7 @@ class _Heartbeat(NamedTuple):
 
 
 class Trends:
-    """Keeps the heartbeats of about the last minute. Pass it every process's newest heartbeat again and again.
+    """Keeps the heartbeats of about the last minute. Feed it each process's newest heartbeat periodically.
 
     The rate of a process is the growth of its counters between its own heartbeats, so it lags by up to 5 s.
     """
@@ -47,7 +47,7 @@ class Trends:
     def feed(self, now: float, instances: Iterable[Instance]) -> None:
         """Add heartbeats. ``now`` is in seconds of a monotonic clock. Missing and silent processes are forgotten."""
         if now - self._fed > _WINDOW:
-            # The growth since then would pass for that of the last minute.
+            # The growth since then would be mistaken for that of the last minute.
             self._heartbeats.clear()
         self._fed = now
         present = set()

@@ -1,4 +1,4 @@
-"""Undone events in the hands of an operator: list, show, discard."""
+"""The operator's API for undone events, whose commits a lossy failover has lost: list, show, discard."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class UndoneEvents:
         self._failed = FailedEvents(store, audit, wake=lambda: None)
 
     def list(self, filter: DeadLetterFilter | None = None, *, limit: int = 100, after: int = 0) -> list_of[UndoneEvent]:
-        """The first ``limit`` that match, with their data.
+        """List the first ``limit`` events that match, with their data.
 
         Those of one failover or restore come oldest first, and each channel is in the order of its sending. For the
         next page, pass the last one's ``id`` as ``after``.
@@ -35,11 +35,11 @@ class UndoneEvents:
         return self.store.page(wanted, order="oldest", after=position, limit=limit, payloads=True).letters
 
     def count(self, filter: DeadLetterFilter | None = None) -> int:
-        """How many match."""
+        """Count the events that match the filter."""
         return self._failed.count(filter)
 
     def show(self, id: int) -> UndoneEvent:
-        """One event, also if it was discarded. Raises ``DeadLetterError`` if there is none with this id."""
+        """Return one event, even if it was discarded. Raises ``DeadLetterError`` if there is none with this id."""
         event = self.store.find([id], payloads=True).get(id)
         if event is None:
             raise DeadLetterError(f"there is no undone event {id}; discarded ones are deleted after inbox_retention")

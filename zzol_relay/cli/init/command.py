@@ -89,7 +89,7 @@ def init(
 
 
 def _write(folder: Path, items: dict[str, File | Folder]) -> list[str]:
-    """Returns the names that were free."""
+    """Create the items that do not exist yet, and return their names."""
     written = []
     path = folder
     try:

@@ -21,7 +21,7 @@ _KEYS = ("token_key", "api_key", "dashboard_password")
 
 
 def configuration(settings: Settings) -> File:
-    """With the servers and names of ``settings``, and new keys."""
+    """Build relay.toml with the URLs and prefixes of ``settings``, and new keys."""
     values = {name: getattr(settings, name) for name in ("database_url", "redis_url", "table_prefix", "key_prefix")}
     values |= _new_keys() | {"schema": settings.schema or "relay"}
     lines = {name: f"{name} = {_toml_string(value)}" for name, value in values.items()}
@@ -83,7 +83,7 @@ def alerts() -> File:
 
 
 def runbooks() -> File:
-    """The other pages of the manual are not beside them, so their links become names."""
+    """The runbooks. Links to other pages of the manual become plain names, because those pages are not written."""
     title, _, text = shipped("docs/operations.md").decode().partition("\n")
     text = re.sub(r"\[([^]]+)]\(([\w/-]+\.md[^)]*)\)", r"\1 (`docs/\2`)", text)
     return File(f"{title}\n\nThe folder `docs` is in the repository of zzol-relay.\n{text}".encode())

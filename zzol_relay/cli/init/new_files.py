@@ -15,7 +15,7 @@ from pathlib import Path
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class File:
-    """Without a ``mode``, the umask decides."""
+    """A file to create. Without a ``mode``, the umask decides."""
 
     content: bytes = dataclasses.field(repr=False)
     mode: int | None = None
@@ -23,7 +23,7 @@ class File:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Folder:
-    """Its files belong together, as a password does with the URL that contains it."""
+    """A folder to create as a whole. Its files belong together, as a password does with the URL that contains it."""
 
     items: Mapping[str, File | Folder]
     mode: int = 0o777

@@ -1,4 +1,4 @@
-"""What becomes of the keys, entries and entry ids of 676a3a6. Pure functions."""
+"""Converts the keys, entries and entry ids of 676a3a6. Pure functions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Name(NamedTuple):
 
 
 class Shard(NamedTuple):
-    """``is_old``: 676a3a6 has used this key."""
+    """One shard of a stream. ``is_old``: 676a3a6 has used this key."""
 
     name: Name
     number: int
@@ -50,7 +50,7 @@ def parse_key(key: str) -> tuple[Shard, str] | None:
 
 
 def converted_id(entry_id: str, shard: Shard) -> tuple[int, int]:
-    """An id that no entry of another old shard gets. So a row can name its entry without a look into Redis."""
+    """An id that no entry of another old shard gets. So a row can name its entry without a lookup in Redis."""
     milliseconds, number = entry_order(entry_id)
     return milliseconds, number + (shard.number * IDS_PER_SHARD if shard.is_old else 0)
 

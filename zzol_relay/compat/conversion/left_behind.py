@@ -1,7 +1,7 @@
 """Shards of 676a3a6 that nothing reads any more, because their tables were dropped instead of converted.
 
 What a consumer group has not finished there becomes its dead letters. It is not added to today's shards: clients would
-take it for news, and the other groups would handle it twice, because their inbox is gone.
+take it for new events, and the other groups would handle it twice, because their inbox is gone.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class _Letters:
         self._queue = DeadLetterQueue(self._database)
 
     def add(self, consumer: str, key: str, entries: Sequence[Any]) -> int:
-        """Returns how many of them an interrupted run had not stored."""
+        """Store entries as dead letters. Returns how many are new: an interrupted run may have stored some."""
         return self._database.run("old_entries", functools.partial(self._add, consumer, key, entries))
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
-"""Moves what Redis remembers to refuse duplicates: the ids of recent events, and the last sequence of each channel.
+"""Moves the deduplication keys ("memories"): the ids of recent events, and the last sequence of each channel.
 
-Each key keeps its remaining time. The keys of guards have the same names today, so they stay.
+Each key keeps its remaining TTL. The keys of guards have the same names today, so they stay.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ return fields
 
 
 class _Memory(NamedTuple):
-    """``of`` is the end of its key. ``expiry`` are the options of SET."""
+    """A deduplication key. ``of`` is its suffix. ``expiry`` are the options of SET."""
 
     key: str
     shard: Shard
@@ -66,9 +66,12 @@ def move_sequences(redis: RedisLink, name: Name, shards: int) -> None:
 def move_event_ids(
     redis: RedisLink, name: Name, shards: int, partitions: Callable[[Collection[str]], Mapping[str, str]]
 ) -> None:
-    """The old entries show where an event belongs now. For those that were trimmed, ``partitions`` asks the outbox."""
+    """Move the keys of recent event ids to their new shards.
+
+    The old entries show where an event belongs now. For those that were trimmed, ``partitions`` queries the outbox.
+    """
     for found in _memories(redis, name, ":seen:") if shards > 1 else ():
-        # Shard 0 keeps its key, so it also has the memories that were moved there.
+        # Shard 0 keeps its key, so it also has the deduplication keys that were moved there.
         page = [each for each in found if entry_order(each.value)[1] < IDS_PER_SHARD]
         entries = redis.send([("EVAL", _ENTRY_WITHOUT_DATA, 1, each.shard.key + ASIDE, each.value) for each in page])
         ids = [each.of.partition(":")[0] for each in page]

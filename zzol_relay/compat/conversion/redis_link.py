@@ -26,7 +26,7 @@ _FULL = 0.9
 """The share of ``maxmemory`` at which copying stops. Beyond it, Redis might evict what is not copied yet."""
 _NO_ROOM = "Redis has no room for a second copy of a stream; raise its maxmemory, and migrate again"
 _LEASE_MS = 30_000
-"""A conversion that was killed holds up the next one for so long."""
+"""A killed conversion blocks the next one until this lease expires."""
 _RENEW_AFTER = 2.0
 _RENEW = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('PEXPIRE', KEYS[1], ARGV[2])"
 
@@ -129,7 +129,7 @@ def _exchange(client: redis.Redis, commands: Sequence[Command]) -> list[Any]:
         connection.send_packed_command(connection.pack_commands(commands))
         return [connection.read_response(disable_decoding=True) for _ in commands]
     except BaseException:
-        # Further replies may be on their way.
+        # Further replies may be in flight.
         connection.disconnect()
         raise
     finally:

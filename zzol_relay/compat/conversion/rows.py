@@ -1,4 +1,4 @@
-"""What becomes of each row of 676a3a6. Each method returns the values that are new or differ. No I/O."""
+"""Converts each row of 676a3a6. Each method returns the values that are new or differ. No I/O."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ Row = Mapping[Any, Any]
 
 @dataclasses.dataclass(frozen=True)
 class Rows:
-    """``shards`` has the number for each stream, and ``consumed`` the stream of each consumer."""
+    """One converter per table.
+
+    ``shards`` has each stream's shard count, and ``consumed`` the stream of each consumer.
+    """
 
     shards: Mapping[Name, int]
     consumed: Mapping[str, str]
@@ -50,7 +53,7 @@ class Rows:
 
     def inbox_checkpoint(self, row: Row) -> Row:
         if not row["aggregate_type"]:
-            # A lane of unordered events.
+            # A lane (queue) of unordered events.
             return {"channel": f"{row['stream']}/{row['aggregate_id'].removeprefix('share-')}"}
         return {"channel": _channel(row["stream"], row)}
 

@@ -1,7 +1,8 @@
 """Sorts the entries of one stream into today's shards, with the positions of its consumer groups.
 
-676a3a6 chose the shard by the aggregate's id, and today the channel chooses it. The old shards are put aside, merged
-into drafts, and deleted when the drafts have taken their place. A key in Redis says which of these steps is next.
+676a3a6 chose the shard by the aggregate's id, and today the channel chooses it. The old shards are renamed, merged into
+staging streams ("drafts"), and deleted when the drafts have replaced them. A key in Redis says which of these steps is
+next.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class _Source(NamedTuple):
 
 
 class _Entry(NamedTuple):
-    """``unread`` by these groups. ``held`` by others that have not acknowledged it: member, idle time, deliveries."""
+    """An entry with its state in each consumer group.
+
+    ``unread`` by these groups. ``held`` by others that have not acknowledged it: member, idle time, deliveries.
+    """
 
     order: tuple[int, int]
     fields: list[bytes]
@@ -61,7 +65,10 @@ class _Entry(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _Draft:
-    """``positions`` has the groups that have met an unread entry, with the last id and the length before it."""
+    """The staging stream of one new shard.
+
+    ``positions`` has the groups that have met an unread entry, with the last id and the length before it.
+    """
 
     key: str
     last: tuple[int, int] = (0, 0)

@@ -33,7 +33,7 @@ _TELL_EVERY = 2.0
 def convert(
     connection: Connection, settings: Settings, progress: Callable[[str], None] | None, *, empty_redis: bool
 ) -> None:
-    """The caller holds the lock of the migration, and runs all migrations afterwards.
+    """Run the conversion. The caller holds the lock of the migration, and runs all migrations afterwards.
 
     With ``empty_redis`` it is no error that Redis has nothing of 676a3a6. Without ``progress``, the steps are logged.
     """
@@ -85,12 +85,15 @@ class _Conversion:
         self.tables.switch()
 
     def _lease(self, prefixes: Collection[str]) -> AbstractContextManager[None]:
-        """Run no slow SQL while you hold the lease: only commands to Redis renew it."""
+        """Take the conversion lease. Run no slow SQL while you hold it: only commands to Redis renew it."""
         waiting = "waiting for another conversion of these streams; one that was killed ends within 30 s"
         return self.redis.lease(prefixes, lambda: self.tell(waiting))
 
     def _wait_for_old_processes(self) -> None:
-        """A process that was killed has left its row. It counts as stopped when it has missed a few heartbeats."""
+        """Wait until all old processes have stopped.
+
+        A process that was killed has left its row. It counts as stopped when it has missed a few heartbeats.
+        """
         silence, first = _MISSED_BEATS * self.settings.heartbeat_interval, self.tables.heartbeats()
         known, end = {(row.instance_id, row.beat_at) for row in first}, time.monotonic() + silence
         recent = [row for row in first if row.age < silence]
@@ -109,7 +112,10 @@ class _Conversion:
         self.tell("no process of 676a3a6 has a heartbeat")
 
     def _prefixes(self) -> set[str]:
-        """The rows know best: a program may have given its ``key_prefix`` to the relay only, and not to ``migrate``."""
+        """Read the key prefixes from the rows.
+
+        A program may have given its ``key_prefix`` to the relay only, and not to ``migrate``.
+        """
         prefixes = {shard.name.prefix for shard in self.tables.shards()} or {self.settings.key_prefix}
         if self.settings.key_prefix not in prefixes:
             self.tell(f"the rows have the key prefix {_names(prefixes)}; keys with {self.settings.key_prefix} stay")
@@ -130,7 +136,10 @@ class _Conversion:
         self.tell(nothing)
 
     def _count_shards(self, found: Mapping[Name, Found], named: Iterable[Shard]) -> dict[Name, int]:
-        """Nothing has stored these numbers, so the highest shard in use decides. Later runs take the same."""
+        """Determine each stream's shard count.
+
+        Nothing has stored these numbers, so the highest shard in use decides. Later runs take the same.
+        """
         shards = {name: each.shards for name, each in found.items() if each.was_old}
         for shard in named:
             shards[shard.name] = max(shards.get(shard.name, 1), shard.number + 1)
@@ -153,7 +162,10 @@ class _Conversion:
         move_sequences(self.redis, name, shards)
 
     def _describe_streams(self, shards: Mapping[Name, int], found: Mapping[Name, Found]) -> None:
-        """Processes then use the shards that the entries are in, and do not take trimmed entries for lost ones."""
+        """Store each stream's layout and trim position.
+
+        Processes then use the shards that the entries are in, and do not take trimmed entries for lost ones.
+        """
         layouts, trimmed = {}, []
         for name in sorted(shards, key=lambda each: each.prefix == self.settings.key_prefix):
             each = found.get(name, Found())
@@ -164,7 +176,10 @@ class _Conversion:
         self.tables.describe_streams(list(layouts.values()), trimmed)
 
     def _tell_types(self, names: Iterable[Name], found: Mapping[Name, Found]) -> None:
-        """A hub takes the stream's name for the type of its rooms. Say so now, before its clients miss events."""
+        """Warn of streams that have no aggregate type of their own name.
+
+        A hub takes the stream's name for the type of its rooms, so its clients would miss events.
+        """
         recorded = self.tables.aggregate_types()
         for name in sorted(names):
             types = found.get(name, Found()).types | {kind for stream, kind in recorded if stream == name.stream}

@@ -1,4 +1,4 @@
-"""Finds the streams under a key prefix. Streams of direct events are in no table, so it asks Redis for its keys."""
+"""Finds the streams under a key prefix. Streams of direct events are in no table, so it scans the keys in Redis."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def _note_hash(redis: RedisLink, shard: Shard, found: Found) -> None:
     found.shards = max(found.shards, shard.number + 1)
     found.retention_ms = max(found.retention_ms, int(noted.get(b"retention_ms", 0)))
     found.needs_work |= shard.key != shard.name.key(shard.number)
-    # Later releases note why each epoch began.
+    # Later releases record why each epoch began.
     found.was_old |= b"converted" in noted or (b"epoch" in noted and b"cause" not in noted)
     if b"converted" in noted:
         found.entries_before = noted[b"converted"].decode()

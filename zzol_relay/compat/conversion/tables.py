@@ -1,7 +1,7 @@
 """Copies the tables of 676a3a6 into today's, a batch at a time.
 
 The old tables get other names, so that no old process can write to them. The copies get their real names last, all at
-once, so that no new process works with half of the rows. A table of notes says how far each copy has come.
+once, so that no new process works with half of the rows. A checkpoint table ("notes") has each copy's progress.
 """
 
 from __future__ import annotations
@@ -29,11 +29,14 @@ _BYTES = 8 << 20
 """A batch ends at one of these sizes."""
 _LARGE_COLUMNS = {"outbox_event": "payload", "inbox_dead_letter": "fields"}
 _IDLE = 24 * 3600
-"""Seconds that the connection may be silent while the work is in Redis. It holds the lock of the migration."""
+"""Seconds that the connection may be idle while the work is in Redis. It holds the lock of the migration."""
 
 
 class TableConversion:
-    """It commits after each batch, also on the caller's connection. With SQLite, all of it is one transaction."""
+    """The database side of the conversion.
+
+    It commits after each batch, also on the caller's connection. With SQLite, all of it is one transaction.
+    """
 
     def __init__(self, connection: Connection, settings: Settings) -> None:
         self._connection = connection
@@ -82,7 +85,7 @@ class TableConversion:
             with suppress(SQLAlchemyError):
                 self._connection.exec_driver_sql(f"SET SESSION wait_timeout = {int(before)}")
 
-    # What the old tables say
+    # Queries of the old tables
 
     def heartbeats(self) -> Sequence[Any]:
         """``instance_id``, ``name``, ``beat_at`` and ``age`` of each process that has not signed off."""
@@ -90,7 +93,7 @@ class TableConversion:
         return self._read(select(c.instance_id, c.name, c.beat_at, seconds_since(c.beat_at).label("age")))
 
     def shards(self) -> set[Shard]:
-        """Those that the rows name."""
+        """The shards that the old rows refer to."""
         tables = (table for table in self._old.values() if "stream_key" in table.c)
         return {shard_in(key) for table in tables for (key,) in self._read(select(table.c.stream_key).distinct())}
 
@@ -122,10 +125,10 @@ class TableConversion:
         rows = self._read(chosen) if ids else ()
         return {str(uuid.UUID(bytes=bytes(row.event_id))): partition_of(row._mapping) for row in rows}
 
-    # Notes
+    # Checkpoints
 
     def noted(self, name: str) -> Any:
-        """None if there is no such note."""
+        """Read a checkpoint. None if it does not exist."""
         if not self._has(self._notes.name):
             return None
         rows = self._read(select(self._notes.c.value).where(self._notes.c.name == name))
@@ -138,7 +141,7 @@ class TableConversion:
     # The steps
 
     def refuse_two_outboxes(self) -> None:
-        """Only the operator knows which counts: the one that was put aside, or one that has come to its place since."""
+        """Raise if both a renamed old outbox and a restored one exist. Only the operator knows which is valid."""
         name = self._today.outbox.name
         if not self._is_aside or not self._has(name):
             return
@@ -209,13 +212,16 @@ class TableConversion:
         return self._is_aside and bool(self.noted("complete")) and not self._has(self._copies["outbox_event"].name)
 
     def drop_old(self) -> None:
-        """The migrations then begin at the first. They create the other tables, and skip those that exist."""
+        """Drop the old tables.
+
+        The migrations then begin at the first. They create the other tables, and skip those that exist.
+        """
         with self._transaction():
             self._connection.execute(self._version.delete())
         for name, table in self._old.items():
             if name != "outbox_event":
                 self._change(f"DROP TABLE {self._quoted(table.name)}")
-        # While the old outbox exists, the conversion counts as unfinished, and needs its notes.
+        # While the old outbox exists, the conversion counts as unfinished, and needs its checkpoints.
         last = [self._quoted(table.name) for table in (self._old["outbox_event"], self._notes)]
         for names in last if self.is_sqlite else [", ".join(last)]:
             self._change(f"DROP TABLE {names}")
@@ -234,7 +240,7 @@ class TableConversion:
         return [row._asdict() for row in self._read(chosen.limit(count))]
 
     def _reflect(self) -> dict[str, Table]:
-        """A database that was at revision 0001 of 676a3a6 has no inbox."""
+        """Reflect the old tables. A database that was at revision 0001 of 676a3a6 has no inbox."""
         names = {name: self._prefix + name + (f"_{EARLY}" if self._is_aside else "") for name in self._targets}
         there = {name: full for name, full in names.items() if self._has(full)}
         metadata = MetaData(schema=self._schema)
@@ -269,7 +275,10 @@ class TableConversion:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """In SQL, because the caller's ``Connection`` may be in ``begin()``, which allows no ``commit()``."""
+        """Run a transaction with raw SQL.
+
+        The caller's ``Connection`` may be in ``begin()``, which allows no ``commit()``.
+        """
         if self.is_sqlite:
             yield
             return

@@ -30,7 +30,7 @@ from zzol_relay.base.settings import Settings
 from zzol_relay.outbox.redis.publish_script import PUBLISH, PUBLISH_SHA
 
 _SEARCH = 2.0
-"""A search of all keys may take so many times ``redis_timeout``."""
+"""The time limit for a SCAN of all keys, as a multiple of ``redis_timeout``."""
 _SHARDS_PER_PIPELINE = 128
 """Each pipeline must be sent within ``redis_timeout``."""
 _LAST_READ = read_script(__package__, "last_read.lua")
@@ -161,7 +161,7 @@ class Inspector:
 
 
 def read_redis(settings: Settings, role: Role = "app", consumed: Collection[str] | None = ()) -> dict[str, RedisFacts]:
-    """The facts that ``zzol-relay check`` judges, by node ('' if Redis is not a cluster).
+    """The facts that ``zzol-relay check`` evaluates, by node ('' if Redis is not a cluster).
 
     It tries what a process in this ``role`` must be allowed to do. ``consumed`` names the streams that have consumers,
     and is None if they are unknown. If Redis fails, the facts say so.
@@ -206,12 +206,12 @@ def unknown_formats(settings: Settings) -> Search:
 
 
 def early_shards(settings: Settings) -> Search:
-    """The keys of shards that 676a3a6 has left."""
+    """Find the keys of unconverted shards from before release 0.1 (commit 676a3a6)."""
     return _search(settings, "{*}", "stream", lambda client, name: name if is_early_shard(name) else None)
 
 
 def _search(settings: Settings, pattern: str, kind: str, look_at: Callable[[redis.Redis, str], str | None]) -> Search:
-    """Collect what ``look_at`` says about each key. Each server gets twice ``redis_timeout``."""
+    """Collect the result of ``look_at`` for each key. Each server gets twice ``redis_timeout``."""
     found: set[str] = set()
     cut_short = ""
     seconds = _SEARCH * settings.redis_timeout
@@ -286,7 +286,7 @@ def _stream(key: str, reply: Any) -> StreamLength:
 
 
 def _skipped(client: redis.Redis, shards: Sequence[StreamLength]) -> Iterator[Skipped]:
-    """``shard_lease.lua`` writes these hashes."""
+    """Read each group's count of skipped events. ``shard_lease.lua`` writes these hashes."""
     groups = [(shard.key, group.name) for shard in shards for group in shard.groups]
     pipeline = client.pipeline(transaction=False)
     for key, name in groups:
@@ -357,7 +357,7 @@ def _persistence_failure(info: dict[str, Any]) -> str:
 
 
 def _clock_ahead(client: redis.Redis) -> float:
-    """Seconds that the server's clock is ahead of ours. The fastest of three answers is the most exact one."""
+    """Seconds that the server's clock is ahead of ours. The fastest of three round trips is the most accurate."""
     measured: list[tuple[float, float]] = []
     for _ in range(3):
         asked = time.time()

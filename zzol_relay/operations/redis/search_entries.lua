@@ -1,4 +1,4 @@
--- Search a piece of a shard, from newer to older entries. Payloads stay in Redis, except that of an event sought by id.
+-- Search a range of a shard, from newer to older entries. Payloads stay in Redis, except that of an event sought by id.
 --
 -- KEYS  1 the stream
 -- ARGV  1 the newest entry id to read, as XREVRANGE takes it

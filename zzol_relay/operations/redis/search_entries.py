@@ -15,7 +15,7 @@ from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.scripts import read_script
 
 _PIECE = 100
-"""Entries per call. Redis serves nobody else while the script runs."""
+"""Entries per call. The script blocks Redis while it runs."""
 _SEARCH_ENTRIES = read_script(__package__, "search_entries.lua")
 
 

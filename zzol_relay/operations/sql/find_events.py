@@ -37,7 +37,7 @@ class Delivered:
 
 
 class EventFinder:
-    """Published and discarded events are found until the retention ends."""
+    """Looks up outbox rows. Published and discarded events are found until the retention ends."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
@@ -72,7 +72,7 @@ class EventFinder:
         """The newest ``limit`` events with ``text`` in one of the ``columns``, newest first.
 
         An empty text matches all. The columns have no index, which would cost every commit. So this reads the rows
-        between the ids ``above`` and ``below`` piece by piece, and stops after ``seconds``. To go on, pass the second
+        between the ids ``above`` and ``below`` in batches, and stops after ``seconds``. To continue, pass the second
         value as ``below``. It is None when all were searched.
         """
         t = self._t
@@ -94,7 +94,7 @@ class EventFinder:
         return found, below if below > above else None
 
     def recorded(self, event_ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Those of these events that the outbox has."""
+        """The subset of ``event_ids`` that is in the outbox."""
         column = self._t.c.event_id
         rows = self._read(select(column).where(column.in_([each.bytes for each in event_ids]))) if event_ids else ()
         return {uuid.UUID(bytes=bytes(row.event_id)) for row in rows}

@@ -1,7 +1,7 @@
-"""Reads what the tables know of the last hour, at a cost that does not grow with them.
+"""Reads the last hour's activity from the tables, at a cost that is independent of their size.
 
 A row says when its event was recorded and when it got its status, so the past needs no storage of its own. If a status
-has too many rows, rows at even distances between ids stand for their neighbours.
+has too many rows, they are sampled at evenly spaced ids, and weighted.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ MINUTES = 60
 
 _HOUR = MINUTES * 60.0
 _EXACT = 2000
-"""Up to so many rows of a status are all read."""
+"""A status with more rows than this is sampled."""
 _SAMPLED = 4000
-"""Of more rows, up to so many of the last hour are read, and at least half as many."""
+"""The maximum sample size for the last hour. At least half as many rows are read."""
 _OLDER = 64
-"""Older events may have waited until this hour. About so many of them are read each time that their number doubles."""
+"""Older events may have waited until this hour. Their sample grows by about this much as their number doubles."""
 _IDS = 800
 """Ids per statement. From 1,000 on, MariaDB turns the list into a join."""
 _DEAD_LETTERS = 10_000
@@ -35,7 +35,7 @@ _DEAD_LETTERS = 10_000
 
 
 class Passage(NamedTuple):
-    """An event was recorded, and stopped waiting, so many seconds ago. ``ended`` is 0 if it still waits.
+    """When an event was recorded and when it stopped waiting, in seconds ago. ``ended`` is 0 if it still waits.
 
     It stands for ``weight`` events. ``recorded`` is None if the event was sent again: no column says when that began.
     """
@@ -48,7 +48,10 @@ class Passage(NamedTuple):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HourRows:
-    """``dead_letters`` counts the new ones of each minute, the last minute first; None where counting has stopped."""
+    """The raw data of the last hour.
+
+    ``dead_letters`` counts the new ones of each minute, the last minute first; None where counting has stopped.
+    """
 
     passages: list[Passage]
     dead_letters: list[int | None]
@@ -136,7 +139,7 @@ def _ids_of_the_hour(connection: Connection, tables: Tables) -> tuple[int, int, 
 def _spread(lowest: int, first: int, highest: int) -> Iterator[tuple[int, int]]:
     """One id of each block of ids, and the block's size. Blocks grow with their distance below ``first``.
 
-    Their sizes are powers of two, so every reader chooses the same rows. The place within a block varies, because some
+    Their sizes are powers of two, so every reader chooses the same rows. The offset in a block varies, because some
     clusters use only every second or third id.
     """
     top = highest

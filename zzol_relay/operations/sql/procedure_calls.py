@@ -15,7 +15,7 @@ from zzol_relay.outbox.sql.procedures import Procedures
 
 
 class FailingCalls(NamedTuple):
-    """``is_certain`` is False if there is only a sign of it."""
+    """Why procedure calls fail, and the steps to fix it. ``is_certain`` is False if it is only suspected."""
 
     found: str
     steps: str
@@ -23,7 +23,10 @@ class FailingCalls(NamedTuple):
 
 
 def read_failing_calls(database: Database) -> FailingCalls | None:
-    """None if the procedures are not installed, if this user sees nothing wrong, or if their tables are locked."""
+    """Check whether calls of the procedures fail.
+
+    None if the procedures are not installed, if this user sees nothing wrong, or if their tables are locked.
+    """
 
     def read(connection: Connection) -> FailingCalls | None:
         with _unless_locked(connection):
@@ -53,7 +56,7 @@ def _look_at(procedures: Procedures) -> FailingCalls | None:
 
 @contextmanager
 def _unless_locked(connection: Connection) -> Iterator[None]:
-    """Leaves the block after a second's wait for a table. A backup may lock it for much longer."""
+    """Abort the block after waiting 1 s for a table lock. A backup may lock it for much longer."""
     former = int(connection.exec_driver_sql("SELECT @@SESSION.lock_wait_timeout").scalar_one())
     connection.exec_driver_sql("SET SESSION lock_wait_timeout = 1")
     try:

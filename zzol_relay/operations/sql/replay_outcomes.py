@@ -1,4 +1,4 @@
-"""Reads what became of the events in one batch of a replay or retry. The batch's audit entry names them."""
+"""Reads the outcome of the events in one batch of a replay or retry. The batch's audit entry names them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 
 REPLAY_ACTIONS = ("replay", "consumer-replay", "retries-retry")
-"""The actions in the audit that another attempt follows."""
+"""The audit actions that trigger another attempt."""
 
 
 class Outcome(enum.StrEnum):
@@ -104,7 +104,7 @@ def _of_consumer(tables: Tables) -> Any:
 
 
 def _of_retry(tables: Tables, retried_at: datetime) -> Any:
-    """A retry asks for one attempt. If that fails, the event has failed again, even though more attempts follow."""
+    """The outcome of a manual retry. It is FAILED if that one attempt fails, even though more attempts follow."""
     c = tables.failure.c
     outbox_status, inbox_outcome = outcome_columns(tables)
     is_untried = (c.status == RETRYING) & (c.last_at <= retried_at)

@@ -59,7 +59,7 @@ class Retry:
 
 
 class RetryStore(FailureList[Retry, int]):
-    """Sorted by consumer."""
+    """Queries and actions on the list of retries. Sorted by consumer."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.failure
@@ -76,7 +76,7 @@ class RetryStore(FailureList[Retry, int]):
         return [self._letter(row, False) for row in rows]
 
     def count_spared(self, wanted: DeadLetterFilter, *, scan_limit: int | None = None) -> int:
-        """How many of those that ``count`` finds a discard by this filter leaves alone."""
+        """Count the matching retries that a discard by this filter would skip."""
         rows, _ = self._searched(wanted, "oldest", scan_limit)
         spared = rows.where(waits_for_release_or_outage(self._db.tables))
         [(number,)] = self._db.read("failures", spared.with_only_columns(func.count()))
@@ -88,7 +88,7 @@ class RetryStore(FailureList[Retry, int]):
         return [~waits_for_release_or_outage(self._db.tables)]
 
     def _payload_column(self) -> Any:
-        """NULL for a direct event, which only Redis has."""
+        """The payload from the outbox. NULL for a direct event, which only Redis has."""
         outbox = self._db.tables.outbox.c
         # The type decides whether a payload is hidden, and another event may have used the id.
         same = (outbox.event_id == self._t.c.event_id, outbox.event_type == self._t.c.event_type)
@@ -122,16 +122,19 @@ class RetryStore(FailureList[Retry, int]):
         of_consumers = [each for each in letters if each.consumer]
         if action == "discard":
             of_consumers = [each for each in of_consumers if self._discard_in_inbox(connection, each)]
-        # A consumer looks at this time every second. It also has to wake up to skip a discarded event.
+        # A consumer polls next_at every second. It also has to wake up to skip a discarded event.
         ids = sorted(each.id for each in (*of_outbox, *of_consumers))
         connection.execute(update(self._t).where(self._t.c.id.in_(ids)).values(next_at=utc_now()))
         return [*of_outbox, *of_consumers]
 
     def _change_outbox(self, connection: Connection, action: Action, retry: Retry) -> bool:
-        """False if a poller has the event right now, or has finished it, or if it cannot be discarded yet."""
+        """Retry or discard an outbox row.
+
+        False if a poller has the event right now, or has finished it, or if it cannot be discarded yet.
+        """
         t = self._db.tables.outbox
         if action == "discard":
-            # Each event looks only at the one before it. If that were discarded, it would overtake all earlier ones.
+            # An event checks only its predecessor. If that were discarded, it would overtake all earlier ones.
             ids = connection.execute(select(t.c.id).where(t.c.event_id == retry.event_id.bytes)).scalars().all()
             before = read_predecessors(connection, t, ids).values()
             has_dead_letter = any(each.status == Status.DEAD_LETTER for each in before)
@@ -143,7 +146,7 @@ class RetryStore(FailureList[Retry, int]):
         return connection.execute(update(t).where(*waiting).values(status=status.value, due_at=utc_now())).rowcount == 1
 
     def _discard_in_inbox(self, connection: Connection, retry: Retry) -> bool:
-        """Note the event as done. A handler that runs right now writes the same row, so only one of both commits."""
+        """Mark the event as done. A handler that runs right now writes the same row, so only one of both commits."""
         t = self._db.tables.inbox
         key = {"consumer": retry.consumer, "event_id": retry.event_id.bytes}
         discarded = {"outcome": "discarded", "processed_at": utc_now()}

@@ -1,4 +1,4 @@
-"""Reads what ``server_risks.py`` judges. A statement that the server refuses is taken for an empty answer."""
+"""Reads the facts that ``server_risks.py`` evaluates. A refused statement counts as an empty result."""
 
 from __future__ import annotations
 

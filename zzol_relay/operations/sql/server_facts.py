@@ -37,7 +37,7 @@ _SILENCE_LIMITS = ("wait_timeout", "idle_transaction_timeout", "idle_write_trans
 
 
 def read_database(settings: Settings, role: Role = "app", engine: Engine | None = None) -> DatabaseFacts:
-    """Ask the database of ``engine``, or at ``settings.database_url``, with the privileges of a process in this role.
+    """Query the database of ``engine``, or at ``settings.database_url``, with the privileges of a process in this role.
 
     If the database fails, the result says so in ``error``.
     """
@@ -90,7 +90,7 @@ def _read(database: Database, settings: Settings, role: Role) -> DatabaseFacts:
 
 
 def _clock_ahead(connection: Connection) -> float:
-    """How many seconds the server's clock is ahead of ours. The fastest of three answers is the most exact one."""
+    """How many seconds the server's clock is ahead of ours. The fastest of three round trips is the most accurate."""
     measured = []
     for _ in range(3):
         asked = time.time()
@@ -106,7 +106,7 @@ def _variables(connection: Connection) -> dict[str, str]:
 
 
 def _silent_transaction(connection: Connection) -> int | None:
-    """The global values, because the relay's own session has others."""
+    """The shortest idle timeout that ends a transaction. Reads global values, since our session overrides them."""
     statement = text("SHOW GLOBAL VARIABLES WHERE Variable_name IN :names").bindparams(names=_SILENCE_LIMITS)
     limits = [int(value) for _, value in connection.execute(statement)]
     return min((seconds for seconds in limits if seconds), default=None)
@@ -169,7 +169,7 @@ def _consumed_streams(database: Database) -> tuple[str, ...]:
         for consumer in connection.execute(select(c.consumer).distinct()).scalars().all():
             lane = connection.execute(select(func.min(c.channel)).where(c.consumer == consumer)).scalar_one()
             while lane is not None:
-                # A lane is a channel such as 'room:ABCD', or 'room/17' for unordered events.
+                # A lane (a channel's queue) is named 'room:ABCD', or 'room/17' for unordered events.
                 stream = re.split("[:/]", lane, maxsplit=1)[0]
                 streams.add(stream)
                 behind = stream + chr(ord(lane[len(stream)]) + 1)

@@ -1,6 +1,6 @@
 """Counts and ages for metrics, health checks, ``zzol-relay status`` and the dashboard.
 
-Every process may ask at every scrape, so the cost must not grow with the tables. Counting all rows takes 0.2 s beside a
+Every process may query per scrape, so the cost must not grow with the tables. Counting all rows takes 0.2 s beside a
 million published rows, and ``MIN(created_at)`` 1.3 s beside 300,000 waiting ones. Each query here therefore reads a
 limited part of an index. Only dead letters and their replays are counted in full, from an index.
 """
@@ -28,14 +28,14 @@ from zzol_relay.recovery.failover.sql.undone_list import UNDONE
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired, read_loss, read_repaired
 
 CAP = 100_000
-"""Counts of a status end here: ``CAP + 1`` means "more than ``CAP``"."""
+"""The cap on each status count: ``CAP + 1`` means "more than ``CAP``"."""
 _WAITING = (*sorted(UNPUBLISHED), Status.DEAD_LETTER)
 MAX_RETRIES = 20_000
 """The overview counts no more retries than this."""
 MAX_WAITING = 1000
-"""The overview reads the details of so many retries that use up no attempts."""
+"""The overview reads the details of at most this many retries that consume no attempts."""
 MAX_BLOCK_CHECKS = 200
-"""So many rows are compared with their neighbour in the channel, to find blocked channels."""
+"""At most this many rows are compared with their neighbour in the channel, to find blocked channels."""
 
 
 @unpickle_with_defaults
@@ -87,13 +87,13 @@ class Overview:
     replay_ages: dict[str, float] = dataclasses.field(default_factory=dict)
     """By consumer, the seconds for which its next replay has waited."""
     asked: dict[str, int] = dataclasses.field(default_factory=dict)
-    """By consumer, the events whose handler has asked to wait. Only counted if ``waiting`` is incomplete."""
+    """By consumer, the events whose handler has raised ``RetryLater``. Only counted if ``waiting`` is incomplete."""
     is_blocked_partial: bool = False
     """There are too many dead letters and too many unpublished events to check them all."""
 
 
 class StatisticsStore:
-    """Reads only; safe to call at any rate."""
+    """Read-only queries for counts and ages; safe to call at any rate."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
@@ -112,7 +112,7 @@ class StatisticsStore:
         return self.backlog(SETTLED).by_status
 
     def overview(self) -> Overview:
-        """See ``Overview``."""
+        """Read the figures for the dashboard's overview."""
 
         def read(connection: Connection) -> Overview:
             backlog = _read_backlog(connection, self._tables, _WAITING)
@@ -208,7 +208,7 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
     counts: dict[str, int] = {}
     oldest: list[int] = []
     for status in statuses:
-        # The limit stands inside, and the index holds the columns, so no row is read.
+        # The limit is in the subquery, and the index is covering, so no row is read.
         some = tables.by_due(select(t.c.id).where(t.c.status == status.value).limit(CAP + 1)).subquery()
         number, lowest = connection.execute(select(func.count(), func.min(some.c.id)).select_from(some)).one()
         counts[status.value] = number

@@ -1,6 +1,6 @@
 """What all lists of failed events share.
 
-1. ``failed_attempts``: notes each failure.
+1. ``failed_attempts``: records each failure.
 2. ``failure_list``: the queries of a list, with ``error_groups``.
 
 The lists themselves are elsewhere:

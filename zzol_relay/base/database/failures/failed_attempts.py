@@ -1,4 +1,4 @@
-"""Notes each failed attempt of the poller or of a consumer in ``relay_failure``, for operators to see.
+"""Records each failed attempt of the poller or of a consumer in ``relay_failure``, for operators to see.
 
 An attempt that succeeds writes nothing here. Whether an event is still being retried is read from the outbox and the
 inbox, so that it is right even if a process dies.
@@ -26,10 +26,10 @@ ENDED = "ENDED"
 WAITS_FOR_RELEASE = 'with unknown="leave", it waits for a release'
 """The reason begins with this if a consumer leaves an event to a newer release."""
 _TIMES = 20
-"""The times of so many attempts are kept."""
+"""How many of the latest attempts keep their timestamps."""
 _BATCH = 1000
 _ABANDONED = 300.0
-"""Seconds after its time from which on nobody seems to try an event again."""
+"""A retry that is overdue by this much counts as abandoned."""
 
 
 class Wait(enum.StrEnum):
@@ -37,7 +37,7 @@ class Wait(enum.StrEnum):
 
     ASKED = "RetryLater"
     INTERRUPTED = "Interrupted"
-    """Its handler has met what looks like an outage of the database, and yet this could be noted."""
+    """The handler's error looked like a database outage, but the failure could still be stored."""
 
     def before(self, text: str) -> str:
         return f"{self}: {text}"
@@ -58,7 +58,7 @@ class WaitingEvent:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FailedAttempt:
-    """``retry_in`` are the seconds until the next attempt; None if the event is a dead letter now."""
+    """One failed attempt. ``retry_in`` is the backoff in seconds; None if the event is a dead letter now."""
 
     event_id: bytes
     stream_key: str
@@ -70,7 +70,7 @@ class FailedAttempt:
 
 
 def note_attempts(connection: Connection, tables: Tables, consumer: str, attempts: Sequence[FailedAttempt]) -> None:
-    """Note attempts on different events, in the caller's transaction. ``consumer`` is '' for the outbox."""
+    """Record attempts on different events, in the caller's transaction. ``consumer`` is '' for the outbox."""
     if not attempts:
         return
     t = tables.failure
@@ -106,7 +106,10 @@ def note_attempts(connection: Connection, tables: Tables, consumer: str, attempt
 
 
 def outcome_columns(tables: Tables) -> tuple[Any, Any]:
-    """For a row of ``relay_failure``: its event's status in the outbox, and what its consumer has done since."""
+    """Build two subqueries for a row of ``relay_failure``.
+
+    They give its event's status in the outbox, and what its consumer has done since.
+    """
     f = tables.failure
     outbox = tables.outbox.c
     inbox = tables.inbox.c
@@ -155,7 +158,7 @@ def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[Wai
                 why=Wait(word),
                 reason=reason,
                 tries=row.attempts,
-                # Nobody tries an event again that Redis has lost, so its wait has ended.
+                # An event that Redis has lost is never retried, so its wait has ended.
                 seconds=float(row.age - max(0, row.overdue)),
             )
             found.append(event)
@@ -163,14 +166,14 @@ def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[Wai
 
 
 class FailedAttempts:
-    """Each method that takes no connection runs in transactions of its own."""
+    """The store of failed attempts. Each method that takes no connection runs in transactions of its own."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.failure
 
     def note(self, consumer: str, attempt: FailedAttempt) -> bool:
-        """Note an attempt of a consumer. Returns False instead if an operator has discarded the event."""
+        """Record an attempt of a consumer. Returns False instead if an operator has discarded the event."""
         inbox = self._db.tables.inbox.c
         outcome = select(inbox.outcome).where(inbox.consumer == consumer, inbox.event_id == attempt.event_id)
 
@@ -183,11 +186,11 @@ class FailedAttempts:
         return self._db.run("failures", work)
 
     def end(self, connection: Connection, consumer: str, event_id: uuid.UUID) -> None:
-        """No attempt follows, although the inbox has no new outcome."""
+        """Mark an event's retries as ended, although the inbox has no new outcome."""
         connection.execute(update(self._t).filter_by(consumer=consumer, event_id=event_id.bytes).values(status=ENDED))
 
     def due(self, consumer: str, event_ids: Collection[uuid.UUID]) -> set[uuid.UUID]:
-        """Those of these events that need not wait any longer. An operator can end their wait."""
+        """Return the events whose next attempt is due. An operator can end a backoff early."""
         c = self._t.c
         ids = [each.bytes for each in event_ids]
         chosen = select(c.event_id).where(c.consumer == consumer, c.event_id.in_(ids), c.next_at <= utc_now())

@@ -76,7 +76,7 @@ class DeadLetterFilter:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ListCursor:
-    """A place in the list: the row ``id``, with its value of the column that sorts the list."""
+    """A pagination cursor: the row ``id``, with its value of the column that sorts the list."""
 
     id: int
     key: datetime | str
@@ -84,7 +84,7 @@ class ListCursor:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Page(Generic[Letter]):
-    """``next`` is where the next page begins; None at the end of the list.
+    """One page of a list. ``next`` is where the next page begins; None at the end of the list.
 
     ``complete`` is False if the search stopped early: the next page may hold more matches.
     """
@@ -103,7 +103,7 @@ class Count:
 
 
 class _PartlyMovedError(Exception):
-    """Another operator was quicker with some rows of a batch. The count of one UPDATE does not say with which."""
+    """Another operator has already changed some rows of a batch. The UPDATE's row count does not identify them."""
 
 
 class FailureList(Generic[Letter, Id]):
@@ -113,7 +113,7 @@ class FailureList(Generic[Letter, Id]):
     """
 
     _open_statuses: tuple[str, ...] = (Status.DEAD_LETTER, RETRYING)
-    """An operator can act on a letter with one of these."""
+    """The statuses in which an operator can act on a row."""
 
     def __init__(
         self,
@@ -153,7 +153,7 @@ class FailureList(Generic[Letter, Id]):
     ) -> Page[Letter]:
         """The next ``limit`` dead letters that match, and meet the conditions in ``only``.
 
-        If few match, this reads many rows. With ``scan_limit`` the search stops after so many.
+        If few match, this reads many rows. With ``scan_limit`` the search stops after that many.
         """
 
         def read(connection: Connection) -> Page[Letter]:
@@ -298,7 +298,7 @@ class FailureList(Generic[Letter, Id]):
                 yield self._move(action, ids, dead, actor, detail)
             return
         detail["filter"] = which.given()
-        # Leave alone what dies from now on. Otherwise replayed events that fail again would keep this loop running.
+        # Skip events that fail from now on. Otherwise replayed events that fail again would keep this loop running.
         now = self._db.now()
         if which.failed_before is None or which.failed_before.replace(tzinfo=None) > now:
             which = dataclasses.replace(which, failed_before=now)
@@ -315,7 +315,7 @@ class FailureList(Generic[Letter, Id]):
             position = page.next
 
     def _movable(self, action: Action) -> list[ColumnElement[bool]]:
-        """What a row must meet besides the filter. An operator can still move the others by their ids."""
+        """Extra conditions for an action by filter. An operator can still move the others by their ids."""
         return []
 
     def _move(
@@ -353,7 +353,7 @@ class FailureList(Generic[Letter, Id]):
             return self._db.run(action, lambda connection: work(connection, one_by_one))
 
     def _change(self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any) -> Sequence[Any]:
-        """Returns the letters that have changed. Raises ``_PartlyMovedError``."""
+        """Apply the action, and return the letters that have changed. Raises ``_PartlyMovedError``."""
         # Check the status again: another operator may have moved a row since it was read.
         moving = update(self._t).where(self._t.c.id.in_(sorted(letter.id for letter in letters)), self._is_listed)
         if failed_by is not None:
