@@ -77,7 +77,7 @@ class RealTime(Part):
         follow_hub: Callable[[object, Mapping[str, str], bool], None],
     ) -> None:
         def admit(stream: str) -> None:
-            # A direct event has no place to wait in.
+            # A direct event has no outbox row, so it cannot wait for the end of a pause.
             if pauses.current and (pause := pauses.of("stream", stream)):
                 raise PausedError(f"{pause}. The event was not published; '{pause.resume_command}' lifts the pause")
 
@@ -108,7 +108,7 @@ class RealTime(Part):
         self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
         self._hubs: weakref.WeakSet[hubs.Hub] = weakref.WeakSet()
         self.draining_hubs: set[_HubLifecycle] = set()
-        """A hub is here from the start of its drain until it has stopped. Any thread may ask whether there is one."""
+        """One entry per hub, from the start of its drain until it has stopped. Any thread may test it for emptiness."""
 
     def subscribe(
         self, stream: str, listeners: Sequence[Listener], on_loss: Callable[[Loss], None] = lambda loss: None
@@ -137,7 +137,7 @@ class RealTime(Part):
         )
 
     def _misfits(self) -> dict[str, ReportedMisfits]:
-        """By projection, the states that do not fit their type."""
+        """The state validation errors of each projection."""
         found = {projection.name: projection._misfits() for projection in tuple(self._projections)}
         return {name: ReportedMisfits(**dataclasses.asdict(each)) for name, each in found.items() if each is not None}
 
@@ -191,7 +191,7 @@ class RealTime(Part):
         return hub
 
     def _check_per_user(self, stream: str, field: str, callbacks: hubs.Callbacks) -> str | None:
-        """Raises ``ConfigurationError`` if the rule misses its field. Returns a doubt, if it only may miss it."""
+        """Raise ``ConfigurationError`` if the rule surely misses its field. Return a warning if it may miss it."""
         try:
             doubt = self._event_types.check_per_user(stream, field)
         except MissedFieldError as error:
@@ -204,7 +204,7 @@ class RealTime(Part):
     def _input_readers(
         self, inputs: Mapping[str, Any], callbacks: hubs.Callbacks, rules: hubs.Rulebook
     ) -> dict[str, Callable[[bytes], Any]]:
-        """By stream, what makes a model of a client's input."""
+        """For each stream, the function that parses a client's input into its model."""
         if not isinstance(inputs, Mapping) or None in inputs.values():
             raise ConfigurationError("inputs needs a model for each stream: inputs={'room': Roll | Cheer}")
         if inputs and callbacks.publish is None:

@@ -1,23 +1,25 @@
 """WebSocket clients in rooms, with the official Centrifugo SDKs. ``Relay.hub()`` creates a ``Hub``.
 
-``docs/websockets.md`` shows how to use it. ``hub`` wires the parts, and each folder explains itself.
+``docs/websockets.md`` shows how to use it. ``hub`` wires the parts, ``context`` has what they need from the relay, and
+each folder explains itself. A *room* is a channel with its subscribers (*members*) on this server. An *input* is a
+client's command that has effects: ``publish``, ``rpc`` or ``send``.
 
 A client's command, file by file:
 
 1. ``wire/``: checks the handshake, adapts the web server's socket, and decodes the message. ``http/`` does the same
    for clients without a WebSocket.
-2. ``session``: applies ``limits``, asks ``overload/``, and turns errors into answers by the rules of ``refusals``.
+2. ``session``: applies ``limits``, asks ``overload/``, and turns errors into replies by the rules of ``refusals``.
 3. ``commands``: checks tokens with ``auth/``, and ``client_data``. It calls your ``callbacks`` or your ``backend/``, or
    lets ``forwarding`` pass an input on. ``rules`` says what each stream allows. ``callback_timer`` times callbacks.
 4. ``membership``: lets the client into a room, with what it has missed.
 
-An entry's way from Redis to the clients:
+An entry's path from Redis to the clients:
 
 1. ``rooms/``: finds the room of the entry, and encodes it once for all members. The rooms of ``durable/`` streams also
-   read the database. ``per_user`` keeps apart what only one user may see, and ``per_user_slips`` warns if that
+   read the database. ``per_user`` keeps apart what only one user may see, and ``per_user_validation`` warns if that
    rule seems to miss its field.
-2. ``client``: writes all that it gets in one of the loop's ``turns`` at once, and closes a client that is too slow.
-   The members of a big room get their messages over several turns, so that other rooms are served in between.
+2. ``client``: batches its messages of one loop iteration into one write, and closes a client that is too slow.
+   The ``scheduler`` spreads a big room's writes over several iterations, so that other rooms are served in between.
 
 ``control/`` has what the server does to clients, and ``presence/`` knows who is there. Beside all this run
 ``keepalive``, ``statistics`` and ``drain``. ``snapshots`` serves ``Relay.snapshot``. The hub's queries are in ``sql/``,
@@ -27,9 +29,9 @@ Design decisions:
 
 - **The hub runs on your event loop,** while the outbox runs in threads. So its state needs no locks: code without an
   ``await`` cannot be interrupted. Only calls to the database run on threads.
-- **It works in turns of the event loop,** because a system call costs more than a message. All that clients publish in
-  one turn goes to Redis in one write. All that a client gets in one turn normally goes to it in one write.
-- **A client can go on at any hub.** It remembers its own position, and Redis or the outbox has the events. What a hub
+- **It batches by event loop iteration,** because a system call costs more than a message. All that clients publish in
+  one iteration goes to Redis in one write. All that a client gets in one iteration normally takes one write.
+- **A client can resume at any hub.** It remembers its own position, and Redis or the outbox has the events. What a hub
   keeps in memory only saves reads.
 - **A write never waits, and never leaves an event out,** unless a newer "latest only" event replaces it. A client that
   cannot keep up is closed, and recovers.

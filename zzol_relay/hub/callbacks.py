@@ -34,7 +34,7 @@ class Callbacks:
     render: Render | None
     send: OnSend | None = None
     inputs: Mapping[str, Callable[[bytes], Any]] = dataclasses.field(default_factory=dict)
-    """By stream, what makes a model of the JSON that a client publishes. It raises ``InvalidEventError``."""
+    """For each stream, the function that parses a client's JSON into its model. It raises ``InvalidEventError``."""
 
     def __post_init__(self) -> None:
         for name in ("unsubscribe", "send"):

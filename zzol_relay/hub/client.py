@@ -50,14 +50,14 @@ class Client:
         self.transport = "websocket"
         self.grant = _NOBODY
         self.identify: Identify | None = None
-        # What its calls to the backend carry.
+        # The headers and metadata that are sent with its calls to the backend.
         self.passed_headers = _NO_HEADERS
         self.backend_meta = b""
         self.connected = False
         # How it is closed if it is not connected after handshake_timeout. None while its connect runs.
         self.closing_if_late: Closing | None = SILENT
         self.closed_with: int | None = None
-        # Since it has last asked for a history.
+        # Whether it has published since its last history request.
         self.has_published = False
         # The server has closed it, perhaps after it had left. Its remaining messages are ignored.
         self.dismissed = False
@@ -107,7 +107,7 @@ class Client:
         return self.connection.buffered + (0 if self._backlog is None else self._backlog.size)
 
     def disconnect(self, code: int = CloseCode.FORCE_DISCONNECT, reason: str = "") -> None:
-        """Close the connection. By default the client does not come back; ``CloseCode`` explains the codes."""
+        """Close the connection. By default the client does not reconnect; ``CloseCode`` explains the codes."""
         check_close_code(code, reason)
         self.close(code, reason)
 
@@ -121,7 +121,7 @@ class Client:
         self._queued = []
         self._queued_bytes = 0
         try:
-            # Without a reason, centrifuge-js ignores the code and always comes back.
+            # Without a reason, centrifuge-js ignores the code and always reconnects.
             end = self.connection.abort if abort else self.connection.close
             end(int(code), reason or "disconnected")
         except Exception:
@@ -142,19 +142,19 @@ class Client:
         self.owes_pong_since = None
 
     def acknowledge(self, reply: Reply) -> None:
-        """Answer a publication. That comes back from Redis a moment later, and then both share one system call."""
+        """Acknowledge a publish after a short delay, so that the reply can share a system call with the event."""
         frames = Frames((self.codec.encode(reply),), self.codec.binary)
-        # What is queued takes the answer along, but the turn in a big room may be far away.
+        # A pending flush would include the reply, but the scheduled flush of a big room may come too late.
         if not self._queued or self._waits_for_room:
             self._turns.shortly(self.flush)
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
 
     async def wait_for_turn(self, channel: str, size: int = 0) -> None:
-        """Wait until it may get an answer of about this size. The answer must follow without another ``await``.
+        """Wait until a reply of about this size may be written. The reply must follow without another ``await``.
 
-        The answers for many channels together would get it closed as too slow, so they wait until it has read the
-        earlier ones. Raises a temporary ``RefusedError`` if that takes long.
+        This is backpressure: the replies for many channels together would get the client closed as too slow, so they
+        wait until it has read the earlier ones. Raises a temporary ``RefusedError`` after a timeout.
         """
         await self._turns.take(channel, size)
         if self._has_space():
@@ -177,7 +177,7 @@ class Client:
         return self.unsent + self._queued_bytes <= self._limits.max_buffered // 4
 
     def write(self, frames: Frames) -> None:
-        """Write at the end of this turn of the event loop, together with all else that the client gets in it."""
+        """Write at the end of this loop iteration, batched with the client's other messages."""
         if self._queued_bytes > _MAX_JOINED:
             self.flush()
         self._queued.append(frames)
@@ -187,7 +187,7 @@ class Client:
             self._flush_is_due = True
 
     def write_in_turn(self, channel: str, frames: Frames) -> None:
-        """Write when it is the channel's turn, or with anything else that is written, so that the order stays."""
+        """Write when the scheduler serves the channel, or with any earlier flush, so that the order is kept."""
         if self._queued_bytes > self._large:
             self.flush()
         # One step is enough, also if another write has emptied the queue since. More would pile up in a busy room.
@@ -268,7 +268,7 @@ def send_backlog(client: Client) -> None:
 
 
 async def wait_to_leave(client: Client) -> None:
-    """A crowd leaves its rooms over several turns of the event loop. As a method this would be public."""
+    """Spread a mass disconnect over several loop iterations. As a method this would be public."""
     await client._turns.take("", DEPARTURE)
 
 
@@ -309,20 +309,20 @@ class Member:
         self.channel = channel
         self.channel_name = channel_name or channel
         self.rules = rules
-        # Members of a room with the same form get the same bytes.
+        # The encoding (codec and channel name). Members of a room with the same form share the encoded bytes.
         self.form = 2 * (self.channel_name != channel) + client.codec.binary
         self.data = data
         self.by_server = False
         self.granted = grant is not None or client.grant.allows(channel) or self._is_own_channel(client.user)
         self.grant = grant
-        # The end and the info that the backend or a directive has given it. No token changes them.
+        # The expiry and the info that the backend or a directive has set. No token overrides them.
         self.terms: Grant | None = None
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # Recorded events up to this one are in the client's snapshot.
         self.snapshot_sequence = 0
         # The ``time.monotonic()`` at which it has entered the room.
         self.joined_at = math.inf
-        # The offset, if it goes on with a subscription that it had before.
+        # The offset, if it resumes an earlier subscription.
         self.goes_on_from = math.inf
         self._state = State.OWN
         self.ended = False
@@ -404,5 +404,5 @@ class Member:
 
 
 def pushes_for(member: Member, publications: Sequence[Publication]) -> Frames:
-    """For this member alone, because they have its user's shares. As a method this would be public."""
+    """Encode publications for one member, with its user's private data. As a method this would be public."""
     return pushes(member.client.codec, member.channel_name, publications, member.user)

@@ -42,7 +42,7 @@ def model_of(request: Request, limit: int, read: Callable[[bytes], Any]) -> Any:
 
 
 def as_its_model_writes_it(request: Request, limit: int, read: Callable[[bytes], Any]) -> Request:
-    """For an input that other clients get. They rely on its model: ``{"x": "4", "junk": 1}`` becomes ``{"x": 4}``."""
+    """Normalize an input through its model, for other clients: ``{"x": "4", "junk": 1}`` becomes ``{"x": 4}``."""
     model = model_of(request, limit, read)
     try:
         text = encode_data(model, sys.maxsize)

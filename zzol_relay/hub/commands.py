@@ -40,7 +40,7 @@ _MAX_TTL = 24 * 24 * 3600
 
 
 class Commands:
-    """The methods raise ``RefusedError``, ``TokenError``, ``BrokerError``, and whatever the callbacks raise."""
+    """The command handlers. They raise ``RefusedError``, ``TokenError``, ``BrokerError`` and callbacks' errors."""
 
     def __init__(
         self,
@@ -55,9 +55,9 @@ class Commands:
         backend: BackendCalls,
     ) -> None:
         self.forwards: Callable[[str], bool] = self._forwards
-        """Whether ``forward`` takes the place of ``publish`` in a channel."""
+        """Whether ``forward`` replaces ``publish`` in a channel."""
         if "publish" not in backend:
-            # Each tap asks, and without a backend the answer is the same in all channels.
+            # This is called for every input, and without a backend the result is the same in all channels.
             self.forwards = lambda name: forwarder is not None
         self._backend = backend
         self._forwarder = forwarder
@@ -78,12 +78,12 @@ class Commands:
         return functools.partial(self._connect_later, client, request, answer)
 
     async def _connect_later(self, client: Client, request: Request, answer: Answer) -> None:
-        """It needs the keys of the JWKS URL, the backend, or the application."""
+        """The slow path of ``connect``, which waits for the JWKS URL, the backend, or ``identify``."""
 
         data: dict[str, msgspec.Raw] = {}
 
         def answer_of_backend(result: Any) -> None:
-            # Told of an expiry, the client would ask for a token.
+            # Leave out the expiry, or the client would try to refresh a token that it does not have.
             answer({name: value for name, value in result.items() if name not in ("expires", "ttl")} | data)
 
         async with asyncio.timeout(max(self._limits.command_timeout, self._limits.handshake_timeout)):
@@ -171,7 +171,7 @@ class Commands:
         if self._backend_decides(request.channel):
             member = self._publisher(client, request)
             if (read := self._input_reader(member)) is not None:
-                # The backend is asked only about inputs that fit.
+                # Only valid inputs are sent to the backend.
                 model_of(request, self._limits.max_data, read)
             request, tags = await self._backend.publish(member, request)
             # It may have been removed meanwhile, so it is looked up again.
@@ -195,7 +195,7 @@ class Commands:
     def forward(self, client: Client, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
         assert self._forwarder is not None
         member = self._publisher(client, request)
-        # Each tap comes here, so a hub without inputs skips the call.
+        # This runs for every input, so a hub without input models skips the call.
         if self._inputs:
             request = self._to_forward(member, request)
         return self._forwarder.forward(member, request, id_, on_end)
@@ -265,7 +265,7 @@ class Commands:
         field = member.rules.per_user
         if field is None or from_backend:
             return request
-        # The model may have a default for the field, which would replace the hands on every page.
+        # The model may have a default for the field, which would overwrite every client's private data.
         public = per_user.split(bytes(request.data), field).public
         return msgspec.structs.replace(request, data=msgspec.Raw(public))
 
@@ -286,7 +286,7 @@ class Commands:
         return member
 
     def _member(self, client: Client, request: Request, command: str) -> Member:
-        """If the stream allows the command without a subscription, this may be a member that is in no room."""
+        """The client's member in the channel, or a temporary one if the command needs no subscription."""
         channel = self._rules.channel(request.channel)
         member = client.members.get(channel)
         if member is not None:

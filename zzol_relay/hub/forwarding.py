@@ -80,10 +80,13 @@ class Forwarder:
         self._publish = publish
         self._limits = limits
         self._waiting: dict[Forwarded, float] = {}
-        """With the time since when, the oldest first."""
+        """The start time of each pending input, the oldest first."""
 
     def forward(self, member: Member, request: Request, id_: int, on_end: OnEnd, tags: Fields = ()) -> Forwarded:
-        """Raises ``RefusedError``, ``EventError``, ``BrokerUnavailableError``, and whatever ``allow`` raises."""
+        """Publish an input.
+
+        Raises ``RefusedError``, ``EventError``, ``BrokerUnavailableError``, or ``allow``'s errors.
+        """
         rules = member.rules
         allow = self._rule.allow
         data, more = stored_data_of(request, self._limits.max_data, rules.binary)
@@ -107,7 +110,7 @@ class Forwarder:
         return forwarded
 
     async def forward_and_wait(self, member: Member, request: Request, tags: Fields) -> None:
-        """For a caller that has a task anyway. It also raises what ``on_end`` would get."""
+        """Like ``forward``, but wait for Redis, and raise the error that ``on_end`` would get."""
         ended: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         self.forward(member, request, 0, lambda _, error: ended.set_result(error), tags)
         error = await asyncio.shield(ended)
@@ -115,7 +118,7 @@ class Forwarder:
             raise error
 
     async def end_overdue(self) -> None:
-        """End those that have waited for ``Limits.command_timeout``."""
+        """Fail the inputs that have waited for ``Limits.command_timeout``."""
         began = time.monotonic() - self._limits.command_timeout
         for forwarded in [each for each, since in self._waiting.items() if since <= began]:
             forwarded.set_exception(TimeoutError())

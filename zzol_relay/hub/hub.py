@@ -315,7 +315,7 @@ class Hub:
         return drain_signal
 
     def _drain_before_server_stops(self) -> None:
-        """At a signal, uvicorn closes WebSockets. But it would wait for ever for a response that does not end."""
+        """Drain at a signal. uvicorn closes WebSockets itself, but would wait for ever for a streaming response."""
         if threading.current_thread() is not threading.main_thread():
             return
         for number in {signal.SIGTERM, signal.SIGINT} - self._watched_signals:
@@ -381,7 +381,7 @@ class Hub:
 
         ``headers`` are all those of its handshake. The hub passes on the ones that ``Backend`` names.
 
-        ``await identify(client)`` takes the place of the connection's token, for example if a cookie says who the user
+        ``await identify(client)`` replaces the connection's token, for example if a cookie says who the user
         is. It returns a ``Grant``, or raises ``TokenError`` to refuse the client.
         """
         codec = codec_of(binary=subprotocol == PROTOBUF_SUBPROTOCOL)
@@ -441,7 +441,7 @@ class Hub:
         return status.value, text
 
     def _note_overload(self) -> None:
-        """The web server has refused a handshake without asking ``admission``."""
+        """Count a handshake that the web server has refused without calling ``admission``."""
         self._overload.refuse()
         self._refused("overload")
 
@@ -527,7 +527,7 @@ class Hub:
         is_surely_ordinary = durable.reader.epochs is not None and durable.epoch(shard.stream) is None
         known_epoch = shard.known_epoch
         if is_surely_ordinary and known_epoch:
-            # Each publication of the HTTP API asks. This way needs no timer.
+            # Fast path without a timer, because the HTTP API calls this for each publication.
             return offset_of(entry_id), known_epoch
         try:
             async with asyncio.timeout(self.limits.command_timeout):
@@ -602,7 +602,7 @@ class Hub:
         await self._directives.refresh(user, client, until or 0.0)
 
 
-# Only the library asks these questions. As methods they would be public, like ``Hub`` itself.
+# These functions are internal. As methods they would be public, like ``Hub`` itself.
 
 
 def is_overloaded(hub: Hub) -> bool:
@@ -611,12 +611,12 @@ def is_overloaded(hub: Hub) -> bool:
 
 
 def slips_of(hub: Hub) -> Slips:
-    """What it suspects about its rules ``per_user``."""
+    """The validator of the hub's ``per_user`` rules."""
     return hub._slips
 
 
 def note_overload(hub: Hub) -> None:
-    """The web server has refused a handshake without asking ``Hub.admission``."""
+    """Count a handshake that the web server has refused without calling ``Hub.admission``."""
     hub._note_overload()
 
 
@@ -631,7 +631,7 @@ def check_channel(hub: Hub, name: str) -> None:
 
 
 def _asked_in(query: str) -> str | None:
-    """Older clients ask for Protobuf in the address."""
+    """The subprotocol that the query string requests. Older clients choose Protobuf there."""
     if "protobuf" not in query:
         return None
     asked = urllib.parse.parse_qsl(query)

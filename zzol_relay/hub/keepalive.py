@@ -1,4 +1,4 @@
-"""What a hub does from time to time: ping clients, end what has expired, and note which rooms are quiet."""
+"""A hub's periodic tasks: ping clients, end what has expired, and record which rooms are quiet."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zzol_relay.hub.rooms.shard import Shard
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode
 
 _CLIENTS_AT_ONCE = 32
-"""After checking so many, let the event loop deliver messages. An input needs several turns, and waits in each."""
+"""Yield to the event loop after this many. An input needs several loop iterations, and waits in each."""
 
 
 class Maintenance:
@@ -41,7 +41,7 @@ class Maintenance:
 
     async def check(self) -> None:
         began = time.monotonic()
-        # After the process has stood still, a connect may wait unread. Its client must not be sent away for good.
+        # After a process stall, a connect may wait unread. Its client must not be refused permanently.
         has_stood_still = began - self._checked_at > self._limits.handshake_timeout / 2
         self._checked_at = began
         clients = tuple(self._clients.values())
@@ -58,8 +58,9 @@ class Maintenance:
         await self._rooms.remove_unused(began)
 
     async def note_quiet_rooms(self) -> None:
-        """Note in Redis up to where each room got nothing new. Its clients can then recover at any server, even if the
-        last entry that they got was trimmed long ago."""
+        """Record in Redis up to where each room got nothing new. Its clients can then recover at any server, even if
+        the last entry that they got was trimmed long ago.
+        """
         spans: dict[Shard, dict[str, str]] = {}
         for room in self._rooms:
             since = room.quiet_since()
@@ -91,7 +92,7 @@ class Maintenance:
 
 
 def close_if_late(client: Client, limits: Limits) -> None:
-    """For a client that is not connected. A ``connect`` that runs has a time limit of its own."""
+    """Close a client that has not connected within ``handshake_timeout``. A running ``connect`` has its own timeout."""
     closing = client.closing_if_late
     if closing is not None and time.monotonic() - client.pinged_at > limits.handshake_timeout:
         client.close(closing.code, closing.reason)

@@ -9,7 +9,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.spellings.values import read_limit
 
 _LONGEST_DELAY = 15.0
-"""Seconds for which the commands of a client may pile up in a late hub without counting as strikes."""
+"""How long a client's commands may queue in a lagging hub without counting as strikes."""
 
 
 # old_names.attach() wraps the constructor: old calls go to compat.hub.values.limits.
@@ -53,7 +53,7 @@ class Limits:
     ping_interval: float = 25.0
     """Time between pings."""
     ping_timeout: float = 10.0
-    """Time to wait for the answer to a ping."""
+    """Time to wait for a pong."""
     refresh_grace: float = 25.0
     """Time that a client has to bring a new token after the old one has expired."""
     kick_wait: float = 5.0
@@ -65,11 +65,11 @@ class Limits:
     """Unsent bytes of a connection. The client is closed with 3008 if there are more. It can recover half as much.
     One message of more than half this size is allowed on top."""
     replay_entries: int = 256
-    """Entries of a room that are kept in memory for clients that come back."""
+    """Entries of a room that are kept in memory for clients that reconnect."""
     replay_bytes: int = 256 * 1024
     """Size of the data of these entries. The newest entry is kept even if it is larger."""
     replay_total_bytes: int = 64 * 1024 * 1024
-    """Size of these entries for all rooms together. Rooms without clients give way first, then quiet ones."""
+    """Size of these entries for all rooms together. Rooms without clients are evicted first, then quiet ones."""
     replay_linger: float = 120.0
     """How long the entries of a room are kept after the last client has left."""
     history_entries: int = 20_000
@@ -78,7 +78,7 @@ class Limits:
     history_bytes: int = 16 * 1024 * 1024
     """Size of these entries."""
     position_interval: float = 10.0
-    """How often the hub notes in Redis which rooms are quiet. Keep it well below the retention of the streams."""
+    """How often the hub records in Redis which rooms are quiet. Keep it well below the retention of the streams."""
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
@@ -92,7 +92,7 @@ class Limits:
 
 
 class TokenBucket:
-    """Allows ``rate`` messages a second, and ``burst`` at once. Times are in seconds of any clock."""
+    """Allows ``rate`` messages per second, and ``burst`` at once. Times are in seconds of any clock."""
 
     def __init__(self, rate: float, burst: float, now: float) -> None:
         self._rate = rate
@@ -114,7 +114,7 @@ class CommandLimiter:
 
     def __init__(self, limits: Limits, now: float) -> None:
         rate = limits.messages_per_second
-        # A client that comes back subscribes to all its channels at once, and may ask for their presence and history.
+        # A client that reconnects subscribes to all its channels at once, and may ask for their presence and history.
         self._burst = 4 * limits.subscriptions + rate
         self._inputs = TokenBucket(rate, max(1.0, rate), now)
         self._others = TokenBucket(rate, self._burst, now)
@@ -129,5 +129,5 @@ class CommandLimiter:
         return waiting <= self._burst
 
     def forgives(self, now: float, *, hub_is_late: bool = False) -> bool:
-        """Whether the client may stay after one more refusal. What has waited for a late hub comes all at once."""
+        """Whether the client may stay after one more refusal. A lagging hub reads queued commands in a burst."""
         return (hub_is_late and self._piled_up.take(now)) or self._strikes.take(now)

@@ -1,8 +1,8 @@
 """How a client enters a room, and how it leaves.
 
-What it has missed and new entries meet without a gap, because the last step has no ``await``: it answers the client and
-joins the room before the event loop can read the next entries. What comes while the client waits for that step is
-collected.
+There is no gap between recovered and live events, because the last step has no ``await``: it replies to the client and
+joins the room before the event loop can read the next entries. Events that arrive while the client waits for that step
+are collected.
 """
 
 from __future__ import annotations
@@ -65,12 +65,12 @@ class Membership:
         self._limits = limits
         self._observe = observe
         self._entering: dict[str, set[Member]] = {}
-        """By channel. One that is taken out must ask again."""
+        """The joins in progress, by channel. A member that is removed from here must subscribe again."""
         self._of_anonymous: dict[str, set[Member]] = {}
         """The members of anonymous clients, by the user of their own token."""
 
     async def enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
-        """Raises ``RefusedError`` or ``BrokerError``.
+        """Authorize a member and add it to its room. Raises ``RefusedError`` or ``BrokerError``.
 
         A client that may not enter does not even open the room, unless the backend decides: then the room must see what
         happens during the call.
@@ -82,14 +82,14 @@ class Membership:
             _discard(self._entering, member.channel, member)
 
     def ask_again(self, channel: str, user: str, client: str) -> None:
-        """It was unsubscribed. What has allowed it to enter before, but has not let it in yet, may be out of date."""
+        """Make matching joins in progress retry after an unsubscribe, because their authorization may be stale."""
         for member in tuple(self._entering.get(channel, ())):
-            # Those of the server are in line with the directive.
+            # Server-side subscriptions are already queued in order with the directive.
             if not member.by_server and user in ("", member.user) and client in ("", member.client.id):
                 _discard(self._entering, channel, member)
 
     def anonymous_clients_of(self, user: str) -> set[Client]:
-        """Those that have subscribed with a token of this user."""
+        """The anonymous clients that have subscribed with a token of this user."""
         return {member.client for member in self._of_anonymous.get(user, ())}
 
     async def _enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
@@ -147,7 +147,7 @@ class Membership:
                 self._observe(HubRefused("internal"))
 
     def refreshed(self, member: Member) -> None:
-        """It has a new token, which may give an anonymous member a user."""
+        """Apply a member's new token, which may give an anonymous member a user."""
         try:
             self.check_not_barred(member)
         except RefusedError:
@@ -216,7 +216,7 @@ class Membership:
         if member.ended or member.client.closed:
             raise RefusedError("permission denied")
         if member.channel in member.client.members:
-            # Meanwhile, under the channel's other name, or by the server.
+            # It was subscribed meanwhile, under the channel's other name or by the server.
             raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
         self.check_not_barred(member)
         if member.revoked:
@@ -232,7 +232,7 @@ class Membership:
             raise RefusedError(f"more than {limits.subscriptions} subscriptions", ErrorCode.LIMIT_EXCEEDED)
         if room is None or len(room.members) < limits.room_connections:
             return
-        # A user with all connections takes the place of the oldest one.
+        # A user at the connection limit needs no free slot, because the oldest connection is closed.
         if len(room.members_of(member.user)) < limits.user_connections:
             raise RefusedError("the room is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
 

@@ -36,7 +36,7 @@ _log = get_logger("zzol_relay.hub")
 STRING_ADVICE = "Pass the model or the dict itself, and not its JSON as a string."
 
 Shares = dict[str, bytes]
-"""The entry of each user as JSON, with its key: ``{"ann": b'"ann":[7, 9]'}``."""
+"""The private entry (*share*) of each user as JSON, with its key: ``{"ann": b'"ann":[7, 9]'}``."""
 
 _END = b"}}"
 """The field comes last in a view, so a share goes right before these bytes."""
@@ -92,7 +92,7 @@ def for_user(spectators_view: bytes, shares: Shares | None, user: str) -> bytes:
 
 
 def view(data: bytes, field: str | None, user: str) -> bytes:
-    """Both steps, for data that goes to one client. Without a ``field``, the stream does not have the rule."""
+    """The data as one user may see it. Without a ``field``, the stream does not have the rule."""
     if field is None:
         return data
     return for_user(*for_spectators(data, field), user)
@@ -116,18 +116,18 @@ def is_inside_string(data: bytes, field: str) -> bool:
     except ValueError:
         return False
     except RecursionError:
-        # Nobody can tell what it has.
+        # It cannot be inspected, so fail closed.
         return True
     return isinstance(value, dict) and field in value
 
 
 def decode_leniently(text: str) -> object:
-    """For looking at keys. It accepts NaN, and numbers of any size, which it does not keep."""
+    """Decode JSON only to inspect its keys. It accepts NaN and numbers of any size, and drops their values."""
     return json.loads(text.lstrip("\ufeff"), parse_int=len, parse_float=len, strict=False)
 
 
 def check_input(data: Raw, field: str) -> None:
-    """Raises ``RefusedError`` if a client's data has the field. A player could otherwise deal a hand to another."""
+    """Raise ``RefusedError`` if a client's data has the field. It could otherwise forge another user's private data."""
     try:
         values = _decode_object(data)
     except RecursionError:
@@ -156,7 +156,7 @@ def _unless_inside_string(data: bytes, field: str) -> bytes:
 
 @functools.cache
 def _warn_of_withheld(field: str) -> None:
-    """Once for each field, because each client that joins may ask for such a snapshot."""
+    """Warn once for each field, because each client that joins may request such a snapshot."""
     _log.warning(
         "per_user cannot filter JSON inside a string, so clients get null", extra={"field": field, "fix": STRING_ADVICE}
     )

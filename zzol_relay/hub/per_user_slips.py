@@ -1,4 +1,4 @@
-"""Warns if a rule ``per_user`` probably misses its field. It only looks, and changes nothing that clients get.
+"""Warns if a ``per_user`` rule probably misses its field. It only samples data, and changes nothing that clients get.
 
 There are two signs: the name in the rule, and the first events and snapshots of the stream. The keys of the data may be
 users, so a warning names a key only if that is the name of the rule in another spelling.
@@ -32,12 +32,12 @@ ADVICE = "Set per_user to the exact name of one field, and write that field only
 
 
 def empty_name(stream: str) -> str:
-    """Only the file of ``serve`` can have an empty name."""
+    """The warning for an empty field name, which only the configuration file of ``serve`` can have."""
     return f"per_user of {stream!r} is empty, so the stream has no such rule, and every client gets all data"
 
 
 def doubt_about_name(stream: str, field: str) -> str | None:
-    """For a stream without declared types."""
+    """A warning if the field name looks like a mistake, or None. For streams without declared types."""
     slip = slip_in(field)
     if slip is None:
         return None
@@ -47,7 +47,7 @@ def doubt_about_name(stream: str, field: str) -> str | None:
 
 
 class Slips:
-    """What one hub suspects. It looks at the first ``_LOOKS_PER_TYPE`` events of ``_MAX_TYPES`` types of a stream."""
+    """Collects one hub's warnings. It samples the first events of up to ``_MAX_TYPES`` types of each stream."""
 
     def __init__(self, rules: Rulebook) -> None:
         self._fields = {stream: each.per_user for stream, each in rules.by_stream.items() if each.per_user is not None}
@@ -59,18 +59,18 @@ class Slips:
         self._names_to_prove: set[str] = set()
 
     def suspicions(self) -> tuple[Suspicion, ...]:
-        """At most two for a stream. Any thread may ask."""
+        """The current warnings, at most two for each stream. Thread-safe."""
         return tuple(self._suspicions.copy().values())
 
     def doubt_name(self, stream: str, doubt: str, *, until_seen: bool = True) -> None:
-        """With ``until_seen``, the doubt ends when one of the first events or snapshots has the field."""
+        """Warn of the rule's field name. With ``until_seen``, the warning ends when a sample has the field."""
         if until_seen:
             self._names_to_prove.add(stream)
         _warn(stream, doubt)
         self._suspect(f"per-user:{stream}", doubt, ADVICE)
 
     def look_at_event(self, stream: str, event_type: str, data: bytes, *, had_field: bool) -> None:
-        """``data`` is JSON, as ``render`` has made it. With ``had_field``, the field was taken out of it before."""
+        """Sample an event's rendered JSON. With ``had_field``, the field was taken out before ``render``."""
         if self._take_look(stream, event_type):
             self._look(stream, event_type, data, had_field)
 

@@ -1,7 +1,7 @@
-"""Decides whether a client is told to try again, or to stay away.
+"""Decides whether a client's error is temporary or final.
 
-Client libraries obey. After a final refusal they give up until the page is loaded again, and a temporary error invites
-a repeat. So there are three answers:
+After a final refusal, client libraries give up until the page is reloaded. After a temporary error they retry. So there
+are three kinds of replies:
 
 - Final, only if we know that the client is wrong: its token is invalid, or the application has refused it.
 - Temporary, only if trying again can work and does no harm. ``connect`` and ``subscribe`` never do harm.
@@ -25,7 +25,7 @@ INPUTS = ("publish", "rpc", "send")
 
 
 class Closing(NamedTuple):
-    """The end of a connection."""
+    """The code and reason with which to close a connection."""
 
     code: CloseCode
     reason: str
@@ -40,8 +40,8 @@ def answer_to(command: str, error: Exception, *, may_have_acted: bool) -> Refuse
     """What a client gets if its command raises ``error``.
 
     ``may_have_acted`` says that an input has reached the application, or has got no answer from Redis. The type of the
-    error proves nothing then: a callback may commit an order, and find out afterwards that Redis is away. Only the
-    application's own ``RefusedError`` can still invite a repeat.
+    error proves nothing then: a callback may commit an order, and find out afterwards that Redis is unavailable. Only
+    the application's own ``RefusedError`` can still allow a retry.
     """
     match error:
         case UnavailableError() if may_have_acted:
@@ -77,7 +77,7 @@ def is_unexpected(error: Exception) -> bool:
 
 
 def backend_failed(call: str, *, sent: bool) -> RefusedError:
-    """For a call without a valid answer. ``sent`` is false only if the backend cannot have seen it."""
+    """The error for a call without a valid response. ``sent`` is false only if the backend cannot have seen it."""
     if sent and call in INPUTS:
         return RefusedError("the backend has failed; the command may have had its effect", ErrorCode.INTERNAL)
     # Not try_again(): here we know that a repeat does no harm, also for an input.
@@ -96,7 +96,7 @@ def check_not_expired(expires: float) -> None:
 
 
 def closing_after(answer: RefusedError | Closing) -> Closing:
-    """The end of a connection that stays open for too long after its ``connect`` has got this answer."""
+    """How to close a connection that stays open for too long after its ``connect`` has got this reply."""
     if isinstance(answer, RefusedError) and answer.temporary:
         return _NOT_CONNECTED_YET
     return SILENT

@@ -37,7 +37,7 @@ class Rules:
     record_joins: str | None = None
     """The stream in which joins and leaves are recorded as events, also if this server is killed."""
     history: HistorySize | None = None
-    """The most publications that a client can recover, or find in the history."""
+    """The maximum number of publications that a client can recover, or find in the history."""
     without_subscription: Collection[str] = ()
     """Which of ``publish``, ``presence`` and ``history`` a client may use without subscribing. It must pass the rule
     ``subscribe``, by default with its token. The callback ``subscribe`` is not asked."""
@@ -87,7 +87,7 @@ class Rules:
 
 
 def is_among(who: Subscribers, user: str, granted: bool) -> bool:
-    """``granted``: a token allows the channel."""
+    """Whether a user passes the rule ``who``. ``granted`` says that a token allows the channel."""
     return who == "anyone" or (who == "user" and bool(user)) or (who == "token" and granted)
 
 
@@ -120,13 +120,13 @@ class Rulebook:
         return f"{self.default_stream}:{name}"
 
     def check_record_joins(self, streams: Collection[str]) -> None:
-        """``streams`` are those of the relay. The hub need not serve the one that has the joins."""
+        """Check that ``record_joins`` names one of the relay's ``streams``. The hub need not serve that stream."""
         for name in (each.record_joins for each in self.by_stream.values()):
             if name is not None and name not in streams:
                 raise ConfigurationError(f"record_joins: {name!r} is not one of the streams ({', '.join(streams)})")
 
     def of(self, channel: str) -> Rules:
-        """A stream that the hub does not serve allows nothing."""
+        """The rules of a channel. A stream that the hub does not serve allows nothing."""
         return self.by_stream.get(channel.partition(":")[0], _CLOSED)
 
 

@@ -1,7 +1,7 @@
-"""Reads the messages of one client, limits them, runs its commands, and turns errors into answers.
+"""Reads the messages of one client, rate-limits them, runs its commands, and turns errors into replies.
 
-Commands run side by side, so that a slow one holds up neither the others nor the answer to a ping. Only the commands
-for one channel wait for each other. Forwarded publications need not: the connection to Redis keeps their order.
+Commands run concurrently, so that a slow one blocks neither the others nor a pong. Only the commands for one channel
+wait for each other. Forwarded publications need not: the connection to Redis keeps their order.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ _log = get_logger("zzol_relay.hub")
 
 _UNREADABLE = "the command has invalid JSON or text, such as NaN or half an emoji, or is nested too deeply"
 _MESSAGES_BEHIND_CONNECT = 8
-"""So many of the largest size can wait. The client is not known yet, so it gets little memory."""
+"""This many messages of the maximum size can wait. The client is not authenticated yet, so it gets little memory."""
 # Made once, because refusing must cost little.
 _OVERLOAD = HubRefused("overload")
 _OVERLOADED = {"code": ErrorCode.INTERNAL.value, "message": "the server is overloaded; try again", "temporary": True}
 
 
 class Session:
-    """``connect_fields`` are added to the answer to ``connect``."""
+    """The command loop of one client. ``connect_fields`` are added to the reply to ``connect``."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class Session:
             self._client.close(CloseCode.FLOOD, "far too many messages")
 
     def _on_early_or_faulty(self, command: Command, name: str, request: Request) -> None:
-        """The client is not connected yet, or the command has no id, or it is unreadable."""
+        """Handle a command that comes before the client is connected, has no id, or is unreadable."""
         if not command.id:
             # Without a name, it is one more answer to a ping.
             if name:
@@ -188,7 +188,7 @@ class Session:
         self._start(command, name, request)
 
     def _connect(self, id_: int, request: Request) -> None:
-        """The commands behind it depend on its outcome. So it runs at once, or they wait."""
+        """Run ``connect``. Later commands depend on its outcome, so they wait unless it completes at once."""
         client = self._client
 
         def answer(result: Any) -> None:
@@ -217,7 +217,8 @@ class Session:
             raise
         except Exception as error:
             self._failed(id_, "connect", error, timed_out=isinstance(error, TimeoutError))
-            # Otherwise a stranger could keep its connection for ever, with one slow connect after another.
+            # Otherwise an unauthenticated client could keep its connection for ever, with one slow connect after
+            # another.
             close_if_late(self._client, self._limits)
         waiting = self._behind_connect or []
         self._behind_connect = None
@@ -232,7 +233,7 @@ class Session:
             self._bytes_behind_connect = 0
 
     def _send(self, command: Command, request: Request) -> None:
-        """This command has no answer, so the client does not learn of errors."""
+        """Run ``send``. It has no reply, so the client does not learn of errors."""
         try:
             if isinstance(command, UnreadableCommand):
                 raise RefusedError(_UNREADABLE, ErrorCode.BAD_REQUEST)
@@ -255,7 +256,7 @@ class Session:
         return forwarded
 
     async def _forward_and_wait(self, id_: int, request: Request, deadline: float) -> None:
-        """For a publication that has waited for another command, such as its subscription."""
+        """Forward a publication that has waited for another command, such as its subscription."""
         forwarded = self._forward(id_, request)
         if forwarded is not None:
             await asyncio.wait((self._end_of(forwarded),), timeout=deadline - asyncio.get_running_loop().time())
@@ -282,7 +283,7 @@ class Session:
         return None
 
     def _last_command(self, channel: str) -> asyncio.Future[None] | None:
-        """Ends when all earlier commands for the channel have their answers."""
+        """A future that completes when all earlier commands for the channel have their replies, or None."""
         task = self._last_task(channel)
         if task is not None:
             return task
@@ -327,7 +328,7 @@ class Session:
             self._refuse(id_, answer)
 
     def _log_once(self, name: str, error: Exception, timed_out: bool) -> None:
-        """A client that has found out how to make a callback fail must not fill the log. Each failure is counted."""
+        """Log each kind of failure once per client, so that a client cannot flood the log. Metrics count them all."""
         if (name, type(error)) in self._logged:
             return
         self._logged += ((name, type(error)),)

@@ -38,7 +38,7 @@ class Snapshots:
     async def take(
         self, keys: Sequence[str], channel: str, read: Callable[[Session], Any], consumer: str | None
     ) -> hubs.Snapshot:
-        """``keys`` are those of the channel's stream."""
+        """Read a snapshot of the channel. ``keys`` are the shards of its stream."""
 
         def read_all(connection: Connection) -> Reading:
             return read_at_one_moment(connection, self._tables, channel, consumer, read)

@@ -1,5 +1,6 @@
-"""When the hub does its work: at the end of the event loop's turn, or for a crowd spread over several turns, so that
-other rooms are served in between."""
+"""Schedules the hub's work on the event loop: at the end of the current iteration, or spread over several iterations,
+so that a big room does not starve the others.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +12,16 @@ Step = Callable[[], int]
 """Does a piece of work, and returns its size: about the bytes that it has written. It must not raise."""
 
 _PER_TURN = 1024 * 1024
-"""A few milliseconds of work."""
+"""The budget of one loop iteration: a few milliseconds of work."""
 _SMALLEST = 32 * 1024
-"""A step counts at least so much, for its system call and its bookkeeping."""
+"""The minimum cost of a step, for its system call and its overhead."""
 DEPARTURE = _PER_TURN // 16
-"""The size of a client's leaving. So 16 clients leave in a turn."""
+"""The cost of one disconnect, so that 16 clients leave per loop iteration."""
 _SHORTLY = 0.002
 
 
 class Turns:
-    """The channels take turns, and the steps of a channel keep their order.
+    """Serves the channels round-robin, within a budget per loop iteration. The steps of a channel keep their order.
 
     The limits of the hub bound the queues: a step belongs to a command without an answer, a member or a channel.
     """
@@ -33,13 +34,13 @@ class Turns:
         self._shortly: list[Step] = []
 
     def at_end(self, step: Step) -> None:
-        """Run ``step`` when the event loop has handled all that has arrived in this turn."""
+        """Run ``step`` when the event loop has handled all that has arrived in this iteration."""
         if not self._at_end:
             asyncio.get_running_loop().call_soon(self.end_now)
         self._at_end.append(step)
 
     def end_now(self) -> None:
-        """Run the steps of ``at_end``, also if the turn goes on."""
+        """Run the steps of ``at_end`` now, without waiting for the end of the iteration."""
         steps = self._at_end
         self._at_end = []
         for step in steps:
@@ -58,7 +59,7 @@ class Turns:
             step()
 
     def call(self, channel: str, step: Step) -> None:
-        """Run ``step`` in a later turn of the event loop."""
+        """Run ``step`` in a later event loop iteration."""
         self._queues.setdefault(channel, deque()).append(step)
         self._schedule()
 

@@ -27,14 +27,14 @@ lease. So at least one process fires the shard's timers and saves its states.
 6. All processes give a timer's event the same id, and Redis adds it once. So the lease only saves work.
 
 **A failure.** The snapshot is at entry 100. Process A has read up to 120, and B up to 115. A replica takes over that
-ends at 110, and a new epoch begins. Each process keeps its states, and notes how far it had come: that is its *basis*.
-B saves first, with the basis 115. A replaces that snapshot, because 120 is higher. In its next round B sees a higher
-basis than its own, and loads the snapshot. Both now have the states of entry 120. If the repair sends the recorded
-events of 111 to 120 again, neither applies them twice.
+ends at 110, and a new epoch begins. Each process keeps its states, and records how far it had read: that is its
+*basis*. B saves first, with the basis 115. A replaces that snapshot, because 120 is higher. In its next round B sees a
+higher basis than its own, and loads the snapshot. Both now have the states of entry 120. If the repair sends the
+recorded events of 111 to 120 again, neither applies them twice.
 
 **Trimmed entries.** A process that has missed some waits 2.5 s for a newer snapshot, or reads the recorded events from
 the outbox. It waits up to 30 s if the database is down. If events stay missing, it goes on with a higher basis, so that
-all processes take its states. The snapshot notes the gap, and each process that loads it logs a warning.
+all processes take its states. The snapshot records the gap, and each process that loads it logs a warning.
 
 While Redis is full, processes still load states and save snapshots, but timers wait.
 

@@ -1,8 +1,8 @@
-"""A basis ranks the states that processes have after Redis lost entries. The highest one knows most. No I/O.
+"""A *basis* ranks the states that processes have after Redis lost entries. The highest is the most complete. No I/O.
 
-It is the position at which the states met the loss. But if another loss follows at once, a process that has started
-between the two is just as far, and has not loaded the better states yet. So then the position is appended, and the
-earlier loss still decides.
+It is the position that the states had at the loss. But if another loss follows at once, a process that has started
+between the two has the same position, and has not loaded the better states yet. So then the position is appended, and
+the earlier loss still decides.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from zzol_relay.base.events.entry_ids import entry_order
 Basis = tuple[int, ...]
 
 _AGREED_MS = 30_000
-"""So long after a loss, all processes have loaded the best states."""
+"""This long after a loss, all processes have loaded the best states."""
 _LONGEST = 32
 _END_OF_TIME = 1 << 52
 
 
 def from_nothing(began: str) -> Basis:
-    """For states without a snapshot, in an epoch that ``began`` at this id. Those of an earlier epoch know more."""
+    """The basis of states without a snapshot, in an epoch that ``began`` at this id. Earlier epochs rank higher."""
     return (0, _END_OF_TIME - entry_order(began)[0])
 
 
 def after_loss(basis: Basis, position: str, began: str) -> Basis:
-    """For states that leave an epoch at ``position``. That epoch ``began`` at this id ('' if unknown)."""
+    """The basis of states that leave an epoch at ``position``. That epoch ``began`` at this id ('' if unknown)."""
     at = entry_order(position)
     if began and at[0] - entry_order(began)[0] < _AGREED_MS and len(basis) < _LONGEST:
         return (*basis, *at)
@@ -31,11 +31,11 @@ def after_loss(basis: Basis, position: str, began: str) -> Basis:
 
 
 def after_gap(basis: Basis, position: str, now_ms: int) -> Basis:
-    """For states that have skipped entries behind ``position``. It is higher, so that all processes take them."""
+    """The basis of states that have skipped entries after ``position``. It is higher, so all processes adopt them."""
     return (*max(basis[:_LONGEST], entry_order(position)), now_ms, 0)
 
 
 def furthest(basis: Basis) -> str:
-    """The highest id at which the states have met a loss."""
+    """The highest position that the states had at any loss."""
     milliseconds, number = max(zip(basis[::2], basis[1::2], strict=False), default=(0, 0))
     return f"{milliseconds}-{number}" if milliseconds else "0-0"

@@ -37,7 +37,7 @@ class MissedEntries:
         return None if self.size is None else max(0, self.size - len(self._found))
 
     def take(self, arrived: Iterable[Entry]) -> None:
-        """``arrived`` are entries that have followed each other in the shard."""
+        """Fill the gap from ``arrived``, which must be consecutive entries of the shard."""
         low = entry_order(self.after)
         high = entry_order(self.before)
         entries = {entry_order(entry.id): entry for entry in arrived}

@@ -1,4 +1,4 @@
-"""What a new state does not share with the state before it. Only that has to be checked against its type.
+"""Finds the parts of a state that have changed. Only these have to be validated against its type.
 
 A part may fail the check although the whole state fits, so the whole state decides then.
 
@@ -24,7 +24,7 @@ _CONTAINERS = (dict, list, tuple)
 
 
 class ChangedFields:
-    """For states of the class ``owner``, whose fields fit or fail each by itself. ``decoder`` reads any of them."""
+    """Diffs states of the class ``owner``, whose fields can be validated separately. ``decoder`` reads any subset."""
 
     def __init__(self, owner: type, types: Mapping[str, Any]) -> None:
         self.owner = owner

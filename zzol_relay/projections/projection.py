@@ -39,7 +39,7 @@ _CHANGES = 20_000
 _CHANGES_OF_A_SHARD = 1_000
 """How many changes are remembered in all, and at least for each shard."""
 _SHOW_REFUSED = 3600.0
-"""Operators see refused events for so many seconds after the last one."""
+"""Operators see refused events for this many seconds after the last one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,7 +113,7 @@ class Projection(Mapping[str, S]):
         self._follow()
 
     async def start(self) -> Self:
-        """Load the states, and keep them up to date. If Redis is away, this returns, and they are loaded later.
+        """Load the states, and keep them up to date. If Redis is unavailable, this returns, and they are loaded later.
 
         Raises ``ConfigurationError`` if a snapshot was saved with another type of state.
         """
@@ -183,7 +183,7 @@ class Projection(Mapping[str, S]):
         return sum(len(shard.visible) for shard in self._shards.values())
 
     def values(self) -> ValuesView[S]:
-        """The states of this moment."""
+        """A copy of the current states."""
         # The inherited method would search the shard of each key.
         by_key: dict[str, S] = {}
         for shard in self._shards.values():
@@ -192,7 +192,7 @@ class Projection(Mapping[str, S]):
 
     @property
     def available(self) -> bool:
-        """False while Redis is away. You can still read the states, but they do not change."""
+        """False while Redis is unavailable. You can still read the states, but they do not change."""
         return all(shard.error is None for shard in self._shards.values())
 
     def now(self, key: str = "") -> int:
@@ -294,7 +294,7 @@ class Projection(Mapping[str, S]):
         return self._shards[key_among(self._keys, f"{self._feed.stream}:{key}")]
 
     def _follow(self) -> None:
-        """Take the stream's present shards. Each loads its snapshot, and shows the former states until then."""
+        """Adopt the stream's current shards. Each loads its snapshot, and shows the former states until then."""
         keys = self._feed.keys
         old = self._shards
         if keys == self._keys:
@@ -341,7 +341,7 @@ class Projection(Mapping[str, S]):
         self._shards[loss.stream_key].lost(loss)
 
     def _misfits(self) -> Misfits | None:
-        """What the heartbeat tells operators. Any thread may ask."""
+        """The validation errors to report in the heartbeat. Thread-safe."""
         held = [shard.states for shard in self._shards.values()]
         aside = [states.set_aside for states in held if states and states.set_aside]
         refused = self._refused if time.monotonic() - self._refused_at < _SHOW_REFUSED else None

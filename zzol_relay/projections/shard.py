@@ -1,7 +1,7 @@
 """One shard of a projection: loads its states, keeps them up to date, and saves snapshots.
 
-The note of the package has its states, and explains the *basis*. If entries are trimmed before the states have them,
-the process stops, and loads the shard again. A change of shards ends in a load too: ``reshard`` has moved the
+The package's docstring has the state diagram, and explains the *basis*. If entries are trimmed before the states have
+them, the process stops, and loads the shard again. A change of shards ends in a load too: ``reshard`` has moved the
 snapshots.
 """
 
@@ -46,13 +46,13 @@ _LEASE = 4.0
 _LINGER = 10.0
 """Seconds for which a channel counts as used after it was asked for."""
 _STATES_AT_ONCE = 50
-"""After encoding or decoding so many, let the event loop deliver entries."""
+"""After encoding or decoding this many, let the event loop deliver entries."""
 _GAP_WAIT = 2.5
-"""Seconds to wait for a newer snapshot if entries behind the present one were trimmed."""
+"""Seconds to wait for a newer snapshot if entries after the current one were trimmed."""
 _ARRIVED = 10_000
-"""So many new entries are kept during a load, because Redis may trim them before we come to them."""
+"""This many new entries are kept during a load, because Redis may trim them before we come to them."""
 _PATIENCE = 30.0
-"""Seconds for which a load waits for the database, or for the end of a change of shards."""
+"""How long a load waits for the database, or for the end of a resharding."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ class Shard(Generic[S]):
         return self._context.feed.shards[self.key]
 
     def leave_layout(self, shards: int) -> None:
-        """The stream has so many shards now, and channels have moved. Keep our states only to show them."""
+        """Handle a resharding to this many shards. Our states stay only for reading, until the new ones are loaded."""
         states = self.states or self._stopped
         if states is not None:
             self.former = states.by_key
@@ -130,14 +130,14 @@ class Shard(Generic[S]):
         self._wake.set()
 
     def use(self, key: str) -> None:
-        """Somebody asks for the channel with this key."""
+        """Mark the channel with this key as used, so that its shard is loaded."""
         if self._context.in_use is not None:
             self.asked[key] = time.monotonic()
         if self.states is None and self.error is None:
             self._wake.set()
 
     async def next_round(self) -> None:
-        """Wait until a round has ended, well or not."""
+        """Wait until a round of ``run`` has ended, successfully or not."""
         await self._round_done.wait()
 
     def receive(self, entries: Sequence[Entry]) -> None:
@@ -161,7 +161,7 @@ class Shard(Generic[S]):
         self._count(states)
 
     def lost(self, loss: Loss) -> None:
-        """The subscription cannot deliver some entries."""
+        """Handle entries that the subscription cannot deliver."""
         self._losses += 1
         self._wake.set()
         if self._arrived is not None:
@@ -187,7 +187,7 @@ class Shard(Generic[S]):
             self._count(states)
 
     async def run(self) -> None:
-        """Look after the shard until cancelled."""
+        """Renew the lease, save and load, in one round per second, until cancelled."""
         name = f"projection {self._context.name}"
         observe = self._context.observe
         # No tracebacks: an error of a state's type may have causes that quote the state.
@@ -278,13 +278,13 @@ class Shard(Generic[S]):
             states.count = self._live.counted
 
     def _is_patient(self) -> bool:
-        """Whether a load may still fail, and wait for the next round."""
+        """Whether a failed load may still be retried. The first call starts the timeout."""
         if self._waiting_since is None:
             self._waiting_since = time.monotonic()
         return time.monotonic() - self._waiting_since < _PATIENCE
 
     async def _save(self, lease: Lease, interval: float) -> bool:
-        """Returns False if a snapshot was due, and Redis did not take it."""
+        """Save a snapshot if one is due. Returns False if Redis has rejected it."""
         states = self.states
         old = lease.header
         if states is None:
@@ -315,7 +315,7 @@ class Shard(Generic[S]):
         return True
 
     async def _load(self, *, accept_gap: bool) -> bool:
-        """Read the snapshot and the entries behind it. Returns False if it stopped at a gap."""
+        """Read the snapshot and the entries after it. Returns False if it stopped at a gap."""
         context = self._context
         losses = self._losses
         epoch = self._live.epoch
@@ -369,7 +369,7 @@ class Shard(Generic[S]):
         return True
 
     async def _begin(self, epoch: str) -> tuple[States[S], Basis, Header | None]:
-        """The states to go on from, their basis, and their snapshot if they are from one."""
+        """The states to resume from, their basis, and their snapshot if they are from one."""
         context = self._context
         check = self._live.check
         notes, data = await context.store.read(self.key)
@@ -408,7 +408,7 @@ class Shard(Generic[S]):
         return states, basis, header
 
     def _take_from_other_layout(self, states: States[S], *, is_sure: bool) -> None:
-        """Redis has returned with a snapshot from before a change of shards.
+        """Handle a snapshot from before a resharding, which Redis has restored.
 
         Unless that ``is_sure``, the snapshot may be of a change that is not finished, and all its states must stay.
         """
@@ -477,7 +477,7 @@ class Shard(Generic[S]):
 
 
 async def _convert(by_key: Mapping[str, S], convert: Callable[[S], T]) -> dict[str, T]:
-    """Convert the values of this moment, without holding up the event loop."""
+    """Convert a copy of the values, and yield to the event loop between batches."""
     converted = {}
     for key, value in dict(by_key).items():
         converted[key] = convert(value)

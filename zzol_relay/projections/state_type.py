@@ -35,7 +35,7 @@ class Misfits:
 
 
 class StateType(Generic[S]):
-    """``restore`` is the application's function for states that were read."""
+    """Encodes, decodes and validates states. ``restore`` is the application's hook for decoded states."""
 
     def __init__(self, state: type[S], restore: Callable[[S], S] | None) -> None:
         self._decoder = msgspec.json.Decoder(state)
@@ -43,7 +43,7 @@ class StateType(Generic[S]):
         self._fields = ChangedFields.of(state)
 
     def encode(self, state: S | Misfit | None) -> bytes:
-        """b'' for None."""
+        """The state as JSON, or b'' for None."""
         if isinstance(state, Misfit):
             return state.saved
         return b"" if state is None else _ENCODER.encode(state)

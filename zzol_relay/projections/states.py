@@ -41,11 +41,11 @@ class States(Generic[S]):
         self.set_aside = {key: state for key, state in saved.items() if isinstance(state, Misfit)}
         self.position = position
         self.seen = SeenEvents.up_to(position)
-        """The recorded events that the states have had. They change nothing if a repair sends them again."""
+        """The recorded events that were applied. They change nothing if a repair sends them again."""
         self.count: int | None = None
         """How many entries the shard had ever had at ``position``, if that is known."""
         self.incomplete = False
-        """Whether entries were trimmed that the states have never had."""
+        """Whether entries were trimmed before they were applied."""
         self.recent: OrderedDict[str, Change[S]] = OrderedDict()
         self.unsaved: set[str] = set()
         """The keys that got an entry since the last snapshot."""
@@ -84,7 +84,7 @@ class States(Generic[S]):
         return entry_order(self._forgotten) < entry_order(entry_id) < entry_order(self.position)
 
     def rewind(self, position: str, lost_to: str) -> None:
-        """Redis may have lost entries up to ``lost_to``. Ids behind ``position`` may be given again."""
+        """Handle a possible loss of entries up to ``lost_to``. Redis may reuse the ids after ``position``."""
         self.position = self._forgotten = position
         self.count = None
         self.seen.lost(lost_to)

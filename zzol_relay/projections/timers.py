@@ -24,7 +24,7 @@ from zzol_relay.base.events.pydantic_models import encode_model
 
 _NAMESPACE = uuid.UUID("6f1d3c0e-5b57-4c0b-9a43-1f0c7a2e8d64")
 _OWNER_FIRST = 250
-"""Milliseconds that other processes leave to the shard's owner. This only saves commands."""
+"""How long other processes wait for the shard's owner to fire a timer first. This only saves commands."""
 _RETRY = 500
 _REPEAT = 4_000
 """Milliseconds until a timer that the state still has is offered to Redis again, which may have lost it."""
@@ -52,7 +52,7 @@ class Clock:
         self._offsets: deque[float] = deque(maxlen=5)
 
     def set(self, milliseconds: int) -> None:
-        """Redis's clock showed this a moment ago."""
+        """Add a recent reading of Redis's clock."""
         self._offsets.append(milliseconds - time.monotonic() * 1000)
 
     def now(self) -> int:

@@ -141,7 +141,7 @@ class Attachments:
             self._forget_if_unused(client)
 
     def admit(self, client: AttachClient, grant: Grant) -> None:
-        """From now on, orders for the user reach the client."""
+        """Register the client under its user, so that directives for the user reach it."""
         client.grant = grant
         self.hub._by_server.by_user.setdefault(client.user, {})[client] = None
 
@@ -168,7 +168,7 @@ class Attachments:
     async def attach(
         self, client: AttachClient, room: str, resume: str | None, snapshot: SnapshotSource | None
     ) -> Attached:
-        """Raises ``AttachRefusedError``, and whatever the application's callbacks raise."""
+        """Add the client to a room. Raises ``AttachRefusedError``, and whatever the application's callbacks raise."""
         hub, channel = self.hub, self.channel(room)
         if (member := client.members.get(channel)) is not None:
             client.flush()
@@ -244,7 +244,7 @@ class Attachments:
         return Attached(**told)
 
     async def _reachable(self, channel: str, entry_id: str | None, is_behind: bool) -> str | None:
-        """Where to go on after a snapshot.
+        """The entry id from which to resume after a snapshot.
 
         The id of a quiet room's snapshot may be further back than the hub reads. Today's clients wait for a newer one.
         Old programs never make one, and expect the hub to go on with what it can reach.
@@ -255,7 +255,7 @@ class Attachments:
         await room.load_history()
         return max(entry_id, room.buffer.start, key=entry_order)
 
-    # From time to time
+    # Periodic checks
 
     def _keep_watching(self) -> None:
         hub = self.hub

@@ -103,7 +103,7 @@ class AttachMember(Member):
         self.wants_join_leave = False
 
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
-        """The protocol can say this only with a close code."""
+        """End the subscription by closing the connection, because the old protocol has no unsubscribe message."""
         if self.subscribed and code == UnsubscribeCode.SUBSCRIBE_AGAIN:
             self.client.close(CloseCode.INSUFFICIENT_STATE, "the stream lost entries")
         elif self.subscribed:

@@ -37,7 +37,7 @@ _OLD: dict[int, int] = {
 
 
 class AttachRefusedError(RelayError):
-    """A client may not enter a room. ``code`` is the close code that tells it whether to come back."""
+    """A client may not enter a room. ``code`` is the close code that tells it whether to reconnect."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(f"{reason} ({code})")
@@ -54,7 +54,7 @@ class DisconnectedError(Exception):
 
 
 def family(code: int) -> Family:
-    """What a client does after ``code``: come back with its position, come back without it, or stay away."""
+    """What a client does after ``code``: reconnect with its position, reconnect without it, or stop."""
     if code in (1000, 1002, 1003, 1007, 1008, 1009, 1010) or 4300 <= code < 4400:
         return "stop"
     return "fresh" if 4200 <= code < 4300 else "resume"

@@ -114,7 +114,7 @@ class OldHub:
         resume: str | None = None,
         snapshot: SnapshotSource | None = None,
     ) -> Attached:
-        """The caller has checked that the connection may enter."""
+        """Add the connection to a room. The caller has already authorized it."""
         attachments = Attachments.of(self)
         with attachments.client_of(connection) as client:
             client.grant = Grant(client.user, None, (attachments.stream,), client.grant.expires, client.info)
@@ -136,7 +136,7 @@ class OldHub:
         return self.websocket_options["process_request"](connection, request)
 
     def lost(self: Any, shard: int) -> None:
-        """Send the ``attach`` clients of a shard away, so that they come back without their positions."""
+        """Send the ``attach`` clients of a shard away, so that they reconnect without their positions."""
         key = self._rooms._keys[Attachments.of(self).stream][shard]
         for room in self._rooms:
             for member in tuple(room.members) if room.shard.key == key else ():

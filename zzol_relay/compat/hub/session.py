@@ -88,7 +88,7 @@ class Session:
 
     @property
     def _is_kicked(self) -> bool:
-        """A client that is to come back, such as in a drain, keeps the messages that it has already sent."""
+        """Whether it was closed for good. If it should reconnect, as in a drain, its pending messages still count."""
         return self._client.dismissed and not 3000 <= (self._client.closed_with or 0) < 3500
 
     async def _open(self) -> None:

@@ -57,7 +57,7 @@ def with_room(tokens: Tokens, token: str, claims: _Claims, grant: Grant) -> Gran
 
 
 def in_stream(grant: Grant, authenticator: ClientAuthenticator) -> Grant:
-    """An early hub had one stream. Among several, the token must not open the same key in all."""
+    """Bind an old token's room to one stream. It must not open the same key in all streams of a hub."""
     streams = set(authenticator.streams)
     stream = streams.pop() if len(streams) == 1 else authenticator.default_stream
     if not stream or (room := room_of(grant)) is None:

@@ -22,11 +22,11 @@ _log = get_logger("zzol_relay.hub")
 REFRESH = 300.0
 """Seconds after which the keys are fetched again, so that a removed key stops working."""
 PAUSE = 5.0
-"""The least time between two fetches, whatever tokens come."""
+"""The minimum time between two fetches, however many tokens name unknown keys."""
 _TIMEOUT = 3.0
 _MAX_SIZE = 256 * 1024
 _HEADERS = {"Accept": "application/json", "Cache-Control": "no-cache"}
-"""A token is refused for good if the answer lacks its key, so a proxy must not give an old one."""
+"""A token is refused permanently if the response lacks its key, so a proxy must not serve a cached one."""
 
 
 class KeysUnavailableError(Exception):
@@ -38,7 +38,7 @@ class _Set(msgspec.Struct):
 
 
 class KeySet:
-    """``keys`` are those of the last good answer. They stay for as long as the URL fails. Use it on one event loop."""
+    """A cache of the published ``keys``. It keeps the last valid ones while the URL fails. Not thread-safe."""
 
     def __init__(self, url: str) -> None:
         if not jwt.algorithms.has_crypto:
@@ -77,7 +77,7 @@ class KeySet:
             self._fetch = None
 
     async def _shared_fetch(self) -> str | None:
-        """What went wrong, if anything."""
+        """Start a fetch, or join the running one. Returns the error text, or None."""
         fetch = self._fetch
         if fetch is None or fetch.done():
             self._began = time.monotonic()
@@ -109,7 +109,7 @@ class KeySet:
         return None
 
     def _warn_of_exposed(self, keys: list[PublicKey]) -> None:
-        """Once for each key."""
+        """Warn once for each key whose private part is published."""
         known = [key.id for key in self.keys if key.is_exposed]
         for key in keys:
             if key.is_exposed and key.id not in known:
@@ -119,7 +119,7 @@ class KeySet:
                 )
 
     def _usable(self, published: list[Any]) -> list[PublicKey]:
-        """The log names each of the others once, unless it is meant for encryption."""
+        """The keys that can verify tokens. Each other key is logged once, unless it is meant for encryption."""
         keys: list[PublicKey] = []
         skipped: dict[str, str] = {}
         for given in published:

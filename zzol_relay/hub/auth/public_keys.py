@@ -20,7 +20,7 @@ _BY_KIND = {
     "P-521": ["ES512"],
     "Ed25519": _ED25519,
 }
-"""No secrets: everybody who can read the URL could sign with them."""
+"""The algorithms by key type. HMAC is left out: everybody who can read the URL could sign with its secret."""
 ALGORITHMS = tuple(algorithm for algorithms in _BY_KIND.values() for algorithm in algorithms)
 _COORDINATE_BYTES = {"P-256": 32, "P-384": 48, "P-521": 66}
 _PUBLIC_FIELDS = ("kty", "crv", "n", "e", "x", "y")
@@ -46,7 +46,7 @@ class PublicKey(NamedTuple):
 
 
 def public_key(given: Any) -> PublicKey | None:
-    """None for a key that is meant for encryption. Raises ``UnusableKeyError``.
+    """Parse a JWK. Returns None for an encryption key. Raises ``UnusableKeyError``.
 
     The fields ``use``, ``key_ops``, ``alg`` and ``kid`` may be missing, null or empty. But a key that comes with its
     private part is unusable if its ``use`` is empty, or its ``key_ops`` lack ``verify``.
@@ -70,7 +70,7 @@ def _is_for_signatures(fields: Mapping[str, Any]) -> bool:
 
 
 def _is_meant_for_checking(given: Mapping[str, Any]) -> bool:
-    """By the letter of the standard. A URL inside a private network may serve whole keys in this form on purpose."""
+    """Whether the key is strictly marked for verification. An internal URL may serve private keys so on purpose."""
     return given.get("use", "sig") == "sig" and "verify" in (given.get("key_ops", ["verify"]) or ())
 
 
@@ -101,7 +101,7 @@ def _algorithms(kind: str, named: Any) -> list[str]:
 
 @functools.cache
 def _verifier() -> jwt.PyJWS:
-    """Our own, so that the application's PyJWT stays as it is."""
+    """A separate PyJWS instance, so that the application's PyJWT stays unchanged."""
     verifier = jwt.PyJWS()
     if "Ed25519" not in verifier.get_algorithms():
         verifier.register_algorithm("Ed25519", verifier.get_algorithm_by_name("EdDSA"))

@@ -76,7 +76,7 @@ class _NotValidYetError(TokenError):
 @with_old_names  # compat
 @dataclasses.dataclass(frozen=True, slots=True)
 class Grant:
-    """What a valid token says. ``expires`` is Unix time. ``Tokens.issue`` explains the rest.
+    """The claims of a valid token. ``expires`` is Unix time. ``Tokens.issue`` explains the rest.
 
     ``subs`` is like ``channels``, with the ``info`` and the ``data`` of each subscription. ``client`` is the id of
     the only connection on which the token of a subscription works.
@@ -100,7 +100,7 @@ class Grant:
 
 
 def _as_text(user: Any) -> Any:
-    """A primary key stands for its text. Blocks and other directives find a user only by that."""
+    """Convert an integer or UUID user id to a string, because blocks and other directives match by string."""
     is_a_key = isinstance(user, int | uuid.UUID) and not isinstance(user, bool)
     return str(user) if is_a_key else user
 
@@ -236,7 +236,7 @@ class Tokens:
         info: Any = None,
         channels: Collection[str] = (),
     ) -> str:
-        """A token with which ``user`` can connect for ``lifetime`` seconds.
+        """Issue a token with which ``user`` can connect for ``lifetime`` seconds.
 
         ``allow`` lists what the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as
         ``chat``. With ``channel``, it is instead a token for one subscription. Presence shows ``info`` to others.
@@ -262,7 +262,7 @@ class Tokens:
         return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
 
     def check(self, token: str | None) -> Grant:
-        """What ``token`` says. Raises ``TokenExpiredError``, or ``TokenError`` if anything else is wrong."""
+        """Verify ``token`` and return its claims. Raises ``TokenExpiredError``, or ``TokenError`` for other faults."""
         if not token:
             raise TokenError("a token is missing")
         if len(token) > _MAX_LENGTH:
@@ -329,7 +329,7 @@ class Tokens:
         raise MissingKeyError
 
     def _says_it_has_expired(self, token: str) -> bool:
-        """This trusts a token without its signature, so it may only choose between two refusals."""
+        """Whether the unverified ``exp`` has passed. Use it only to choose between two refusals."""
         try:
             claims = jwt.api_jws.decode(token, options={"verify_signature": False})
             expiry = msgspec.json.decode(claims, type=_Claims).exp
@@ -342,7 +342,7 @@ class Tokens:
 
 
 def audience_warning(tokens: Tokens | None) -> str | None:
-    """What an operator must know before the start, or None. Firebase, for one, has the same keys for all projects."""
+    """A warning if a JWKS URL has no audience, or None. Firebase, for one, has the same keys for all projects."""
     if tokens is None or tokens._key_set is None or tokens._audience:
         return None
     return (
@@ -358,12 +358,12 @@ def _matches(claim: object, wanted: str | Collection[str]) -> bool:
 
 
 def _forms(name: str, key: bytes) -> list[_Key]:
-    """The literal form comes first."""
+    """The accepted variants of a key, the literal one first."""
     return [_load(name, form) for form in key_forms(name, key, shortest=_MIN_SECRET) or (key,)]
 
 
 def _load(name: str, key: bytes) -> _Key:
-    """A token must not be able to make a public key serve as a secret."""
+    """Load a key with its allowed algorithms, so that a token cannot make a public key serve as an HMAC secret."""
     if b"-----BEGIN" not in key:
         if len(key) < _MIN_SECRET:
             raise ConfigurationError(
@@ -427,7 +427,7 @@ class ClientAuthenticator:
             raise try_again("the token's key is not known yet; try again") from None
 
     def connection(self, token: str | None, *, user: str | None = None) -> Grant:
-        """``user`` is that of a connection which refreshes its token. Raises ``TokenError``."""
+        """Verify a connection token. For a refresh, ``user`` is the current user. Raises ``TokenError``."""
         if self.tokens is None and not self.asks_backend:
             return Grant("", allow=self.streams)
         enters_anonymously = self.anonymous and not token and not self.asks_backend
@@ -441,7 +441,7 @@ class ClientAuthenticator:
         return grant
 
     def subscription(self, token: str | None, channel: str, user: str, client_id: str) -> Grant | None:
-        """Raises ``TokenError``."""
+        """Verify a subscription token. Raises ``TokenError``."""
         if self.tokens is None and not self.asks_backend:
             return None
         grant = _check(self.tokens, token)

@@ -86,7 +86,7 @@ class Backend:
 
 
 def chosen_headers(backend: Backend, handshake: Iterable[tuple[str, str]], origins: Collection[str]) -> dict[str, str]:
-    """What a client's calls carry. Values that are not plain ASCII are left out: servers read them differently.
+    """The headers to forward with a client's calls. Non-ASCII values are dropped: servers read them differently.
 
     A page of another origin gets nothing passed on, even if the application has forgotten to refuse its handshake.
     """

@@ -35,7 +35,7 @@ class _Result(msgspec.Struct):
     b64data: bytes | None = None
 
     def content(self, binary: bool) -> bytes | None:
-        """With ``binary``, it need not be JSON."""
+        """The result's data, or None. With ``binary``, it need not be JSON."""
         if self.b64data:
             return self.b64data if binary else as_json(self.b64data)
         return None if bytes(self.data) in (b"", b"null") else as_json(bytes(self.data))
@@ -85,7 +85,7 @@ _RESULTS = {"connect": _Connected, "subscribe": _Subscribed, "publish": _Publish
 
 
 def check_backend(backend: Backend | None, rules: Mapping[str, Rules], limits: Limits) -> None:
-    """Raises ``ConfigurationError`` unless they fit together."""
+    """Raise ``ConfigurationError`` unless the backend's URLs and timeout match the rules and limits."""
     for name in ("subscribe", "publish"):
         streams = [stream for stream, each in rules.items() if getattr(each, name) == "backend"]
         if streams and not getattr(backend, name, None):
@@ -99,7 +99,7 @@ def check_backend(backend: Backend | None, rules: Mapping[str, Rules], limits: L
 
 
 class BackendCalls:
-    """``name in calls`` says whether the backend has this call."""
+    """Makes the calls to the backend. ``name in calls`` says whether a call is configured."""
 
     def __init__(
         self, backend: Backend | None, rules: Rulebook, limits: Limits, observe: Observer, slips: Slips
@@ -183,14 +183,14 @@ class BackendCalls:
         return await self._endpoints["publish"].call(member.client, self._about(member, request), use)
 
     async def rpc(self, client: Client, request: Request) -> dict[str, Raw]:
-        """The reply."""
+        """Forward an RPC, and return the reply for the client."""
         body = self._body(client, request, self._rules.binary) | {"user": client.user, "method": request.method}
         nothing = {} if self._rules.binary and client.codec.binary else {"data": Raw(b"null")}
         return await self._endpoints["rpc"].call(client, body, lambda result: result.for_client(client) or nothing)
 
     def _about(self, member: Member, request: Request) -> dict[str, Any]:
         body = self._body(member.client, request, bool(member.rules.binary))
-        # The whole name: a client must not choose by which name the backend judges.
+        # Send the full channel name: a client must not choose the name that the backend authorizes.
         return body | {"user": member.user, "channel": member.channel}
 
     def _body(self, client: Client, request: Request, binary: bool) -> dict[str, Any]:
@@ -210,9 +210,9 @@ class BackendCalls:
         return body
 
     def _expires(self, result: _Admission) -> float:
-        """Raises ``RefusedError`` if that time has passed."""
+        """When the admission expires. Raises ``RefusedError`` if that time has passed."""
         if not result.expire_at:
             return math.inf
         check_not_expired(result.expire_at)
-        # The client cannot refresh this, so it gets no time for that.
+        # The client cannot refresh this, so it gets no grace period.
         return result.expire_at - self._limits.refresh_grace

@@ -1,4 +1,4 @@
-"""One kind of call to the backend: who may call when, and what a refusal or a failure means for the client."""
+"""One kind of call to the backend: its concurrency limits, and how refusals and failures reach the client."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ class _Answer(msgspec.Struct, Generic[R]):
 
 class _Share(asyncio.Semaphore):
     calls = 0
-    """Those that wait, and those that run."""
+    """The user's waiting and running calls."""
 
 
 class BackendEndpoint(Generic[R]):
-    """Each kind of call has its own connections, and each user a share of them.
+    """The connection pool for one kind of call. Each user may use a fixed share of it.
 
     A call waits first for its user's share, and then in the common queue, so a user has no more than the share in that
     queue either. The wait is limited, and ``CommandLimiter`` bounds how many calls a client can make in that time.
@@ -88,7 +88,7 @@ class BackendEndpoint(Generic[R]):
         await self._http.close()
 
     async def call(self, client: Client, request: dict[str, Any], use: Callable[[R], T]) -> T:
-        """What ``use`` makes of the result; it raises ``ValueError`` for a bad one. Raises ``RefusedError``."""
+        """Call the backend, and return ``use(result)``. Raises ``RefusedError``, also for a ValueError of ``use``."""
         caller = client.user or client
         share = self._shares.get(caller)
         if share is None:
@@ -108,7 +108,7 @@ class BackendEndpoint(Generic[R]):
         try:
             return use(self._result(client, body))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            # The messages of msgspec name types and places, but no values.
+            # The messages of msgspec name types and locations, but no values.
             text = "it is not UTF-8" if isinstance(error, UnicodeError) else str(error)
             raise self._failed("invalid", f"the answer is invalid: {text}", sent=True) from None
 

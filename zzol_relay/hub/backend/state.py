@@ -11,7 +11,7 @@ from zzol_relay.hub.wire.protocol import Reply
 class BackendState(NamedTuple):
     """``start`` goes into the reply. ``offset`` and ``epoch`` are the position that the backend has named, if any.
 
-    ``asked`` says how far the room was before the call.
+    ``asked`` is the room's position before the call.
     """
 
     start: Reply

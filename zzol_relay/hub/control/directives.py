@@ -1,6 +1,6 @@
-"""Directives to all hubs: subscribe, unsubscribe, disconnect, refresh, block. ``Hub`` explains them.
+"""Directives (control commands) to all hubs: subscribe, unsubscribe, disconnect, refresh, block. See ``Hub``.
 
-Each hub hears them in the same order, also its own, and carries them out for its clients.
+Each hub receives them in the same order, including its own, and executes them for its clients.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from zzol_relay.hub.wire.protocol import as_json
 _log = get_logger("zzol_relay.hub")
 
 User = str | int | uuid.UUID
-"""A user is text. The usual primary keys stand for their text."""
+"""A user id. Integers and UUIDs are converted to strings."""
 
 CHECK_INTERVAL = 1.0
 _DAY = 24 * 3600.0
@@ -47,7 +47,7 @@ _MAX_CLIENT = 512
 _MAX_INFO = 1024
 """Every hub keeps it in memory for a day."""
 _OWN_WAIT = 1.0
-"""Seconds that a caller waits for its own hub to carry a directive out."""
+"""How long a caller waits for its own hub to execute a directive."""
 _BLOCKED = "blocked"
 _FORGET = "forget"
 """An action that changes only the table of subscriptions. Hubs of earlier releases follow that too."""
@@ -62,7 +62,7 @@ class _Line:
 
 
 class Directives:
-    """The async methods raise ``BrokerError``, ``RefusedError``, and ``ValueError`` for an invalid argument."""
+    """Sends and executes directives. Sending raises ``BrokerError``, ``RefusedError`` or ``ValueError``."""
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class Directives:
         for table in self._tables.values():
             table.doubt()
 
-    # Giving directives
+    # Sending directives
 
     async def subscribe(
         self,
@@ -224,7 +224,7 @@ class Directives:
         return Directive(action, id=secrets.token_hex(8), user=user, client=client or "", channel=channel)
 
     async def _give(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
-        """So with one hub, what the caller does next comes after the directive."""
+        """Announce a directive, and wait briefly for this hub to execute it, so that later calls see its effect."""
         loop = asyncio.get_running_loop()
         heard: asyncio.Future[list[asyncio.Task[None]]] = loop.create_future()
         self._own[directive.id] = heard
@@ -237,14 +237,14 @@ class Directives:
         finally:
             del self._own[directive.id]
 
-    # Carrying them out
+    # Executing directives
 
     def heard(self, directives: Sequence[Directive | Disconnect]) -> None:
         for directive in directives:
             try:
                 self._hear(directive)
             except Exception:
-                # It must not cost the directives behind it.
+                # One failure must not drop the remaining directives.
                 _log.exception("an order failed")
                 self._observe(HubRefused("internal"))
 
@@ -265,7 +265,7 @@ class Directives:
             own.set_result(tasks)
 
     def _carry_out(self, directive: Directive) -> list[asyncio.Task[None]]:
-        """Returns the tasks that finish it. An action of a later release is ignored."""
+        """Execute a directive, and return the tasks that finish it. An action of a later release is ignored."""
         tasks: list[asyncio.Task[None] | None] = []
         if directive.action == "unsubscribe":
             self._membership.ask_again(directive.channel, directive.user, directive.client)
@@ -297,7 +297,7 @@ class Directives:
         self._lasting.end(user, channel, stored_before=blocked_at)
 
     def _forget_directive_of(self, client: Client, channel: str) -> None:
-        """The unsubscribe names only the client, so its own hub did not know whose subscription to forget."""
+        """End the stored subscription. The unsubscribe names only the client, so its sender did not know the user."""
         member = client.members.get(channel)
         if member is not None and member.by_server:
             self._lasting.end(client.user, channel, stored_before=self._lasting.changed_at(client.user, channel) + 1)
@@ -343,7 +343,7 @@ class Directives:
         return task
 
     def _line_up(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
-        """Returns the task that carries it out for this client, or None if there is nothing to do."""
+        """Queue a directive for this client. Returns the task that executes it, or None if there is nothing to do."""
         is_subscribe = directive.action == "subscribe"
         lines = self._lines.get(client, {})
         line = lines.get(directive.channel)
@@ -389,7 +389,7 @@ class Directives:
         name = directive.name if name_fits else directive.channel
         present = client.members.get(directive.channel)
         line = self._lines[client][directive.channel]
-        # The client would not learn that the hub has given up. So it goes on until a later directive takes over.
+        # The client would not learn that the hub has given up. So retry until a later directive replaces this one.
         while not await self._subscriptions.add(client, name, options, directive.offset, directive.epoch):
             if line.waiting:
                 return
@@ -408,7 +408,7 @@ class Directives:
             member = client.members.get(directive.channel, member)
             if member is not None:
                 member.unsubscribe(_BLOCKED if directive.action == "block" else "")
-        # A reconnect needs no note to end a subscription of the server, or to meet a block.
+        # Server-side subscriptions and blocks need no record: a reconnect checks their own tables.
         is_for_user = directive.action == "unsubscribe" and not directive.client
         was_own_subscription = member is not None and not member.by_server
         if is_for_user and was_own_subscription and room is not None:
@@ -425,10 +425,10 @@ class Directives:
         members = [member for member in client.members.values() if channel in (None, member.channel)]
         await send_last_events(self._rooms, client, members, self._limits.kick_wait)
 
-    # Making up for those that have not reached an earlier connection
+    # Redelivering directives that an earlier connection has missed
 
     def _make_up(self, user: str, key: str) -> None:
-        """A note has changed. The next connection may be here already."""
+        """Apply a changed ``UnconfirmedRecord``. The user's next connection may be on this hub already."""
         channel = key.partition(" ")[2]
         for client in tuple(self._subscriptions.by_user.get(user, ())):
             self._make_up_subscribes(client, channel)
@@ -460,7 +460,7 @@ class Directives:
 
 
 def _as_text(user: User | None) -> str:
-    """It may have any length, because you must be able to block every user that can connect."""
+    """The user id as a string. It has no maximum length: you must be able to block every user that can connect."""
     if user is None:
         return ""
     if isinstance(user, bool) or not isinstance(user, User):
@@ -469,12 +469,12 @@ def _as_text(user: User | None) -> str:
 
 
 def _users(client: Client) -> Collection[str]:
-    """Only an anonymous client can have subscriptions of other users."""
+    """The users that a client acts as. Only an anonymous client can have several."""
     return (client.user,) if client.user else {member.user for member in client.members.values()}
 
 
 def _silence(client: Client, channel: str) -> None:
-    """In this channel, or in all. That includes the publications which wait for the backend."""
+    """Forbid publishing in this channel, or in all. That includes publications that wait for the backend."""
     for member in client.members.values():
         if channel in ("", member.channel):
             member.rules = _without_publishing(member.rules)
@@ -482,7 +482,7 @@ def _silence(client: Client, channel: str) -> None:
 
 @functools.cache
 def _without_publishing(rules: Rules) -> Rules:
-    """Checking new rules takes long."""
+    """A copy of the rules that forbids publishing. Cached, because validating rules is slow."""
     return dataclasses.replace(rules, publish="nobody")
 
 

@@ -3,7 +3,7 @@
 They enter their rooms like all others. But one reply to ``connect`` answers for all channels, so what the first rooms
 send is held back until the client has entered the last one.
 
-An ``EventSource`` gets none, because its id has a place only for the channels of its address. It may name those that
+An ``EventSource`` gets none, because its id has positions only for the channels of its address. It may name those that
 the server would give it when it connects.
 """
 
@@ -49,7 +49,7 @@ _IN_PUSH = ("recoverable", "positioned", "epoch", "offset", "data")
 
 
 class Options(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Of one subscription. The client gets ``data`` with it. ``expires`` is Unix time, or 0.
+    """The options of one subscription. The client gets ``data`` with it. ``expires`` is Unix time, or 0.
 
     ``id`` is that of the directive which began it. Further directives keep the id, until the subscription is ended.
     """
@@ -72,7 +72,7 @@ class _TooLargeError(Exception):
 
 
 class ServerSubscriptions:
-    """``lasting`` has the subscriptions of ``Hub.subscribe``. A client that comes back with one of them keeps it."""
+    """Makes server-side subscriptions. ``lasting`` stores those of ``Hub.subscribe``, which survive a reconnect."""
 
     def __init__(
         self, rooms: Rooms, membership: Membership, lasting: UserTable, limits: Limits, observe: Observer
@@ -80,7 +80,7 @@ class ServerSubscriptions:
         self.by_user: dict[str, dict[Client, None]] = {}
         """The clients that are connected, or about to be."""
         self.connecting: dict[Client, asyncio.Event] = {}
-        """The clients that are entering their first channels, with the end of that."""
+        """The clients that are entering their first channels, each with an event that is set when it is done."""
         self.on_admitted: Callable[[Client], None] = lambda client: None
         """Called for each client as soon as directives can reach it."""
         self._rooms = rooms
@@ -113,7 +113,7 @@ class ServerSubscriptions:
         return None
 
     def forget(self, client: Client) -> None:
-        """It has gone, or its ``connect`` has failed."""
+        """Remove a client that has disconnected, or whose ``connect`` has failed."""
         clients = self.by_user.get(client.user, {})
         if client in clients:
             del clients[client]
@@ -139,7 +139,7 @@ class ServerSubscriptions:
             async with asyncio.timeout(self._limits.command_timeout):
                 while not client.closed and self._rules.channel(name) not in client.members:
                     if options.has_expired:
-                        # It has waited, as for a full room. Now it would get the events from after its end too.
+                        # It expired while it waited, as for a full room. It must not get the events after its expiry.
                         return True
                     try:
                         await self._enter(client, name, options, Request(offset=offset, epoch=epoch), answer)
@@ -170,7 +170,7 @@ class ServerSubscriptions:
         return dataclasses.replace(grant, allow=(*grant.allow, *with_key))
 
     def _wanted(self, client: Client, request: Request) -> dict[str, Options]:
-        """By the name that the client is told."""
+        """The subscriptions to make at connect, by the channel name that the client sees."""
         grant = client.grant
         user = client.user
         wanted: dict[str, Options] = {}
@@ -261,7 +261,7 @@ class ServerSubscriptions:
         return results, later
 
     async def _recover(self, client: Client, name: str, options: Options, told: Reply) -> None:
-        """The client was told that it has recovered. Now it gets what it has missed."""
+        """Push the missed events that did not fit into the reply to ``connect``."""
 
         def answer(result: Reply) -> None:
             if not result["recovered"]:
@@ -316,7 +316,7 @@ def _holding(client: Client) -> Iterator[Sequence[Frames]]:
         yield held.frames
     finally:
         client.flush()
-        # Also what it has put aside, because it took the connection for slow.
+        # Also collect the backlog that the client has built up because the connection seemed slow.
         held.buffered = 0
         send_backlog(client)
         client.connection = connection

@@ -1,17 +1,18 @@
-"""Directives that may not have reached a client, so that its next connection makes up for them.
+"""Tracks directives (control commands) that may not have reached a client, to redeliver them after a reconnect.
 
-A hub counts a dead connection until a ping stays unanswered. So a ping follows each push for a directive, and its pong
-is the receipt. If that is late, the hub stores a note for all hubs. It removes the note if the pong comes after all.
+A hub notices a dead connection only when a ping stays unanswered. So a ping follows each push for a directive, and its
+pong is the acknowledgement. If that is late, the hub stores a record for all hubs. It removes the record if the pong
+comes after all.
 
     0 s  A phone changes its network.
     2 s  The backend subscribes its user to a chat. Hub A sends the push and a ping into the dead connection.
-    3 s  There is no pong, so hub A stores a note with the position of the directive.
-    5 s  The phone connects to hub B, which finds the note and subscribes it from that position.
+    3 s  There is no pong, so hub A stores a record with the position of the directive.
+    5 s  The phone connects to hub B, which finds the record and subscribes it from that position.
 
 Nothing says which new connection is the phone's. So each one gets the subscription, for as long as that lasts.
 
-A missed ``unsubscribe`` shows by itself: the client tries to go on in the channel, from a position before the
-directive. That is refused once. Directives that name a client get no notes, because they end with its connection.
+A missed ``unsubscribe`` can be detected: the client tries to resume the channel from a position before the directive.
+That is refused once. Directives that name a client get no records, because they end with its connection.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ from zzol_relay.hub.redis.announcements import Directive
 from zzol_relay.hub.redis.user_table import UserTable
 
 NOTE = "note"
-"""The action with which a change of the notes is announced."""
+"""The action that announces a change of the records. Its value is stored in Redis."""
 
 _PATIENCE = 0.5
-"""Seconds that a pong may take before a note is stored."""
+"""How long a pong may take before a record is stored."""
 _LIFETIME = 24 * 3600.0
 _WRITES_AT_ONCE = 500
 
@@ -68,7 +69,7 @@ class _Awaited:
 
 
 class Unconfirmed:
-    """In the ``table``, a note is under its user and "<client> <channel>"."""
+    """Stores and looks up the records. In the ``table``, their key is the user and "<client> <channel>"."""
 
     def __init__(self, table: UserTable, lasting: UserTable) -> None:
         self._table = table
@@ -76,12 +77,12 @@ class Unconfirmed:
         self._awaited: dict[tuple[str, str], _Awaited] = {}
         """By user and key."""
         self._obsolete: dict[tuple[str, str], None] = {}
-        """Notes that are still to be removed from Redis."""
+        """Records that are still to be removed from Redis."""
 
     # The hub that has the connection
 
     def expect(self, client: Client, note: Note) -> None:
-        """The directive is being carried out. Call ``pushed`` or ``needs_no_push`` when that is done."""
+        """Start tracking a directive. Call ``pushed`` or ``needs_no_push`` when it has been executed."""
         place = _place(client, note.directive)
         earlier = self._awaited.get(place)
         if earlier is None:
@@ -102,13 +103,16 @@ class Unconfirmed:
             awaited.ping = client.ping()
 
     def needs_no_push(self, client: Client, directive: Directive) -> None:
-        """The client was refused, or is in the channel already."""
+        """Count the directive as confirmed, because the client was refused or is in the channel already."""
         awaited = self._awaited.get(_place(client, directive))
         if awaited is not None and awaited.ping == math.inf:
             awaited.ping = 0
 
     async def write(self, *, stopping: bool = False) -> None:
-        """Store the notes whose pongs are late, and remove the obsolete ones. The next call makes up for an error."""
+        """Store the records whose pongs are late, and remove the obsolete ones.
+
+        The next call retries after an error.
+        """
         late = []
         for place, awaited in tuple(self._awaited.items()):
             if awaited.confirmed:
@@ -127,7 +131,7 @@ class Unconfirmed:
 
     async def _store(self, place: tuple[str, str], awaited: _Awaited) -> None:
         note = awaited.note
-        # A copy, so that the write is repeated if it fails, and undone if it has only seemed to.
+        # Use a copy, so that a failed write is retried, and a write with an unknown outcome is still cleaned up.
         awaited.stored = msgspec.structs.replace(note)
         await self._table.put(_announcement(place), msgspec.json.encode(note), note.at + _LIFETIME)
         awaited.stored = note
@@ -135,28 +139,28 @@ class Unconfirmed:
     async def _remove(self, place: tuple[str, str]) -> None:
         stored_at = self._table.changed_at(*place)
         await self._table.remove(_announcement(place))
-        # Our copy hears of the removal a moment later. Until then, the note would count again.
+        # The announcement reaches our copy a moment later. Until then, the record would apply again.
         self._table.end(*place, stored_before=stored_at + 1)
         self._obsolete.pop(place, None)
 
     # The hub that gets the next connection
 
     def subscribes(self, user: str) -> list[Note]:
-        """The notes of this user's subscribes, the oldest first."""
+        """The records of this user's unconfirmed subscribes, the oldest first."""
         notes = [note for _, note in self._notes(user) if note.directive.action == "subscribe"]
         return sorted(notes, key=lambda note: note.at)
 
     def has_missed_unsubscribe(self, member: Member) -> bool:
-        """Whether it only goes on with a subscription that the server has ended. This uses the note up.
+        """Whether the member resumes a subscription that the server has ended. This consumes the record.
 
-        Any other subscription shows that the user has come back on purpose, and ends the notes of the channel.
+        Any other subscription shows that the user has returned on purpose, and removes the channel's records.
         """
         came_back = []
         for place, note in self._notes(member.user):
             if note.directive.action != "unsubscribe" or note.directive.channel != member.channel:
                 continue
             if member.subscribed and member.joined_at < time.monotonic() - (time.time() - note.at):
-                # The directive is still on its way to this one.
+                # The directive has yet to be executed for this member.
                 continue
             if self._goes_on_from_before(member, note):
                 self._obsolete[place] = None

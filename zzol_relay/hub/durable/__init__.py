@@ -1,4 +1,4 @@
-"""Rooms whose past is in the outbox. Their members get every recorded event once and in order, whatever Redis does.
+"""Rooms whose history is in the outbox. Their members get every recorded event once and in order, whatever Redis does.
 
 A client's offset is the sequence of its last event, and its epoch is that of the stream in the database. Redis only
 makes delivery quick. Direct events are live only. ``docs/recovery.md`` says what users see.
@@ -27,19 +27,19 @@ head, the entry goes to all members at once. If it is higher, the room *skips* a
 - A *hole* is a part that nobody can get: its rows are deleted, or ``render`` cannot make it any more. The client
   subscribes again by itself, and gets ``recovered: false``. That also happens to all members when the epoch changes.
 
-An entry with a sequence but without the one before it is *unsure*: it may be direct, or from an earlier release. It
-waits until the outbox has said what it is.
+An entry with a sequence but without the one before it is *unverified*: it may be direct, or from an earlier release. It
+waits until the outbox confirms whether it was recorded.
 
 What must always hold
 ---------------------
 
-1. The head never goes back. An entry at or below it is a repeat, and is left out. If the database turns out to be
+1. The head never decreases. An entry at or below it is a repeat, and is left out. If the database turns out to be
    behind the room, the room is removed.
 2. The replay buffer has all publications from its start up to the head. So a skip empties it.
 3. A member gets recorded events from ``publish`` or from its task, never from both. No ``await`` stands between its
    last page and its becoming live.
 4. A client is never led across a hole.
-5. Each read of the database also reads the epochs. Rooms of an old epoch are removed before anybody gets the answer.
+5. Each read of the database also reads the epochs. Rooms of an old epoch are removed before anybody gets the result.
 6. Each room is compared with its channel's last sequence from time to time, because no later entry shows that the last
    event is missing.
 
@@ -47,8 +47,8 @@ One failure: Redis loses two events
 -----------------------------------
 
 1. The head is 7, and Ann is live. The events 8 and 9 are published, and Redis restarts before the hub has read them.
-2. ``Rooms`` hears of the loss, and calls ``check_all_soon``. The room stays, because its positions are not of Redis.
-3. The next check finds that the outbox has 9. It gives Redis ``LIVE_GRACE`` to bring the events, and then skips to 9.
+2. ``Rooms`` learns of the loss, and calls ``check_all_soon``. The room stays, because its positions are not of Redis.
+3. The next check finds that the outbox has 9. It gives Redis a grace period to bring the events, and then skips to 9.
    Ann is behind at 7.
 4. Her task reads 8 and 9 from the outbox. Meanwhile 10 arrives, and names 9 before it. The head becomes 10 and the
    buffer keeps the event, but ``publish`` leaves Ann out.
@@ -68,7 +68,7 @@ The files
   A limit on the number of missed events belongs in ``_first_position``, which recovery, a start from the first event
   and ``history`` share. A limit on their bytes needs a query of its own, because only the first page is read.
 - ``log``: the pages of one channel, from memory or from the outbox.
-- ``log_reader``: gathers the questions of all rooms into few queries. ``hub/sql/channel_log.py`` has their SQL.
+- ``log_reader``: batches the requests of all rooms into few queries. ``hub/sql/channel_log.py`` has their SQL.
 - ``hub.rooms.rooms`` creates and removes the rooms. ``base/deployment/sql/durable_streams.py`` keeps the epochs, and
   ``cleanup/sql/store.py`` deletes old rows.
 """

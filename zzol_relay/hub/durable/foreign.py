@@ -14,11 +14,11 @@ from zzol_relay.hub.wire.codes import try_again
 _log = get_logger("zzol_relay.hub")
 
 _MOST = 10_000
-"""So many channels are remembered. Another one is found again with its next event."""
+"""The size of the cache. An evicted channel is detected again with its next event."""
 
 
 class ForeignChannels:
-    """``source`` is this process's setting.
+    """A cache of the channels to refuse. ``source`` is this process's setting.
 
     Our own channel can look foreign, if our processes disagree about ``source`` and the database has lost all its
     events. So the refusal is temporary, and ends with the durable epoch, or when our outbox gets the channel.
@@ -31,7 +31,7 @@ class ForeignChannels:
         self._logged: set[str] = set()
 
     def note_unknown(self, room: DurableRoom) -> None:
-        """The room has had a recorded event, but our database has none of its channel."""
+        """Handle a room that got a recorded event although our database has none of its channel."""
         if room.source in ("", self._source):
             return
         self._epochs[room.channel] = room.epoch

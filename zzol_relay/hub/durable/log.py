@@ -20,13 +20,12 @@ from zzol_relay.hub.wire.codes import try_again
 
 _ROWS = 256
 _ROW_WORK = 2048
-"""Rendering a row takes about as long as writing so many bytes."""
+"""Rendering a row takes about as long as writing this many bytes."""
 _PROOF_LASTS = 5.0
 
 
 class Hole(NamedTuple):
-    """Nobody can get the events up to the sequence ``until``: their rows are ``deleted``, or too ``far`` back for
-    ``render``."""
+    """A gap up to the sequence ``until``: its rows are ``deleted``, or too ``far`` back for ``render``."""
 
     why: Literal["deleted", "far"]
     until: int
@@ -46,8 +45,9 @@ class LogPage(NamedTuple):
 
 
 class RoomLog:
-    """``head`` is the newest sequence that clients may get. The buffer has all publications after its start up to it,
-    under the id ``<sequence>-0``. ``last`` is the newest sequence that is known to be recorded.
+    """The event log of one room. ``head`` is the newest sequence that clients may get. The buffer has all publications
+    after its start up to it, under the id ``<sequence>-0``. ``last`` is the newest sequence that is known to be
+    recorded.
 
     Methods that wait raise ``BrokerUnavailableError``, or a temporary ``RefusedError`` once it is closed.
     """
@@ -87,20 +87,20 @@ class RoomLog:
         return entry_order(self._buffer.start)[0]
 
     def render(self, entry: Entry, sequence: int) -> Publication | None:
-        """Its ``data`` is empty if it is not recoverable."""
+        """Render an entry as a durable publication. Its ``data`` is empty if it is not recoverable."""
         made = self._render(entry)
         return made and replace(
             made, id=f"{sequence}-0", sequence=sequence, latest=None, former="", repeat=False, durable=True
         )
 
     def append(self, publications: Sequence[Publication], head: int) -> None:
-        """These are all publications between the present head and the new one."""
+        """Advance the head. ``publications`` must be all those between the current head and the new one."""
         self._buffer.extend(publications)
         self.head = head
         self.last = max(head, self.last)
 
     def skip_to(self, head: int) -> None:
-        """From now on, what came up to ``head`` is read from the outbox."""
+        """Advance the head and empty the buffer. Events up to ``head`` are then read from the outbox."""
         self._buffer.clear(f"{head}-0")
         self.append((), head)
 
@@ -130,7 +130,7 @@ class RoomLog:
             del self._wanted[answer]
 
     async def before(self, position: int) -> tuple[Sequence[Publication], int]:
-        """Some publications before ``position``, the newest first and across holes, and the position to go on from."""
+        """Some publications before ``position``, the newest first and across holes, and the position to resume from."""
         if position > self._start + 1:
             return [each for each in reversed(self._buffer.publications) if _number(each) < position], self._start + 1
         async with self._one_question:
@@ -143,7 +143,7 @@ class RoomLog:
         return rendered, position
 
     async def is_whole_after(self, position: int) -> bool:
-        """Whether no row after ``position`` is deleted. A crowd that comes back shares the proof."""
+        """Whether no row after ``position`` is deleted. The result is cached for clients that reconnect together."""
         if position >= self._start:
             return True
         async with self._one_question:
@@ -161,7 +161,7 @@ class RoomLog:
             return True
 
     async def _serve(self) -> None:
-        """One read at a time, for the caller that has waited longest and for all who are near it."""
+        """Serve the waiting callers, one read at a time: the oldest request, and all with a position near it."""
         while True:
             waiting = [position for answer, position in self._wanted.items() if not answer.done()]
             if not waiting:
@@ -223,7 +223,7 @@ class RoomLog:
         return self.render(Entry(row.entry_id, row.fields), row.sequence) if row.fields else None
 
     def _fitted(self, page: LogPage) -> LogPage:
-        """A single event always fits."""
+        """Cut a page to ``max_size``. It keeps at least one event."""
         size = 0
         for index, publication in enumerate(page.publications):
             size += publication.size

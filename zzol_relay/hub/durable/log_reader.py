@@ -1,4 +1,4 @@
-"""All that a hub asks the database about durable streams. The questions of many rooms go together, on few threads."""
+"""A hub's database reads for durable streams. The requests of many rooms are batched, and run on few threads."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ _Method = Callable[[Any, Sequence[Any]], Sequence[Any]]
 ENDS_AT_ONCE = 1000
 _AT_ONCE = 100
 _GATHER = 0.005
-"""Seconds that a question waits for others."""
+"""How long a request waits for others to join its batch."""
 
 
 class LogReader:
-    """See ``ChannelLog`` for the questions. Equal ones share an answer, which is never older than the question.
+    """Batches requests to ``ChannelLog``. Equal requests share one result, which is never older than the request.
 
     So shield a future before you await it. It may raise ``BrokerUnavailableError``. The rooms bound the queue: each has
-    only a few questions at a time. ``on_switch(stream)`` is called when a stream's epoch has changed, before any answer
-    that belongs to the new one.
+    only a few requests at a time. ``on_switch(stream)`` is called when a stream's epoch has changed, before any result
+    of the new epoch is delivered.
     """
 
     def __init__(self, log: ChannelLog, connections: int, on_switch: Callable[[str], None]) -> None:
@@ -46,7 +46,7 @@ class LogReader:
         self._failing = False
 
     def refresh(self) -> asyncio.Future[None]:
-        """Read the epochs, as every question does."""
+        """Read the epochs, as every request does."""
         return self._ask(_nothing, None)
 
     def end(self, channel: str, released: int | None) -> asyncio.Future[End]:
@@ -87,7 +87,7 @@ class LogReader:
             self._workers.discard(asyncio.current_task())
 
     def _next_batch(self) -> tuple[_Method, dict[Hashable, asyncio.Future[Any]]]:
-        """The kinds of questions take turns."""
+        """Take the next batch. The kinds of requests are served round-robin."""
         method, asked = self._asked.popitem(last=False)
         most = ENDS_AT_ONCE if method == self._log.ends else _AT_ONCE
         questions = list(itertools.islice(asked, most))
@@ -144,5 +144,5 @@ def _nothing(connection: Any, questions: Sequence[None]) -> Sequence[None]:
 def _fail(future: asyncio.Future[Any], why: str) -> None:
     if not future.done():
         future.set_exception(BrokerUnavailableError(why))
-        # All who have asked may have gone, and asyncio would log the error.
+        # Mark the error as retrieved. All callers may have gone, and asyncio would log it.
         future.exception()

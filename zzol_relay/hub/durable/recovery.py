@@ -1,4 +1,4 @@
-"""The past of a durable room: where a client begins, and the history that clients ask for.
+"""Recovery in a durable room: where a client begins, and the history that clients request.
 
 All functions raise ``BrokerUnavailableError`` if they need the database and it is down, and ``RefusedError``.
 """
@@ -25,7 +25,7 @@ from zzol_relay.hub.wire.protocol import Reply
 _log = get_logger("zzol_relay.hub")
 
 _MARKING = (0.0, 0.02, 0.05, 0.1, 0.15, 0.15, 0.15, 0.3)
-"""Seconds to wait, one after the other, for a row that was sent to be marked."""
+"""The delays between polls for a sent row to be marked as published."""
 
 
 class RoomWithLog(Protocol):
@@ -49,8 +49,8 @@ async def missed_since(
 ) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
     """The first page of what a client has missed, or why it cannot get all of it.
 
-    ``by_directive``: the position is that of ``Hub.subscribe``, which ``Rules.history`` does not limit. The note of
-    ``hub.rooms`` says how to add a reason.
+    ``by_directive``: the position is that of ``Hub.subscribe``, which ``Rules.history`` does not limit. The docstring
+    of ``hub.rooms`` says how to add a reason.
     """
     if epoch not in ("", room.epoch):
         return "epoch"
@@ -133,7 +133,7 @@ async def history(
             await _check_history_position(room, position, epoch, reverse=reverse)
     else:
         position = head + 1 if reverse else 0
-    # Without a position, nothing can be missing behind it.
+    # A client that names no position accepts gaps.
     across_holes = not position
     if limit and not reverse and position < first:
         if position:
@@ -168,7 +168,7 @@ async def history(
 
 
 async def _check_history_position(room: RoomWithLog, position: int, epoch: str, *, reverse: bool) -> None:
-    """Backwards, a client may begin at a position that the channel has not reached yet."""
+    """Raise ``RefusedError`` for an unusable position. In reverse, one beyond the channel's end is allowed."""
     is_usable = epoch in ("", room.epoch) and (reverse or await _exists(room, position))
     if not is_usable:
         raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
@@ -185,7 +185,7 @@ async def _can_begin_at(room: RoomWithLog, sequence: int) -> bool:
 
 
 async def _exists(room: RoomWithLog, sequence: int) -> bool:
-    """The backend, or another server, may know a sequence before it has reached this room."""
+    """Whether a sequence is recorded. The backend or another server may know it before this room does."""
     return sequence <= room.log.last or sequence <= (await room.read_end()).last
 
 

@@ -1,7 +1,7 @@
 """A room of a durable stream. Its members get every recorded event once and in order, whatever Redis brings.
 
 An entry names the sequence before it. If that is the room's head, all members get the entry at once. Otherwise the room
-skips ahead, and its members are behind, just like a client that comes back. Each of them then gets pages of the log, as
+skips ahead, and its members are behind, just like a client that reconnects. Each of them then gets pages of the log, as
 fast as it reads, until it has reached the head.
 """
 
@@ -43,11 +43,11 @@ _BEHIND_PAUSE = 0.02
 _LONGEST_LAG = 10.0
 """If an entry seems older than a member by more seconds, the clock of Redis was set back."""
 _ENTRY_SIZE = 512
-"""About so many bytes of an entry in memory are not its data."""
+"""About this many bytes of an entry in memory are not its data."""
 
 
 class DurableRoom(Room):
-    """``epoch`` is that of the database. The room is removed when it changes."""
+    """A room that recovers from the outbox. ``epoch`` is that of the database; the room is removed when it changes."""
 
     keeps_direct_events = False
 
@@ -66,9 +66,9 @@ class DurableRoom(Room):
         )
         self.opened = False
         self.head_entry = "0-0"
-        """A reader of the shard has had the head at this entry; '' if that is not known."""
+        """An entry id at which a reader of the shard had received the head; '' if unknown."""
         self.source = ""
-        """That of the first recorded event that came through Redis."""
+        """The ``source`` of the first recorded event that came through Redis."""
         self._render = context.render
         self._observe = context.observe
         self._behind: dict[Member, asyncio.Task[None]] = {}
@@ -98,7 +98,7 @@ class DurableRoom(Room):
             task.cancel()
 
     def on_loss(self) -> None:
-        """The outbox has what Redis has lost."""
+        """Do nothing, because the outbox has what Redis has lost."""
 
     def move_to(self, shard: Shard) -> None:
         self.shard.users -= 1
@@ -136,7 +136,7 @@ class DurableRoom(Room):
         member = joining.member
         self.follow(member, start.sequence)
         if joining.request.recover:
-            # It gets no direct event from before now. It may have had those from a hub that was further.
+            # Skip direct events from before now. The client may have got them from a hub that had read further.
             self._last_return = time.monotonic()
             self._returned[member] = self._last_return
         self.add(member)
@@ -149,7 +149,8 @@ class DurableRoom(Room):
         page = self.log.in_memory(offset) or missed
         return Start(
             epoch=self.epoch,
-            # Clients take this offset before they have the publications. A later one would lose those at a cut.
+            # Clients store this offset before they handle the publications. A later one would lose those at a
+            # disconnect.
             offset=offset if page.publications else page.until,
             recovered=True,
             how=missed.source,
@@ -176,7 +177,7 @@ class DurableRoom(Room):
                 return {}, request.offset
         return {}, head
 
-    # The past
+    # History
 
     async def history(
         self,
@@ -200,7 +201,7 @@ class DurableRoom(Room):
         )
 
     def quiet_since(self) -> None:
-        """Its positions do not depend on what Redis still has."""
+        """Return None, because durable positions do not depend on what Redis still has."""
 
     # The end of the channel
 
@@ -208,7 +209,7 @@ class DurableRoom(Room):
         return self.reader.end(self.channel, self.log.head if self.opened else None)
 
     async def read_end(self) -> End:
-        """Raises ``BrokerUnavailableError``, or a temporary ``RefusedError``."""
+        """Read the channel's last sequence. Raises ``BrokerUnavailableError``, or a temporary ``RefusedError``."""
         end = self.log.note(await asyncio.shield(self.ask_end()))
         self.check_not_lost()
         if not self.opened:
@@ -233,7 +234,7 @@ class DurableRoom(Room):
             await asyncio.sleep(_BEHIND_PAUSE)
 
     def skip_to(self, sequence: int) -> None:
-        """The members get the events up to this one from the outbox."""
+        """Advance the head to ``sequence``. The members catch up from the outbox."""
         before = self.log.head
         if sequence > before and not self.removed:
             self.log.skip_to(sequence)
@@ -267,7 +268,7 @@ class DurableRoom(Room):
             except Exception:
                 _log.exception("a client could not catch up")
                 break
-            # With what has come meanwhile. Otherwise it would never reach the head of a busy room.
+            # Include the events that arrived meanwhile, or the member would never reach the head of a busy room.
             page = log.in_memory(position) or page
             if page.publications:
                 client.write(pushes_for(member, page.publications))
@@ -283,7 +284,7 @@ class DurableRoom(Room):
     # New entries
 
     def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
-        """It counts for itself, because it delivers some entries later."""
+        """Deliver new entries. Returns zeros and reports the deliveries itself, because some of them come later."""
         known: list[tuple[Entry, int | None]] = []
         for entry in entries:
             sequence = _sequence_of(entry)
@@ -302,7 +303,7 @@ class DurableRoom(Room):
         return 0, 0
 
     def _deliver(self, entries: Sequence[tuple[Entry, int | None]]) -> None:
-        """Each comes with the sequence before it, or with None if it is direct."""
+        """Deliver entries, each given with its previous sequence, or with None if it is direct."""
         log = self.log
         publications: list[Publication] = []
         for entry, before in entries:
@@ -349,9 +350,10 @@ class DurableRoom(Room):
         self._observe(HubDelivered(self.shard.stream, 1, len(members)))
 
     def _hold(self, entry: Entry) -> None:
-        """Direct events may have a sequence, and older releases do not name the one before. The outbox knows.
+        """Queue an entry until the outbox confirms whether it was recorded.
 
-        If too much waits, the entry is left out. A recorded event then comes from the outbox.
+        Direct events may have a sequence too, and older releases do not name the previous one. If the queue is full,
+        the entry is dropped. A recorded event then comes from the outbox.
         """
         if self._unsure_space <= 0:
             return

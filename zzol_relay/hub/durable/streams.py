@@ -1,7 +1,7 @@
 """Which streams of a hub are durable, and whether their rooms have all that the outbox has.
 
-The last event of a channel has no successor that would show a gap. So the rooms take turns at being compared with the
-last sequences of their channels, which costs the database the same however many there are.
+The last event of a channel has no successor that would show a gap. So the rooms are compared, round-robin, with the
+last sequences of their channels. The load on the database does not grow with the number of rooms.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ CHECK_INTERVAL = 1.0
 _FIRST_ANSWER = 1.0
 """Seconds that the start of a hub waits for the database."""
 _IDLE_CHECKS = 5
-"""A hub without a durable stream reads the epochs only at one of so many checks."""
+"""A hub without a durable stream reads the epochs only once in this many checks."""
 _EPOCH_PREFIX = "db-"
 
 
 class DurableStreams:
-    """The database decides. ``declared`` are the streams of which this process says that they are durable."""
+    """Tracks which streams are durable. The database decides; ``declared`` is only this process's configuration."""
 
     def __init__(
         self,
@@ -53,11 +53,11 @@ class DurableStreams:
         await asyncio.wait((self.reader.refresh(),), timeout=_FIRST_ANSWER)
 
     def epoch(self, stream: str) -> str | None:
-        """None for an ordinary stream."""
+        """The stream's durable epoch, or None for an ordinary stream."""
         return (self.reader.epochs or {}).get(stream)
 
     async def confirm(self, stream: str, claimed: str = "") -> None:
-        """Ask the database if it may know better: it has never answered, or a client ``claimed`` another epoch.
+        """Refresh the epochs if they were never read, or if a client ``claimed`` another one.
 
         Raises ``BrokerUnavailableError``. Clients of ordinary streams do not need the database.
         """
@@ -80,7 +80,7 @@ class DurableStreams:
         return None if epoch is None else (end.last, epoch)
 
     def check_all_soon(self) -> None:
-        """The rooms may have missed entries."""
+        """Make the next check compare all rooms, because they may have missed entries."""
         self._hurry = True
 
     async def check(self) -> None:
@@ -109,7 +109,7 @@ class DurableStreams:
             for room, (known, answer) in asked.items():
                 end = room.log.note(answer.result())
                 if end.last < known and not room.removed:
-                    # The database has gone back, or an entry was not from this database.
+                    # The database has lost commits, or an entry was not from this database.
                     if not end.last:
                         self.foreign.note_unknown(room)
                     self._remove(room)

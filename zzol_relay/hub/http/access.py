@@ -22,7 +22,7 @@ from zzol_relay.hub.wire.protocol import Codec, Reply
 class HubAccess:
     """An endpoint calls ``read_body``, and then ``admit``, ``HttpRequest.begin``, ``new_client`` and ``run``.
 
-    It awaits nothing else between these four. Otherwise a crowd could pass the limit of connections together.
+    It awaits nothing else between these four. Otherwise concurrent clients could exceed the connection limit.
     """
 
     limits: Limits
@@ -36,7 +36,7 @@ class HubAccess:
     serve_client: Callable[[Client, Reply | None], Awaitable[None]]
 
     async def read_body(self, request: HttpRequest) -> bytes:
-        """Raises ``HttpError``, also if a trailer could say who the client is."""
+        """Read the request's body. Raises ``HttpError``, also if a trailer could be taken for a credential."""
         is_chunked = request.header("transfer-encoding") is not None
         if request.method == "GET" and not is_chunked:
             return b""
@@ -66,13 +66,13 @@ class HubAccess:
             self.drain_before_server_stops()
 
     def new_client(self, request: HttpRequest, connection: Connection, codec: Codec, transport: str) -> Client:
-        """The request has no address and no headers afterwards."""
+        """Create the hub's client, and free the request's URL and headers."""
         client = self.make_client(connection, codec, transport, request.trusted_headers(), request.identify)
         request.forget_head()
         return client
 
     def run(self, request: HttpRequest, client: Client, connect_fields: Reply | None = None) -> Awaitable[None]:
-        """Serve the client until it is gone. The answer to its ``connect`` also has ``connect_fields``."""
+        """Serve the client until it is gone. The reply to its ``connect`` also has ``connect_fields``."""
         if request.server is None:
             return self.serve_client(client, connect_fields)
         return self._run_until_stop(request.server, client, connect_fields)

@@ -1,4 +1,4 @@
-"""An ``EventSource`` cannot set headers, so its token is in its address. Web servers log addresses."""
+"""Masks tokens in access logs. An ``EventSource`` cannot set headers, so its token is in its URL."""
 
 from __future__ import annotations
 

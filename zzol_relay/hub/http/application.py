@@ -25,7 +25,7 @@ _log = get_logger("zzol_relay.hub")
 
 _HEADER_NAMES = re.compile(r"[\w\-, ]+", re.ASCII)
 _PREFLIGHT_LIFETIME = b"7200"
-"""Seconds; the most that Chromium allows. Without it, each command of another origin would take two requests."""
+"""Seconds; Chromium's maximum. Without it, each cross-origin command would take two requests."""
 _SCRIPT_CACHING = b"public, max-age=3600, stale-while-revalidate=86400, stale-if-error=86400"
 """A page that is loaded while no hub is up still needs the script."""
 
@@ -34,7 +34,7 @@ class _Endpoint(NamedTuple):
     methods: tuple[str, ...]
     serve: Callable[[HttpRequest, HubAccess], Awaitable[None]]
     is_for_anyone: bool = False
-    """It has the same answer for each page and each user."""
+    """Whether the response is the same for every origin and user, and so needs no checks."""
 
 
 class HttpApplication:
@@ -124,7 +124,7 @@ async def _answer_other_method(request: HttpRequest, endpoint: _Endpoint) -> Non
 
 
 async def _serve_script(request: HttpRequest, hub: HubAccess) -> None:
-    """Pages depend on the names in ``events.js``, so they are as public as the Python API."""
+    """Serve ``events.js``. Pages depend on its names, so they are as public as the Python API."""
     await request.answer(HTTPStatus.OK, _script(), "text/javascript; charset=utf-8", caching=_SCRIPT_CACHING)
 
 

@@ -1,4 +1,4 @@
-"""An endless response as a ``Connection`` of the hub."""
+"""A streaming response as a ``Connection`` of the hub."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from zzol_relay.hub.wire.connection import Frames
 
 
 class ResponseConnection(abc.ABC):
-    """A subclass says how messages look in the response. ``first_commands`` are those of the request."""
+    """Base class of the HTTP connections. A subclass frames the messages. ``first_commands`` came with the request."""
 
     def __init__(self, response: EndlessResponse, first_commands: bytes = b"") -> None:
         self.response = response
@@ -24,7 +24,7 @@ class ResponseConnection(abc.ABC):
 
     @abc.abstractmethod
     def farewell(self, code: int, reason: str) -> bytes:
-        """The last bytes of the response. HTTP has no close frame, so they tell the client whether to come back."""
+        """The last bytes of the response. HTTP has no close frame, so they tell the client whether to reconnect."""
 
     @property
     def buffered(self) -> int:
@@ -40,7 +40,7 @@ class ResponseConnection(abc.ABC):
             self.response.close()
 
     def abort(self, code: int, reason: str) -> None:
-        # The farewell is usually lost too. The client then sees a network error, and comes back.
+        # The close message is usually lost too. The client then sees a network error, and reconnects.
         self.close(code, reason)
         self.response.abort()
 

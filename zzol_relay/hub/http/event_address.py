@@ -1,4 +1,4 @@
-"""What an ``EventSource`` asks for: the query of ``/connection/events``, and the id with which it comes back.
+"""What an ``EventSource`` asks for: the query of ``/connection/events``, and the id with which it reconnects.
 
 An id has one position for each channel, in the order of the address, which a browser always repeats::
 
@@ -23,14 +23,14 @@ Format = Literal["data", "full", "html"]
 _MOST_CHANNELS = 32
 """Each event repeats the positions of all channels, about 35 bytes for each."""
 FINAL = "!"
-"""Ends the id of a client that must not come back."""
+"""Ends the id of a client that must not reconnect."""
 
 _POSITION = re.compile(r"([0-9]{1,16})(?::([\w.~-]{0,64}))?", re.ASCII)
 _MAX_OFFSET = (1 << 53) - 1
 
 
 class AddressError(ValueError):
-    """Its text is for the page's developer, and quotes nothing of the request."""
+    """The query is invalid. The text is for the page's developer, and quotes nothing of the request."""
 
 
 class Position(NamedTuple):
@@ -42,7 +42,7 @@ class Position(NamedTuple):
 
     @property
     def is_the_start(self) -> bool:
-        """It asks for all that the channel still has."""
+        """Whether it requests all events that the channel still has."""
         return not self.offset and not self.epoch
 
 
@@ -53,7 +53,7 @@ _UNKNOWN = Position(0, "unknown")
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Address:
     channels: dict[str, Position | None]
-    """Where the client goes on in each. None means at the present."""
+    """Where the client resumes in each channel. None means at the current end."""
     token: str | None = dataclasses.field(repr=False)
     format: Format
     has_loaded_state: bool
@@ -67,7 +67,7 @@ def is_final(last_event_id: str) -> bool:
 
 
 def read_address(query: Iterable[tuple[str, str]], last_event_id: str) -> Address:
-    """Raises ``AddressError``. Other parameters are ignored, because a load balancer may need them."""
+    """Parse the query, or raise ``AddressError``. Unknown parameters are ignored: a load balancer may need them."""
     fields: dict[str, list[str]] = {}
     for name, value in query:
         fields.setdefault(name, []).append(value)

@@ -20,7 +20,7 @@ Notice = Literal["subscribed", "reload", "expired", "refused", "ping"]
 
 KEEP_ALIVE = b":\n"
 SOON = (500, 3000)
-"""Milliseconds until a client comes back after its connection has ended, at least and at most."""
+"""The minimum and maximum delay before a client reconnects."""
 LATER = (2000, 8000)
 """The same after a temporary refusal."""
 
@@ -75,21 +75,21 @@ def notice(name: Notice, about: dict[str, Any]) -> bytes:
 
 
 def with_id(event: bytes, event_id: bytes) -> bytes:
-    """The id comes last. Some libraries note it at once, and would skip an event that arrives only in part."""
+    """Append the id. It comes last, because some libraries store it at once and would skip a truncated event."""
     return b"%bid: %b\n\n" % (event[:-1], event_id)
 
 
 def come_back(after: tuple[int, int], reason: str = "") -> bytes:
-    """Sets a random delay, so that the clients of one server do not all return at once.
+    """A ``retry`` field with jitter, so that the clients of one server do not all reconnect at once.
 
-    No empty line follows. By the letter of the standard, one would clear the client's id if no ``id`` came before it.
+    No empty line follows. Strictly by the standard, one would clear the client's id if no ``id`` came before it.
     """
     comment = b": %b\n" % b" ".join(reason.encode(errors="replace").splitlines()) if reason else b""
     return b"%bretry: %d\n" % (comment, random.randint(*after))
 
 
 def stay_away(format: Format) -> bytes:
-    """The browser comes back once with its final id, and the status 204 then closes the ``EventSource``.
+    """The ``retry`` field of a final event. The browser reconnects once, and a 204 then closes its ``EventSource``.
 
     But htmx replaces a closed one at once, without its id. So its browser is left waiting instead.
     """
@@ -97,25 +97,25 @@ def stay_away(format: Format) -> bytes:
 
 
 def _one_line(json: bytes) -> bytes:
-    """The same value. In valid JSON, CR and LF can only stand between values."""
+    """The same JSON value on one line. In valid JSON, CR and LF can only stand between values."""
     json = json.replace(b"\r", b" ").replace(b"\n", b" ")
     return json if json.isascii() else _escaped(json, _UNICODE_BREAKS)
 
 
 def _without_markup(json: bytes) -> bytes:
-    """The same value, which does no harm if a page inserts it as HTML."""
+    """The same JSON value with markup escaped, so that a page can safely insert it as HTML."""
     return _escaped(_one_line(json), _MARKUP)
 
 
 def _escaped(json: bytes, escapes: dict[bytes, bytes]) -> bytes:
-    """For characters that can only stand within strings."""
+    """Escape characters that can only stand within JSON strings."""
     for character, escape in escapes.items():
         json = json.replace(character, escape)
     return json
 
 
 def _html_lines(html: bytes) -> bytes:
-    """Each line gets a field."""
+    """Give each line its own ``data`` field."""
     return html.replace(b"\n", b"\ndata: ")
 
 

@@ -14,7 +14,7 @@ from zzol_relay.hub.http.event_address import Format
 from zzol_relay.hub.wire.connection import Frames
 
 _MAX_KEPT = 128 * 1024
-"""Bytes of frames. The members of a room get theirs one after the other, so little is enough."""
+"""The size of the cache of frames. The members of a room get theirs consecutively, so a small one is enough."""
 _OVERHEAD = 160
 """Bytes that the hub's limits allow for an event beside its data."""
 _MAX_GROWTH = 8 * 1024
@@ -59,7 +59,7 @@ class Error(Struct):
 
 
 class Message(Struct):
-    """A ping has no field."""
+    """A message from the hub. A ping has no field."""
 
     id: int = 0
     subscribe: Subscribed | None = None
@@ -141,7 +141,7 @@ def events_of(format: Format, channel: str, publications: Sequence[_Publication]
 
 
 class FrameReader:
-    """For one format. All members of a room get the same frames, so only the first one reads them."""
+    """Converts frames to one format. It caches the result, because all members of a room get the same frames."""
 
     def __init__(self, format: Format) -> None:
         self._format = format

@@ -1,7 +1,7 @@
 """The connection of a plain ``EventSource``. A page sends no commands, so the connection does that in its place.
 
 For the hub it is a client like any other, which connects, subscribes, and answers pings. It never tries anything twice:
-it ends the response, and the browser comes back with the id of its last event.
+it ends the response, and the browser reconnects with the id of its last event.
 
     the hub says                             the page gets
     subscribed                               zzol:subscribed, so that it has an id before the first event
@@ -49,7 +49,7 @@ _reader_of = functools.cache(FrameReader)
 
 
 async def serve_events(request: HttpRequest, hub: HubAccess) -> None:
-    """``GET /connection/events``. A browser comes back after the status 200, and after no other."""
+    """``GET /connection/events``. A browser reconnects after the status 200, and after no other."""
     # The parameter is for clients that cannot set the header. If a browser has set it, the header is newer.
     last_event_id = request.header("last-event-id") or dict(request.query).get("lastEventId", "")
     if is_final(last_event_id):
@@ -104,7 +104,7 @@ class _EventSourceConnection(ResponseConnection):
             last = event_format.come_back(event_format.SOON, reason)
         return b"".join([*self._unwritten, last])
 
-    # What the hub says
+    # Messages from the hub
 
     def _on_other(self, message: Message) -> None:
         if message.id == _CONNECT:
@@ -166,7 +166,7 @@ class _EventSourceConnection(ResponseConnection):
         else:
             self._end(self._final_event("refused", about))
 
-    # What it tells the hub
+    # Commands to the hub
 
     def _subscribe(self, id_: int, channel: str, position: Position | None) -> None:
         request: dict[str, Any] = {"channel": channel}
@@ -186,7 +186,7 @@ class _EventSourceConnection(ResponseConnection):
         if not self.closed:
             self.deliver(message)
 
-    # What the page gets
+    # Output to the page
 
     def _may_begin(self) -> bool:
         has_entered_all = len(self._entered) == len(self._positions)
@@ -209,7 +209,7 @@ class _EventSourceConnection(ResponseConnection):
             positions[index] = b"%d:%b" % (events.last_offset, epoch)
 
     def _write_slowly(self, texts: Iterator[bytes], memory: int) -> None:
-        """With 32 channels, 0.5 MB of missed events become 5 MB. The hub would close the client as too slow."""
+        """Generate the text lazily. With 32 channels, 0.5 MB of missed events become 5 MB, above ``max_buffered``."""
         self._flush()
         if not isinstance(self.response, PacedResponse):
             self.response = PacedResponse(self.response)
@@ -248,5 +248,5 @@ class _EventSourceConnection(ResponseConnection):
 
 
 def _means_stay_away(code: int) -> bool:
-    """As client libraries read a ``CloseCode``."""
+    """Whether client libraries stop reconnecting after this ``CloseCode``."""
     return code == CloseCode.TOO_BIG or 3500 <= code < 4000 or code >= 4500

@@ -5,7 +5,7 @@
   if (window.ZzolEventSource) return;
 
   const NOTICES = ["zzol:subscribed", "zzol:reload", "zzol:expired", "zzol:refused"];
-  /** Milliseconds that a hub may take for the beginning of its answer. */
+  /** Milliseconds that a hub may take for the beginning of its response. */
   const MAX_SILENCE_AT_FIRST = 30000;
 
   /** Milliseconds before the next try: about 1, 2, 4, 8 and then 15 s. Random, so that not all pages come at once. */
@@ -13,7 +13,7 @@
     return Math.min(1000 * 2 ** failures, 15000) * (0.5 + Math.random());
   }
 
-  /** An EventSource that goes on from its last event also where the browser's own gives up. */
+  /** An EventSource that resumes from its last event even where the browser's own gives up. */
   class ZzolEventSource extends EventTarget {
     onmessage = null;
     #url;
@@ -28,10 +28,10 @@
     #watch;
     /** By Date.now(), which goes on while a phone sleeps. */
     #heardAt = 0;
-    /** Milliseconds after which the line counts as dead. */
+    /** Milliseconds after which the connection counts as dead. */
     #maxSilence = Infinity;
     #hasHadPing = false;
-    /** How many open lines in a row were given up before their second ping. */
+    /** How many open connections in a row were given up before their second ping. */
     #silences = 0;
     /** Rises with each stop, so that a token which arrives after one opens nothing. */
     #turn = 0;
@@ -124,7 +124,7 @@
       if (!this.#source) return;
       // Firefox does this at a link to a download, and a phone may do it to a hidden page.
       const isClosed = this.#source.readyState === EventSource.CLOSED;
-      // A large snapshot on a slow line looks like silence too. So each further try gets twice the time, up to 16 times.
+      // A large snapshot on a slow link looks like silence too. So each retry gets twice the time, up to 16 times.
       // Not a try without an answer: the browser may first use up several idle connections that have died too.
       const hasAnswer = this.#source.readyState === EventSource.OPEN;
       const patience = this.#maxSilence * (hasAnswer ? 2 ** Math.min(this.#silences, 4) : 1);

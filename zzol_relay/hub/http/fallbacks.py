@@ -24,7 +24,7 @@ _BINARY = "application/octet-stream"
 _PONGS = (b"{}", b"\x00")
 """In JSON and in Protobuf."""
 _TIME_TO_LEAVE = 1.0
-"""Seconds between the farewell and the end of the response, unless the client ends it first."""
+"""The time between the close message and the end of the response, unless the client ends it first."""
 
 
 class _FallbackConnection(ResponseConnection):
@@ -45,7 +45,7 @@ class _FallbackConnection(ResponseConnection):
         return self._has_said_farewell or self.response.closed
 
     def close(self, code: int, reason: str) -> None:
-        # If centrifuge-js 5.0 reads the farewell and the end together, it can overlook the code and come back.
+        # If centrifuge-js 5.0 reads the close message and the end together, it can miss the code and reconnect.
         if self.closed:
             return
         self._has_said_farewell = True
@@ -94,7 +94,7 @@ class Fallbacks:
         await self._serve(request, hub, _ServerSentEvents, "sse")
 
     async def emulation(self, request: HttpRequest, hub: HubAccess) -> None:
-        """It also works while the hub drains: the command may be for a client of another one."""
+        """Route commands to their session. This also works during a drain: the session may be on another hub."""
         body = await request.body(hub.limits.max_message, hub.limits.handshake_timeout)
         try:
             sent = decode_emulation_request(body, binary=_is_binary(request))
@@ -114,7 +114,7 @@ class Fallbacks:
         if outcome is Outcome.FULL:
             hub.refused("too_many_requests")
             raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, "too many commands of one client wait for its server")
-        # Also if the session has ended. After an error, a client that was kicked would come back without reading why.
+        # Also if the session has ended. After an error, a client that was kicked would reconnect without reading why.
         await request.answer(HTTPStatus.NO_CONTENT)
 
     async def _serve(
@@ -123,7 +123,7 @@ class Fallbacks:
         commands = await _first_commands(request, hub)
         await hub.admit(request)
         connection = kind(request.begin(kind.content_type), commands)
-        # This function runs for as long as the client stays.
+        # Free the memory, because this function runs for as long as the client is connected.
         del commands
         client = hub.new_client(request, connection, codec_of(binary=kind.binary), transport)
         with self._sessions.open(client, connection) as connect_fields:

@@ -50,7 +50,7 @@ class HttpError(Exception):
 
 
 def cookies_count(scope: Mapping[str, Any]) -> bool:
-    """Whether the browser says which page's script sends the request. A wrong origin is refused elsewhere."""
+    """Whether cookies can be trusted: the browser names the page whose script sent them. Origins are checked later."""
     if _may_come_from_markup(scope):
         return False
     has_origin = asgi.header(scope, "origin") is not None
@@ -90,7 +90,7 @@ def _may_come_from_markup(scope: Mapping[str, Any]) -> bool:
 
 
 class HttpRequest:
-    """``origins`` are the web pages that may connect. ``identify``: see ``Hub.serve``."""
+    """One ASGI request. ``origins`` are the web pages that may connect. ``identify``: see ``Hub.serve``."""
 
     def __init__(
         self, scope: Message, receive: Receive, send: Send, origins: Collection[str], identify: Identify | None
@@ -101,7 +101,7 @@ class HttpRequest:
         self.socket_offer: SocketOffer | None = scope.pop(SOCKET_OFFER, None)
         self.response: EndlessResponse | None = None
         self.server: ServerSide | None = None
-        """Set for an endless response that is sent through ASGI."""
+        """Set for a streaming response that is sent through ASGI."""
         # A copy, because the server empties its own when it hands the socket over.
         self._scope = dict(scope)
         self._receive = receive
@@ -131,7 +131,7 @@ class HttpRequest:
 
     @property
     def possible_trailers(self) -> set[str]:
-        """The names of the headers that may be none. There can be more until the body has been read."""
+        """The names of the headers that may really be trailers. More can appear until the body has been read."""
         return possible_trailers(self._scope.get("headers", ()))
 
     @property
@@ -148,7 +148,7 @@ class HttpRequest:
 
     @property
     def has_doubtful_login(self) -> bool:
-        """Whether it has a login that the browser adds by itself, and a page of any site may have caused it."""
+        """Whether it may be a CSRF: it has credentials that browsers add by themselves, and an unknown origin."""
         if cookies_count(self._scope):
             return False
         return any(_is_automatic_login(name, value) for name, value in asgi.headers(self._scope))
@@ -167,7 +167,7 @@ class HttpRequest:
         return [(name, value) for name, value in headers if not _is_automatic_login(name, value)]
 
     async def body(self, max_size: int, timeout: float) -> bytes:
-        """Raises ``HttpError``. A body that announces too many bytes is refused before it is read."""
+        """Read the body, or raise ``HttpError``. Too large a ``Content-Length`` is refused before reading."""
         too_large = f"the body is over the limit max_message, {max_size} bytes"
         if _is_above(self.header("content-length") or "", max_size):
             raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, too_large)
@@ -205,7 +205,7 @@ class HttpRequest:
         await self._send({"type": "http.response.body", "body": body})
 
     def begin(self, content_type: str) -> EndlessResponse:
-        """Answer with a response that does not end. The application finishes it when the endpoint returns."""
+        """Begin a streaming response. The application finishes it when the endpoint returns."""
         headers = [*self._common_headers(), (b"content-type", content_type.encode()), _NO_BUFFERING]
         if self.socket_offer is None:
             self.server = ServerSide(self._scope)
@@ -230,7 +230,7 @@ class HttpRequest:
 
 
 def _is_automatic_login(name: str, value: str) -> bool:
-    """A browser repeats cookies and the passwords of HTTP by itself. Only a program can add a bearer token."""
+    """Whether browsers add this credential by themselves, as with cookies and HTTP auth, but not bearer tokens."""
     if name == "authorization":
         return value.lower().startswith(("basic", "digest", "negotiate", "ntlm"))
     return name == "cookie"

@@ -1,4 +1,4 @@
-"""An HTTP response that does not end, and how it is sent through any ASGI server."""
+"""A streaming HTTP response, and how it is sent through any ASGI server."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class EndlessResponse(Protocol):
         ...
 
     def write(self, data: bytes) -> None:
-        """Never waits. The hub watches ``buffered``, and aborts a client that does not read."""
+        """Write without waiting. The hub watches ``buffered``, and aborts a client that does not read."""
         ...
 
     def close(self) -> None:
@@ -67,7 +67,7 @@ class SocketOffer(Protocol):
     """What the listener of ``serve`` can do for a request, beyond ASGI."""
 
     async def wait_for_turn(self) -> bool:
-        """Wait while a crowd is let in step by step. False if too many wait."""
+        """Wait in the queue that paces handshakes. Returns False if the queue is full."""
         ...
 
     def take(self, headers: Headers) -> EndlessResponse:

@@ -30,7 +30,7 @@ emptied. Together they are longer than a heartbeat and the pause after a failed 
 
 
 class Sessions:
-    """A session's id is all that a command needs to act as its client. So only its digest is kept.
+    """The HTTP sessions of one hub. A session's id is a bearer secret, so only its digest is kept.
 
     Call ``start``, and then repeat ``write`` and ``read``.
     """
@@ -62,7 +62,7 @@ class Sessions:
 
     @contextlib.contextmanager
     def open(self, client: Client, connection: ResponseConnection) -> Iterator[Reply]:
-        """Yields what the client needs to send commands, as fields for the answer to its ``connect``."""
+        """Yields what the client needs to send commands, as fields for the reply to its ``connect``."""
         session = secrets.token_urlsafe(24)
         digest = _digest_of(session)
         self._connections[digest] = connection
@@ -97,12 +97,12 @@ class Sessions:
         return self._failed_at > pinged_at and client in self._clients
 
     def pong_may_still_come(self, client: Client, pinged_at: float, ping_timeout: float) -> bool:
-        """Whether a slow Redis may hold up the client's answer to a ping. Another hub does not try for ever."""
+        """Whether a slow Redis may be delaying the client's pong, within the timeout of the forwarding hub."""
         now = time.monotonic()
         overdue = now - pinged_at - ping_timeout
         if client not in self._clients or overdue > self._sender.timeout:
             return False
-        # Redis may answer us sooner than the other hub, so the pong gets its whole time again.
+        # Redis may respond to us sooner than to the other hub, so the pong's timeout starts again.
         was_slow_lately = now - self._slow_write_ended_at < max(ping_timeout, _NEXT_SLOW_WRITE)
         return was_slow_lately or self._is_write_slow()
 

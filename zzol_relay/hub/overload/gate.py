@@ -2,7 +2,7 @@
 
 The figures in the constants' docstrings come from a simulated event loop like that of
 ``tests/hub/test_overload_gate.py``, with the default ``max_delay`` of 250 ms. A "load" of 0.5 is half of what the loop
-can do. On an "unsteady" machine, the cost of a turn varies by about a third.
+can do. On an "unsteady" machine, the cost of a loop iteration varies by about a third.
 """
 
 from __future__ import annotations
@@ -13,46 +13,53 @@ import math
 # When an overload begins.
 
 _LATE = 1 / 7
-"""Of ``max_delay``: 36 ms. A period with more work is late, because an input needs up to seven turns from its socket to
-those of its room. With a third, steady turns of 80 ms would not be late, though inputs wait up to 560 ms."""
+"""A fraction of ``max_delay``: 36 ms. A period with more work is late, because an input needs up to seven loop
+iterations from its socket to those of its room. With a third, steady iterations of 80 ms would not be late, though
+inputs wait up to 560 ms.
+"""
 _FEW_PERIODS = 3
 """Late periods in a row. Without this, two pauses of 100 ms in a row at load 0.5 cost 200 refusals, not none."""
 _SHRINKING = 0.75
 """If a period has less than this part of the last one's work, the process is catching up. Without this, one pause of
 200 ms at load 0.6 costs about 50 refusals, not none."""
 _CATCH_UP = 3
-"""After a pause of over ``max_delay``, the process has so many times its length to catch up. Without this, a pause of
+"""After a pause of over ``max_delay``, the process has this many times its length to catch up. Without this, a pause of
 1 s at load 0.8 costs about 1,500 refusals, not none."""
 _LONGEST_CATCH_UP = 5.0
-"""Seconds. Without this, a pause of 10 s excuses the next 30 s. An overload in that time gets turns of 330 ms, not
-110 ms."""
+"""Without this cap, a pause of 10 s suppresses shedding for 30 s. An overload in that time gets iterations of 330 ms,
+not 110 ms.
+"""
 _FEW_INPUTS = 32
 """With no more inputs in a period, there is no queue to shorten, however slow the process is. Without this, an unsteady
 machine that needs 30 ms for an input refuses 17 of 1,800 at load 0.9, not none."""
 _FEW_CONNECTIONS = 1000
-"""So many may connect in one go, however long it takes. With 0, a crowd that brings 100 in a turn is refused after
-300. With no limit, a crowd that sends no inputs is never slowed down."""
+"""This many may connect in one burst, however long it takes. With 0, a burst of 100 per iteration is refused after 300.
+With no limit, a burst of clients that send no inputs is never slowed down.
+"""
 _GROWTH = 1.25
-"""After a period far too long, the next may have so many times its inputs before an overload begins in its middle.
-Without this, the longest turn at load 10 takes 10 s, not 3.5 s. With 1, a pause of 600 ms on an unsteady machine at
-load 0.85 costs half as many refusals again."""
+"""After a period far too long, the next may have this many times its inputs before an overload begins in its middle.
+Without this, the longest iteration at load 10 takes 10 s, not 3.5 s. With 1, a pause of 600 ms on an unsteady machine
+at load 0.85 costs half as many refusals again.
+"""
 
 # How much is accepted in an overload.
 
 _AIM = 1 / 16
-"""Of ``max_delay``: 16 ms of work in a period. It leaves room for swings. With ``_LATE`` as the aim, inputs at load 2
-wait up to 170 ms, not 80 ms."""
+"""A fraction of ``max_delay``: 16 ms of work in a period. It leaves headroom. With ``_LATE_FRACTION`` as the target,
+inputs at load 2 wait up to 170 ms, not 80 ms.
+"""
 _FASTEST_RISE = 1.2
 """The allowance grows by at most this factor in a period. Without this, one quick period lets a flood in: on an
-unsteady machine at load 2, the p99 of the delay is 240 ms, not 160 ms."""
+unsteady machine at load 2, the p99 latency is 240 ms, not 160 ms."""
 _LEAST_INPUTS = 4
-"""The lowest allowance. If other work fills the turns, 140 inputs a second still get through. With 1, only 37 do."""
+"""The minimum allowance. If other work fills the loop, 140 inputs per second still get through. With 1, only 37 do."""
 _CONNECTION_WORK = 5
-"""A new client costs about as much as so many inputs. Without this, players pay for a crowd that connects: 85 % of
-their inputs are refused, not none."""
+"""A new client costs about as much as this many inputs. Without this, connected clients pay for a burst of connections:
+85 % of their inputs are refused, not none.
+"""
 _LEAST_CONNECTIONS = 20
 """Accepted in each period of an overload. Refusing a handshake costs almost half as much as accepting it. With 1, a
-crowd gets in at 30 clients a second, not 400."""
+burst gets in at 30 clients per second, not 400."""
 _FEW_CLIENTS = 3
 """If more clients had an input refused in the last period, no new connection is accepted. With 0, one greedy client
 keeps all others out. With no limit, new clients at load 2 leave the inputs 10 % of the time, not 50 %."""
@@ -66,7 +73,7 @@ overload ends and begins again and again: on an unsteady machine at load 2, the 
 
 @dataclasses.dataclass(slots=True)
 class _Period:
-    """What arrived in one period. ``modest`` are the inputs of clients that are below their share."""
+    """What arrived in one period. ``priority`` counts the inputs of clients that are below their fair share."""
 
     inputs: int = 0
     modest: int = 0
@@ -111,7 +118,7 @@ class Gate:
         self._steep_from = math.inf
         """With more inputs than these, this period would be longer still than the last, which was far too long."""
         self._allowance = math.inf
-        """Inputs in a period."""
+        """How many inputs are accepted per period."""
         self._calm_for = 0.0
         self._taken: dict[str, int] = {}
         """The accepted inputs of each client that has sent any in the last ``_shared_for`` seconds."""
@@ -136,7 +143,7 @@ class Gate:
         return True
 
     def _fits_allowance(self, client: str) -> bool:
-        """Modest clients come first. With an allowance of 50 and 30 modest inputs in a period, the others get 20."""
+        """Whether to accept an input. With an allowance of 50 and 30 priority inputs in a period, the others get 20."""
         period = self._now
         taken = self._taken.setdefault(client, 0)
         is_below_average = taken * len(self._taken) < self._all_taken
@@ -146,7 +153,7 @@ class Gate:
                 return False
             period.taken_modest += 1
             return True
-        # The modest inputs of this period may not have been read yet, so room is kept for as many as in the last.
+        # This period's priority inputs may be unread yet, so reserve as many as the last period had.
         kept_for_modest = max(self._last.modest, period.modest)
         if period.taken_others >= self._allowance - kept_for_modest:
             return False
@@ -154,7 +161,7 @@ class Gate:
         return True
 
     def takes_connection(self) -> bool:
-        """Clients that are connected come first, but a few of them cannot keep all others out."""
+        """Whether to accept a connection. Connected clients come first, but a few cannot keep all others out."""
         self._now.connections += 1
         if not self.overloaded:
             return True
@@ -186,7 +193,7 @@ class Gate:
 
     def _note_lateness(self, period: _Period) -> None:
         self._catch_up_left = max(0.0, self._catch_up_left - period.length)
-        # A queue that grows shows in shorter periods first. So a long period out of the blue is a pause.
+        # A growing queue shows in shorter periods first. So a sudden long period is a process pause.
         is_pause = period.length > self._max_delay and self._late_run.periods == 0
         if is_pause:
             catch_up = min(_CATCH_UP * period.length, _LONGEST_CATCH_UP)
@@ -245,7 +252,7 @@ class Gate:
         self._late_run = _LateRun()
 
     def _adjust_allowance(self, period: _Period, *, may_lower: bool) -> None:
-        """If 200 accepted inputs made a period of 64 ms, and the aim is 16 ms, the next period takes 50."""
+        """Scale the allowance. If 200 inputs made a period of 64 ms, and the target is 16 ms, the next one takes 50."""
         # A coarse clock may have measured no work at all.
         to_the_aim = _AIM * self._max_delay / max(period.work, 1e-6)
         # While the reader is behind, the allowance falls also in short periods, or its backlog would grow without end.
@@ -257,7 +264,7 @@ class Gate:
             taken = min(self._allowance, period.taken_modest + period.taken_others)
             self._allowance = max(_LEAST_INPUTS, taken * factor)
         else:
-            # One more, so that it also grows while other work keeps the periods at the aim.
+            # One more, so that it also grows while other work keeps the periods at the target.
             self._allowance = self._allowance * max(factor, 1.0) + 1
 
     def _grow_older(self, length: float) -> None:

@@ -13,9 +13,9 @@ from zzol_relay.hub.overload.gate import Gate
 _log = get_logger("zzol_relay.hub")
 
 _PERIOD = 0.01
-"""Seconds. A period ends with the first turn after this time, so it is longer if that turn is."""
+"""A period ends with the first loop iteration after this time, so a long iteration extends it."""
 _LONG_TURN = 1.0
-"""Seconds. During such a turn, and for as long after it, the hub counts as late."""
+"""During a loop iteration of this length, and for as long after it, the hub counts as late."""
 _RECENT = 60.0
 """Seconds for which an overload is reported after its last refusal."""
 
@@ -36,12 +36,12 @@ class Overload:
 
     @property
     def is_recent(self) -> bool:
-        """Whether it has refused something in the last minute. Any thread may ask."""
+        """Whether it has refused something in the last minute. Thread-safe."""
         return time.monotonic() - self._refused_at < _RECENT
 
     @property
     def is_late(self) -> bool:
-        """Whether commands may have piled up in the sockets, because a turn has just taken long."""
+        """Whether commands may have piled up in the sockets, because a loop iteration has just taken long."""
         now = time.monotonic()
         is_after_long_turn = now - self._late_at < _LONG_TURN
         is_in_long_turn = self._timer is not None and now - self._period_began > _LONG_TURN
@@ -70,7 +70,7 @@ class Overload:
         self._gate = Gate(self._max_delay)
 
     def refuse(self) -> None:
-        """Note a refusal."""
+        """Record a refusal, and log the start of an overload."""
         if not self.is_recent:
             _log.warning("the hub is overloaded, and refuses some inputs and new connections; add servers")
         self._refused_at = time.monotonic()

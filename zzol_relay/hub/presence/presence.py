@@ -33,17 +33,17 @@ _Written = Mapping[tuple[str, str], bytes | None]
 
 _HEARTBEAT = 1.0
 _GATHER = 0.1
-"""The pause after a write. Changes meanwhile are written together, because each write wakes the hubs of its shard."""
+"""The delay after a write. Changes meanwhile are batched, because each write wakes the hubs of its shard."""
 _KEEP_ROSTER = 30.0
-"""Seconds after the last question. Until then a roster follows each change on this hub."""
+"""How long a roster stays cached after the last query. Until then it follows each change on this hub."""
 _KEEP_STAY = 10.0
-"""Seconds after a change on this hub. By then it has heard its own announcement."""
+"""How long the times of a local change are kept. By then the hub has received its own announcement."""
 _MAX_QUEUED = 256 * 1024
-"""Bytes for each member of a room that wait for their turn. With more, further announcements wait in Redis."""
+"""The limit for the queued bytes of each member of a room. Above it, further announcements wait in Redis."""
 
 
 class _Asked:
-    """A channel that somebody has asked about. ``others`` is how far the other hubs had written at the last read."""
+    """The roster of a recently queried channel. ``others`` has the other hubs' write versions at the last read."""
 
     def __init__(self, roster: Roster, refresh: SharedRead[None]) -> None:
         self.roster = roster
@@ -84,7 +84,7 @@ class Presence:
         self._wake = asyncio.Event()
         self._asked: dict[str, _Asked] = {}
         self._stays: dict[MemberPlace, _Stay] = {}
-        """The one that has changed last comes last."""
+        """Ordered by the time of the last change."""
         self._reads = TaskSet()
         self._others: dict[tuple[str, ...], SharedRead[_Written]] = {}
 
@@ -153,7 +153,7 @@ class Presence:
         await asyncio.sleep(_GATHER)
 
     async def write(self) -> None:
-        """Write all changes, and a heartbeat. Raises ``BrokerError``; the next call then makes up for it."""
+        """Write all changes, and a heartbeat. Raises ``BrokerError``; the next call retries."""
         await self._registry.write(self._rooms.shard_counts, self._report_if_due)
 
     async def follow(self, on_directives: Callable[[Sequence[Disconnect | Directive]], None]) -> None:
@@ -177,7 +177,7 @@ class Presence:
                 await self._rooms.turns.take(room.channel)
 
     def _moment_of(self, change: PresenceChange) -> float:
-        """From when on ``of`` has shown the change. For a client of this hub that is at once."""
+        """The time since which ``of`` has shown the change. For a client of this hub, it does so at once."""
         stay = self._stays.get((change.info.client, change.channel))
         if stay is None:
             return change.at
@@ -216,7 +216,7 @@ def _as_push(change: PresenceChange, member: Member) -> Reply:
 
 
 def _tell_members(room: Room, changes: Sequence[PresenceChange], moments: Sequence[float]) -> None:
-    """Each member hears of the changes since it has joined. It finds the earlier ones by asking who is there.
+    """Send each member the changes since it has joined. It gets the earlier ones with a presence query.
 
     Encode once, and write once to each member: a whole room may come or go at the same time.
     """

@@ -1,4 +1,4 @@
-"""Who is in one channel, ready to be sent. A change costs one entry, and a question costs only its answer."""
+"""The members of one channel, already encoded. A change encodes one entry, and a query encodes nothing again."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Roster:
         self._results: dict[Codec, Raw] = {}
 
     def put(self, client: str, info: ClientInfo | None) -> None:
-        """Note who a client is, or that it has left (None)."""
+        """Record who a client is, or that it has left (None)."""
         self._results.clear()
         old = self.clients.pop(client, None)
         if old is not None:
@@ -36,7 +36,7 @@ class Roster:
                 entries[client] = codec.presence_entry(info_as_reply(info))
 
     def replace_remote(self, present: Iterable[ClientInfo]) -> None:
-        """These are now the clients of all other servers."""
+        """Replace the clients of all other servers."""
         remote = {each.client: each for each in present}
         for client in self._remote - remote.keys():
             self.put(client, None)

@@ -27,11 +27,11 @@ _log = get_logger("zzol_relay.hub")
 
 _HEARTBEAT = 1.0
 _LIFETIME = 6.0
-"""A hub that has not renewed its lease for so many seconds is dead."""
+"""A hub that has not renewed its lease for this many seconds is dead."""
 _PATIENCE = 3.0
-"""After an outage of the database all hubs look dead. They have so many seconds to come back."""
+"""After an outage of the database all hubs look dead. They have this long to renew their leases."""
 _GATHER = 0.02
-"""The pause after a write. Changes meanwhile are written together."""
+"""The delay after a write. Changes meanwhile are batched."""
 _MAX_WAITING = 10_000
 """With more changes waiting, a member that leaves before its join is written gets neither. So beyond these, at most the
 present members wait, and those that the database has."""
@@ -39,7 +39,7 @@ _SIGN_OFF = 2.0
 
 
 class Visits:
-    """Call ``changed`` for each member, and ``step`` in a loop."""
+    """Queues and writes joins and leaves. Call ``changed`` for each member, and ``step`` in a loop."""
 
     def __init__(self, store: VisitStore) -> None:
         self._store = store
@@ -56,7 +56,7 @@ class Visits:
         self._looked_at = -math.inf
 
     def changed(self, member: Member) -> None:
-        """It has come, has gone, or has a new token, which may give an anonymous member a user."""
+        """Queue a member's join or leave. A new token that gives an anonymous member a user causes both."""
         if not member.rules.record_joins:
             return
         before = self._present.get(member)
@@ -93,7 +93,7 @@ class Visits:
             await asyncio.sleep(_GATHER)
 
     async def stop(self) -> None:
-        """Let all members leave. If that fails, another hub does it."""
+        """Record a leave for every member. If that fails, another hub does it."""
         try:
             async with asyncio.timeout(_SIGN_OFF):
                 while self._waiting:

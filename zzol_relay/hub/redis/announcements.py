@@ -1,4 +1,4 @@
-"""What hubs tell each other: joins and leaves in their shard's table, and directives in the main table."""
+"""Messages between hubs: joins and leaves in a shard's table, directives (control commands) in the main table."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from zzol_relay.hub.redis.member_table import is_earlier_release, main_table
 _log = get_logger("zzol_relay.hub")
 
 _POLL = 0.1
-"""XREAD cannot wait for several slots of a cluster. Then they are asked after so many seconds."""
+"""XREAD cannot block on several slots of a cluster, so these are polled at this interval."""
 _PAUSE_PER_TABLE = 0.0001
 """A read costs more with each table, also if it brings little."""
 _ENTRIES = 2000
-"""About so many come with one read, however many tables it has."""
+"""The approximate size of one read, however many tables it covers."""
 
 
 class PresenceChange(Struct, frozen=True):
@@ -39,11 +39,11 @@ class PresenceChange(Struct, frozen=True):
     joined: bool
     info: ClientInfo
     at: float = math.inf
-    """From this ``time.monotonic()`` on at the latest, the tables have shown the change, or have no trace of it."""
+    """The latest ``time.monotonic()`` at which the change became visible in the tables, or left them again."""
 
 
 class _Delay(Struct):
-    """Of a client that had left before its join was written."""
+    """How late the announcements are for a client that had left before its join was written."""
 
     late_ms: int = 0
 
@@ -62,7 +62,7 @@ class Disconnect(Struct, frozen=True):
 
 
 class _WrittenDisconnect(Struct):
-    """Earlier releases write a user that is a number as it is."""
+    """A ``Disconnect`` as stored. Earlier releases write a numeric user as a number."""
 
     user: str | int | None
     client: str | None
@@ -71,7 +71,7 @@ class _WrittenDisconnect(Struct):
 
 
 class TableChange(Struct, frozen=True):
-    """``user_table`` explains it."""
+    """One change of a ``UserTable``. Its module explains the fields."""
 
     table: str
     record: bytes
@@ -117,11 +117,11 @@ class _Cursor:
     since: float
     position: bytes = b""
     clock_offset: float = 0.0
-    """Our ``time.monotonic()`` minus the time of Redis, at the last read. The way of the reply makes it too large."""
+    """Our ``time.monotonic()`` minus the time of Redis, at the last read. It is too large by the reply's latency."""
     last_added: float = -math.inf
 
     def added_by(self, entry_id: bytes) -> float:
-        """When Redis had its next entry at the latest. It never goes back, so a leave is not before its join."""
+        """The latest time at which Redis added this entry. It never decreases, so a leave is not before its join."""
         added = (_milliseconds(entry_id) + 1) / 1000 + self.clock_offset
         self.last_added = max(self.last_added, min(added, time.monotonic()))
         return self.last_added
@@ -208,7 +208,7 @@ class NewsReader:
         return found
 
     async def _find_positions(self, node: Address | None, cursors: Mapping[str, _Cursor]) -> None:
-        """Go back by the time that has passed: a client may have asked who is there, and must hear what came after."""
+        """Start new cursors at their ``since``: a client that has queried presence must get all later changes."""
         ends = [("XREVRANGE", news, "+", "-", "COUNT", 1) for news in cursors]
         *lasts, (seconds, micros) = await self._clients.run(node, *ends, ("TIME",))
         now = int(seconds) * 1000 + int(micros) // 1000
@@ -220,7 +220,7 @@ class NewsReader:
             cursor.position = b"%d-0" % start if can_go_back else end
 
     def _decode_or_skip(self, cursor: _Cursor, entry_id: bytes, fields: Sequence[bytes]) -> News | None:
-        """The cursor has moved on, so an error would lose all other entries of the read."""
+        """Decode an entry, or log it. The cursor has advanced, so raising would lose the other entries of the read."""
         try:
             return self._decode(cursor.table, cursor.added_by(entry_id), *fields)
         except Exception as error:
@@ -233,7 +233,7 @@ class NewsReader:
             directive = msgspec.json.decode(value, type=Directive)
             if not rest:
                 return directive
-            # Names and values take turns. The values are those of table, record, before and mark.
+            # Names and values alternate. The values are those of table, record, before and mark.
             change = TableChange(rest[1].decode(), *rest[3:8:2])
             return msgspec.structs.replace(directive, change=change)
         if kind == b"disconnect":
@@ -242,7 +242,7 @@ class NewsReader:
             return Disconnect(user, written.client, written.code, written.reason)
         if kind in (b"join", b"leave"):
             info = msgspec.json.decode(value, type=ClientInfo)
-            # In the main table, the others are copies.
+            # In the main table, the announcements of current hubs are duplicates for earlier releases.
             if table != self._main or is_earlier_release(info.hub):
                 late = msgspec.json.decode(value, type=_Delay).late_ms / 1000
                 return PresenceChange(rest[1].decode(), kind == b"join", info, at=added_by - late)

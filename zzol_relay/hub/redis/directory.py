@@ -31,7 +31,7 @@ from zzol_relay.hub.redis.registry import HubReport
 
 
 class HubDirectory:
-    """For threads. The methods raise ``BrokerUnavailableError``."""
+    """Synchronous queries about all hubs. The methods raise ``BrokerUnavailableError``."""
 
     def __init__(self, settings: Settings, servers: Servers) -> None:
         self._prefix = settings.key_prefix

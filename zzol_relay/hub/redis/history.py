@@ -35,12 +35,12 @@ _CHUNK_BYTES = 2 * 1024 * 1024
 _LARGEST_NUMBER = (1 << 64) - 1
 _ENTRIES_PER_SECOND = 50_000
 _BYTES_PER_SECOND = 40 * 1024 * 1024
-"""The reader rests after a read, to stay below these. Otherwise one client could keep the process and Redis busy."""
+"""The reader throttles itself to these rates. Otherwise one client could keep the process and Redis busy."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PastEntries(Generic[T]):
-    """The entries of one room behind the id ``since``.
+    """The entries of one room after the id ``since``.
 
     ``verdict`` is "complete", or says why entries may be missing before ``items``. "trimmed": older entries were
     deleted. "far": the limits did not allow to read further back. "future": the shard has no entry with that id yet.
@@ -101,9 +101,9 @@ class HistoryReader(Generic[T]):
         self._rest = 0.0
 
     async def read(self, room: str, after: str, until: str = "", *, partial: bool = False) -> PastEntries[T]:
-        """Read what ``room`` (a channel's key) got behind the entry id ``after``, up to ``until`` ('': up to now).
+        """Read what ``room`` (a channel's key) got after the entry id ``after``, up to ``until`` ('': up to now).
 
-        If entries behind ``after`` were trimmed, the answer has no items, or with ``partial`` those that are left.
+        If entries after ``after`` were trimmed, the result has no items, or with ``partial`` those that are left.
         Raises ``BrokerUnavailableError``.
         """
         answer: asyncio.Future[PastEntries[T]] = asyncio.get_running_loop().create_future()
@@ -142,7 +142,7 @@ class HistoryReader(Generic[T]):
         return str(epoch.decode()) if epoch == birth and not earlier else ""
 
     async def note_quiet(self, epoch: str, since: Mapping[str, str], until: str) -> None:
-        """Note that rooms got nothing from ``since`` to ``until``. Reads of all processes then skip this part, even
+        """Record that rooms got nothing from ``since`` to ``until``. Reads of all processes then skip this part, even
         after it was trimmed. Raises ``BrokerError``."""
         for command in write_notes(self.key, epoch, since, until):
             await self._client.run(command)
@@ -164,7 +164,7 @@ class HistoryReader(Generic[T]):
         self._client.close()
 
     async def _run(self) -> None:
-        # All that ask in this turn of the event loop share the first read.
+        # All that ask in this event loop iteration share the first read.
         await asyncio.sleep(0)
         while self._waiting:
             self._serving = self._waiting
@@ -215,7 +215,7 @@ class HistoryReader(Generic[T]):
             request.succeed(PastEntries(epoch, verdict, _text(since), items))
 
     async def _read_back(self, reading: Sequence[_Request[T]], last: _Id) -> tuple[dict[str, list[tuple[_Id, T]]], _Id]:
-        """Read backwards. Returns the items of each room in order, and the id behind which they are complete.
+        """Read backwards. Returns the items of each room in order, and the id after which they are complete.
 
         If a limit ends the read, requests that do not go back that far still get everything.
         """
@@ -280,7 +280,7 @@ class HistoryReader(Generic[T]):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _State:
-    """The last id of a shard, and the id behind which it still has every entry.
+    """The last id of a shard, and the id after which it still has every entry.
 
     ``start`` is where it began, if nothing was ever trimmed or deleted. Any other id below its first entry is from a
     stream that was deleted as a whole.
@@ -291,7 +291,7 @@ class _State:
     start: _Id | None = None
 
     def complete_behind(self, after: _Id) -> _Id:
-        """The lowest id, from ``after`` on, behind which no entry is missing."""
+        """The lowest id, from ``after`` on, after which no entry is missing."""
         return after if after == self.start else max(after, self.kept_behind)
 
     def verdict(self, after: _Id) -> Verdict:

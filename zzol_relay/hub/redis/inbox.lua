@@ -32,7 +32,7 @@ if action == 'write' then
     return 1
 end
 
--- The hub: the id of the last command that it has read. Removes the commands up to it, and frees their room.
+-- The hub: the id of the last command that it has read. Removes the commands up to it, and frees their quota.
 if action == 'remove' then
     local read = redis.call('XRANGE', commands, '-', ARGV[2])
     for _, entry in ipairs(read) do

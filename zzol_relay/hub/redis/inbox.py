@@ -1,7 +1,7 @@
-"""How a client's command gets from the hub that it has reached to the hub that has its connection.
+"""Routes a client's command from the hub that has received it to the hub that has its connection.
 
-Each hub lists its sessions in Redis, and Redis takes commands only for these. Each session has room of its own, so
-neither a flood of one nor a stranger takes any from the others. ``inbox.lua`` describes the keys.
+Each hub lists its sessions in Redis, and Redis takes commands only for these. Each session has its own quota, so
+neither a flooding client nor an unknown one affects the others. ``inbox.lua`` describes the keys.
 
 A session is named by a digest here. Its secret id never reaches Redis.
 """
@@ -24,9 +24,9 @@ from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.base.settings import Settings
 
 _ENTRY_COST = 1024
-"""As in ``inbox.lua``. A small command takes this much room too."""
+"""The overhead of each command against the quota, as in ``inbox.lua``."""
 _ROOM = 512 * 1024
-"""A session gets no further command while so many bytes wait for it: 4 large ones, or about 500 small ones."""
+"""A session gets no further command while this many bytes wait for it: 4 large ones, or about 500 small ones."""
 _SMALL = 1024
 """Larger data goes to Redis only after it has confirmed the session."""
 _READ_AT_ONCE = 500
@@ -56,7 +56,7 @@ class _Keys(NamedTuple):
 
 
 class Inbox:
-    """The side of the hub that has the connections. The methods raise ``BrokerError``."""
+    """Receives the commands for this hub's sessions. The methods raise ``BrokerError``."""
 
     def __init__(self, settings: Settings, hub: str) -> None:
         self._keys = _Keys.of(settings.key_prefix, hub)
@@ -71,7 +71,7 @@ class Inbox:
     async def write(self, sessions: Collection[str], changed: Collection[str]) -> None:
         """List the ``sessions``, of which ``changed`` have begun or ended since the last call. Call it every second.
 
-        It writes all of them after an error, and if Redis was emptied or has gone back.
+        It writes all of them after an error, and if Redis was emptied or has lost writes.
         """
         expected = self._written
         self._written = None
@@ -100,7 +100,7 @@ class Inbox:
         return [(fields[1].decode(), fields[3]) for _, fields in entries]
 
     def close(self) -> None:
-        """The keys expire by themselves."""
+        """Close the connections. The keys expire by themselves."""
         self._reader.close()
         self._writer.close()
 
@@ -110,7 +110,7 @@ class Inbox:
 
 
 class InboxSender:
-    """The side of the hub that a command has reached. All that waits for one Redis goes there in one exchange.
+    """Sends commands to the inboxes of other hubs. All pending commands for one Redis share a round trip.
 
     Each waiting command belongs to an open request, and waits for a few seconds at most.
     """
@@ -122,11 +122,11 @@ class InboxSender:
         self._clients = NodeClients(settings)
         self._waiting: dict[Address | None, dict[asyncio.Future[bytes], Command]] = {}
         self._under_way: Counter[str] = Counter()
-        """The bytes of each session that are between us and Redis."""
+        """The bytes of each session that are in flight to Redis."""
         self._tasks = TaskSet()
 
     async def send(self, hub: str, session: str, data: bytes) -> Outcome:
-        """Raises ``BrokerError``. The command may then arrive all the same."""
+        """Send a command to a hub's inbox. After a ``BrokerError``, it may still arrive."""
         if self._under_way[session] >= _ROOM:
             return Outcome.FULL
         keys = _Keys.of(self._prefix, hub)

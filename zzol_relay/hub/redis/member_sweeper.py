@@ -12,7 +12,7 @@ from zzol_relay.base.redis.connections.url import Address
 from zzol_relay.hub.redis.member_table import PresenceLayout, main_table, removal
 
 _LOOKS = 5
-"""A hub is dead only if so many looks in a row find the same heartbeat. After an outage, or if the clock was set
+"""A hub is dead only if this many scans in a row find the same heartbeat. After an outage, or if the clock was set
 forward, all hubs look dead for a moment."""
 
 
@@ -25,7 +25,7 @@ class MemberSweeper:
         """For each table its oldest heartbeat, if any, and how often that was seen."""
 
     async def sweep(self, layouts: Mapping[PresenceLayout, bool]) -> None:
-        """Start a look at all tables of ``layouts``. Call it with each heartbeat. Raises ``BrokerError``.
+        """Start a scan of all tables of ``layouts``. Call it with each heartbeat. Raises ``BrokerError``.
 
         A layout that is not in use is taken off the list when its tables are empty.
         """
@@ -40,7 +40,7 @@ class MemberSweeper:
         self._tasks.start(await self._clients.split(keys), functools.partial(self._look, ended))
 
     def forget(self) -> None:
-        """Other hubs sweep now."""
+        """Drop the scan counts, because other hubs sweep now."""
         self._oldest = {}
 
     async def stop(self) -> None:

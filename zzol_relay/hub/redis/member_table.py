@@ -30,15 +30,15 @@ MemberPlace = tuple[str, str]
 _HUB_REGISTRY = read_script(__package__, "registry.lua")
 
 LIFETIME = 6.0
-"""A hub without a heartbeat for so many seconds is dead."""
+"""A hub without a heartbeat for this many seconds is dead."""
 _PATIENCE = 3.0
-"""After an outage of Redis all hubs look dead. They have so many seconds to come back."""
+"""After an outage of Redis all hubs look dead. They have this long to send a heartbeat."""
 _LAYOUT_LIFETIME = 15.0
-"""A layout is in use for so many seconds after a hub has last named it."""
+"""A layout is in use for this many seconds after a hub has last named it."""
 _PASSERS = 50
-"""So many clients that have come and gone between two writes are announced."""
+"""The limit for announcing transient clients: those that have joined and left between two writes."""
 _MARK = "s"
-"""The id of a hub begins with it. Those of earlier releases have only hexadecimal digits."""
+"""The prefix of hub ids. Those of earlier releases have only hexadecimal digits."""
 
 _versions = itertools.count(1)
 
@@ -65,7 +65,8 @@ class PresenceLayout(NamedTuple):
 class MemberTable:
     """One hub's part of a table: what Redis should have, and what is still to be written. It does no I/O.
 
-    While Redis is away, at most the present members wait, those that Redis had before, and a few that have passed.
+    While Redis is unavailable, the pending changes are bounded: the current members, those that Redis had before, and a
+    few transient clients.
     """
 
     def __init__(self, key: str, hub: str, layout: PresenceLayout | None, *, announces: bool) -> None:
@@ -77,13 +78,13 @@ class MemberTable:
         self.members: dict[MemberPlace, ClientInfo] = {}
         self.occupied_since = 0.0
         self.doubtful = False
-        """Redis may have something else than we think. ``compare`` ends that."""
+        """Whether Redis may differ from our copy. ``compare`` resolves that."""
         self._hub = hub
         self._changed: dict[MemberPlace, bool] = {}
-        """With whether to announce the change."""
+        """The pending changes, each with whether to announce it."""
         self._sent: set[MemberPlace] = set()
         self._passed: dict[MemberPlace, tuple[ClientInfo, float]] = {}
-        """They have left before their join was written, at this ``time.monotonic()``."""
+        """The clients that have left before their join was written, with the ``time.monotonic()`` of the leave."""
         self._version = 0
         self._next_version = 0
         self._written_at = -math.inf
@@ -99,7 +100,7 @@ class MemberTable:
         return not (self.members or self.pending or self._version)
 
     def put(self, place: MemberPlace, info: ClientInfo | None, *, announce: bool) -> None:
-        """Note who a client is, or that it has left (None)."""
+        """Record who a client is, or that it has left (None)."""
         if info is not None:
             if not self.members:
                 self.occupied_since = time.monotonic()
@@ -122,7 +123,7 @@ class MemberTable:
             self._changed = dict.fromkeys(self.members, False) | self._changed
 
     def own_members(self) -> Command:
-        """Its reply is for ``compare``."""
+        """The command that reads this hub's stored members. Pass its reply to ``compare``."""
         return ("HGETALL", f"{self.key}:hub:{self._hub}")
 
     def compare(self, stored: Sequence[bytes]) -> None:
@@ -162,9 +163,9 @@ class MemberTable:
         return command, bool(self._changed)
 
     def _take_changes(self, limit: int) -> list[str | bytes | int]:
-        """Three values for each: the place, who the client is (empty for a leave), and whether to announce it."""
+        """Take pending changes, as three values each: key, client info (empty for a leave), and announce flag."""
         changes: list[str | bytes | int] = []
-        # A client that has passed needs two changes, so these take at most half of the limit.
+        # A transient client needs two changes, so these take at most half of the limit.
         for place, (gone, left_at) in itertools.islice(self._passed.items(), limit // 4):
             # After a write that failed, Redis may turn out to have it. Then its change is all that it needs.
             if place not in self._sent:
@@ -219,7 +220,7 @@ def is_earlier_release(hub: str) -> bool:
 
 
 def read_hubs(table: str) -> tuple[Command, Command]:
-    """Their replies are for ``alive_hubs``. If all hubs have died, nobody has removed what they wrote."""
+    """The commands whose replies ``alive_hubs`` needs. If all hubs have died, nobody has removed what they wrote."""
     return ("TIME",), ("ZRANGE", table, 0, -1, "WITHSCORES")
 
 
@@ -239,7 +240,7 @@ def present(now: Sequence[Any], hubs: Sequence[Any], members: Sequence[Any]) -> 
 
 
 def read_layouts(prefix: str) -> Command:
-    """Its reply is for ``listed_layouts``."""
+    """The command whose reply ``listed_layouts`` needs."""
     return ("ZRANGE", f"{main_table(prefix)}:layouts", 0, -1, "WITHSCORES")
 
 
@@ -258,7 +259,7 @@ def pairs(flat: Sequence[Any]) -> list[tuple[str, Any]]:
 
 
 def _as_passer(info: ClientInfo, left_at: float) -> bytes:
-    """Both of its announcements say how late they are. Earlier releases ignore that."""
+    """Encode a transient client's info, with the delay of its announcements. Earlier releases ignore that field."""
     late = {"late_ms": int((time.monotonic() - left_at) * 1000)}
     return msgspec.json.encode(msgspec.structs.asdict(info) | late, enc_hook=encode_model)
 

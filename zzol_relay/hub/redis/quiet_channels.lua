@@ -1,12 +1,12 @@
--- Note that channels got no entry between two ids.
+-- Record that channels got no entry between two ids.
 --
--- KEYS  one note for each channel: "<epoch> <since> <until>"
+-- KEYS  one marker for each channel: "<epoch> <since> <until>"
 -- ARGV  1 the epoch
 --       2 until which entry the channels were quiet
---       3 seconds to keep the notes
+--       3 seconds to keep the markers
 --       4 and more: since which entry each channel was quiet
 --
--- Entry ids are padded with zeros, so that they compare as strings. Notes that overlap are joined, because a server
+-- Entry ids are padded with zeros, so that they compare as strings. Markers that overlap are joined, because a server
 -- that has just started knows less of the past than the one before it.
 for i, key in ipairs(KEYS) do
   local since, last = ARGV[3 + i], ARGV[2]

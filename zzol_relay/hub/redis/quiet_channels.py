@@ -1,4 +1,4 @@
-"""Notes in Redis that say "this channel got no entry between these two". They outlive the entries."""
+"""Markers in Redis that say "this channel got no entry between these two ids". They outlive the entries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _QUIET_CHANNELS = read_script(__package__, "quiet_channels.lua")
 
 
 def write_notes(key: str, epoch: str, since: Mapping[str, str], until: str) -> Iterator[Command]:
-    """Each room of the shard ``key`` got nothing after its entry in ``since``, up to and including ``until``."""
+    """The commands that mark each room as quiet after its entry in ``since``, up to and including ``until``."""
     keys = [f"{key}:quiet:{room}" for room in since]
     ids = [_padded(each) for each in since.values()]
     for first in range(0, len(keys), _BATCH):
@@ -28,7 +28,7 @@ def read_note(key: str, room: str) -> Command:
 
 
 def quiet_until(note: bytes | None, epoch: str, after: str) -> str:
-    """Up to which entry a room got nothing behind ``after``. That is ``after`` itself if its note does not say."""
+    """The entry up to which a room got nothing after ``after``. That is ``after`` itself if no marker covers it."""
     if note is not None:
         noted_epoch, since, until = note.decode().split()
         if noted_epoch == epoch and since <= _padded(after) <= until:

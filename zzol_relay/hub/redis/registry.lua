@@ -1,4 +1,4 @@
--- The heartbeat of a hub in one table: note who has joined and left, and remove the members of a hub that has died.
+-- The heartbeat of a hub in one table: record who has joined and left, and remove the members of a hub that has died.
 -- Hubs of earlier releases write the main table too, so the form of its keys must stay.
 --
 -- KEYS  1 sorted set: until when each hub counts as alive. All other keys begin with its name:

@@ -46,16 +46,16 @@ _WEBSOCKET = "websocket"
 _BATCH = 200
 """Changes in one script, because Redis serves nobody else meanwhile."""
 _ROUND = 1000
-"""About so many changes go to one server at once."""
+"""About this many changes go to one server at once."""
 _NODE_WAIT = 0.5
-"""After so many seconds, the other nodes of a cluster go on without one that does not answer."""
+"""After this many seconds, the other nodes of a cluster go on without one that does not answer."""
 _SWITCH_DELAY = 5.0
-"""For so many seconds after the number of shards has changed, a hub still announces in the old tables. All hubs read
-these, and clients that subscribe again are heard to leave before they join."""
+"""For this many seconds after the number of shards has changed, a hub still announces in the old tables. All hubs read
+these, and clients that subscribe again have their leave announced before their join."""
 _LOOK_BACK = 3.0
-"""A hub hears of another's layout with its next heartbeat. It then reads the announcements of so many seconds."""
+"""A hub learns of another's layout with its next heartbeat. It then reads the announcements of this many seconds."""
 _SWEEPERS = 2
-"""So many hubs look for dead ones in all shards. With one, its own death would be noticed late."""
+"""This many hubs look for dead ones in all shards. With one, its own death would be noticed late."""
 
 
 def transport_of(client_id: str) -> str:
@@ -91,7 +91,7 @@ class HubReport(Struct, frozen=True):
 
 
 class HubRegistry:
-    """One hub's side, for asyncio. The methods raise ``BrokerError``.
+    """One hub's access to the shared tables, for asyncio. The methods raise ``BrokerError``.
 
     With ``announces``, it announces joins and leaves, except those of the ``silent`` streams.
     """
@@ -100,7 +100,7 @@ class HubRegistry:
         self.announces = announces
         self._silent = silent
         self._prefix = settings.key_prefix
-        # Questions of clients must not delay the heartbeat, and waiting for news occupies a connection.
+        # Separate connections: clients' queries must not delay the heartbeat, and reading announcements blocks one.
         self._writer = NodeClients(settings)
         self._reader = NodeClients(settings)
         self._news = NewsReader(settings, block=0.2 if announces else 2.0)
@@ -139,7 +139,7 @@ class HubRegistry:
         """The members that have come since the last heartbeat."""
 
     def new_client_id(self, transport: str = _WEBSOCKET) -> str:
-        """The id names the hub, and any other transport than a WebSocket. So operators learn both from presence."""
+        """A new client id. It names the hub and any transport but WebSocket, so operators see both in presence."""
         client_id = f"{self._hub}-{secrets.token_hex(8)}"
         return client_id if transport == _WEBSOCKET else f"{client_id}-{transport}"
 
@@ -151,7 +151,7 @@ class HubRegistry:
         return self._earlier_release and not self._copies_to_main
 
     def put(self, place: MemberPlace, info: ClientInfo | None) -> None:
-        """Note who a client is, or that it has left (None). The next ``write`` tells Redis."""
+        """Record who a client is, or that it has left (None). The next ``write`` tells Redis."""
         if info is not None:
             if place not in self._members:
                 self._recent.add(place)
@@ -164,7 +164,7 @@ class HubRegistry:
             table.put(place, info, announce=table.announces)
 
     async def write(self, shards: Mapping[str, int], report_if_due: Callable[[], HubReport | None]) -> None:
-        """Write all changes. With each report, all tables get a heartbeat. The next call makes up for an error.
+        """Write all changes. With each report, all tables get a heartbeat. The next call retries after an error.
 
         ``shards`` has the number that each stream of this hub has now.
         """
@@ -243,7 +243,7 @@ class HubRegistry:
         return any(again) or any(more for _, more in writes)
 
     def _next_write(self, table: MemberTable, limit: int, report: HubReport | None) -> tuple[Command, bool]:
-        """Only the main table gets the report, and the layouts that this hub uses."""
+        """Build a table's next write. Only the main table gets the report, and the layouts that this hub uses."""
         if report and table is self._main:
             return table.write(limit, msgspec.json.encode(report), self._own.keys() | self._announcing)
         return table.write(limit)
@@ -287,7 +287,10 @@ class HubRegistry:
         return True
 
     def _layouts_to_announce_in(self, now: float) -> set[PresenceLayout]:
-        """If a stream goes from 4 to 8 shards at 100 s, the hub announces in the tables of 4 until 105 s."""
+        """The layouts that get announcements.
+
+        After a change from 4 to 8 shards at 100 s, that of 4 does until 105 s.
+        """
         former = {layout.stream: layout for layout in self._announcing}
         announcing = set()
         for layout, since in self._own.items():
@@ -296,7 +299,7 @@ class HubRegistry:
         return announcing
 
     def _empty_other_tables(self, used: Collection[PresenceLayout]) -> None:
-        """The tables that stay in use learn whether they announce now."""
+        """Remove our members from unused tables, and update whether the remaining tables announce."""
         for table in self._tables.values():
             stays_in_use = table.layout in used or (table is self._main and self._copies_to_main)
             if stays_in_use:
@@ -315,7 +318,7 @@ class HubRegistry:
                     table.occupied_since = min(table.occupied_since, now - _LOOK_BACK)
 
     def _announces_in(self, layout: PresenceLayout | None) -> bool:
-        """None stands for the main table."""
+        """Whether joins and leaves are announced in this layout. None stands for the main table."""
         if layout is None:
             return self.announces
         return self.announces and layout in self._announcing and layout.stream not in self._silent
@@ -337,7 +340,7 @@ class HubRegistry:
         return (self._main.key, *keys) if self._earlier_release else tuple(keys)
 
     async def others(self, tables: Sequence[str]) -> dict[tuple[str, str], bytes | None]:
-        """The other hubs in each table, with the number of their last write. While it stays, so do their members."""
+        """The other hubs in each table, with their write version. An unchanged version means unchanged members."""
         found: dict[tuple[str, str], bytes | None] = {}
         for table in tables:
             now, hubs, versions = await self._read(table, "versions")
@@ -372,7 +375,7 @@ class HubRegistry:
                 } | tables
         news = await self._news.read(tables)
         if any(isinstance(each, PresenceChange) and is_earlier_release(each.info.hub) for each in news):
-            # A client that hears of a join may ask who is there before our next heartbeat.
+            # A client that receives a join may query presence before our next heartbeat.
             self._earlier_release = True
             self._earlier_release_seen_at = time.monotonic()
         return news

@@ -5,7 +5,7 @@
 --         :<name>:ends  sorted set: the records, all with the score 0, so they are in the order of their ends
 --         :news         stream: the announcements
 -- ARGV  1 the table's name
---       2 the most records
+--       2 the maximum number of records
 --       3 the mark of this change
 --       4 'restore': 5 and more are records, which are stored unless the table is full or has newer ones
 --         'refuse' or 'evict', which is what to do if it is full: 5 the key, 6 the value, 7 the end, 8 the directive

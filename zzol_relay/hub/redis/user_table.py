@@ -1,8 +1,8 @@
-"""What all hubs must know about a user and a channel for some time, such as a block. Each hub has a whole copy.
+"""A table of expiring records by user and channel, such as blocks. Each hub has a full replica in memory.
 
-So a client is checked without asking Redis, and the hubs write the table again if Redis loses it. Of two records for a
-key, the later one wins. Each change gives the table a new mark, and is announced with the mark before it. A hub that
-cannot follow this chain to the table's mark compares its copy with the table.
+So a client is checked without a Redis call, and the hubs restore the table if Redis loses it. The last write for a key
+wins. Each change gives the table a new *mark* (a random version id), and is announced with the previous mark. A hub
+that cannot follow this chain to the table's mark compares its copy with the table.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ class _Record(NamedTuple):
 
 
 class UserTable:
-    """``run`` sends commands to the server of the main table. The async methods raise ``BrokerError``.
+    """One replica. ``run`` sends commands to the server of the main table. The async methods raise ``BrokerError``.
 
-    A full table refuses a further key, or with ``evicts`` gives up the record that ends first.
+    A full table refuses a further key, or with ``evicts`` evicts the record that expires first.
     """
 
     def __init__(self, prefix: str, name: str, run: Callable[..., Awaitable[list[Any]]], *, evicts: bool) -> None:
@@ -56,13 +56,13 @@ class UserTable:
         self._evicts = evicts
         self._records: dict[Key, _Record] = {}
         self._channels: dict[str, set[str]] = {}
-        """Of each user's records."""
+        """The channels of each user's records."""
         self._ended_here: dict[Key, _Record] = {}
         """Removals that only this copy has."""
         self._mark: bytes | None = None
         """The copy has every change up to this one. None if that is not known."""
         self._awaited: bytes | None = None
-        """The table's mark at the last check, until its change is heard."""
+        """The table's mark at the last check, until its change is received."""
         self._purged_at = time.monotonic()
 
     def get(self, user: str, channel: str) -> bytes:
@@ -106,11 +106,11 @@ class UserTable:
             self._awaited = None
 
     def doubt(self) -> None:
-        """The next check compares the copy with the table."""
+        """Make the next check compare the copy with the table."""
         self._mark = None
 
     async def check(self, on_new: Callable[[str, str], None]) -> None:
-        """Make up for changes that this hub has not heard, and for those that Redis has lost. Call it every second.
+        """Fetch the changes that this hub has missed, and restore those that Redis has lost. Call it every second.
 
         ``on_new(user, channel)`` is called for each value that the copy lacked.
         """
@@ -179,7 +179,7 @@ class UserTable:
             del self._channels[user]
 
     def _readable(self, texts: Sequence[bytes]) -> Iterator[tuple[Key, _Record]]:
-        """A bad record must not cost the others."""
+        """Parse records, and skip the invalid ones."""
         for text in texts:
             try:
                 yield _parse(text)

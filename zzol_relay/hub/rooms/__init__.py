@@ -1,6 +1,6 @@
 """The rooms of a hub: how new entries reach their members, and how a client gets what it has missed.
 
-``room`` has the base class. A ``stream_room`` finds its past in Redis; ``hub.durable`` has the other kind.
+``room`` has the base class. A ``stream_room`` finds its history in Redis; ``hub.durable`` has the other kind.
 
 A new entry
 -----------
@@ -12,7 +12,7 @@ A new entry
 A client that joins
 -------------------
 
-1. ``hub.membership`` checks that it may, and calls ``Room.start_for``. ``start`` has the question and the answer.
+1. ``hub.membership`` checks that it may, and calls ``Room.start_for``. ``start`` has its argument and its result.
 2. ``positions`` turns the client's offset into an entry id. ``recovery`` finds the later events in the buffer, or else
    in Redis. Clients that ask for the same thing get a ``shared_read``. One that cannot recover gets a ``snapshot``.
 3. ``hub.membership`` sends the reply, with ``recovered`` as the ``Start`` says, and calls ``Room.join``.

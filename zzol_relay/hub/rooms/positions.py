@@ -1,7 +1,7 @@
 """Turns entry ids into the offsets and epochs that clients remember, and back.
 
-An offset is an entry id as one number. It stays below 2**53, which JavaScript can count to, until the year 2094.
-It counts the milliseconds since 2025, with 4096 places in each: the entry 1735689600002-5 has the offset 2 × 4096 + 5.
+An offset is an entry id as one number. It stays below 2**53, which JavaScript can count to, until the year 2094. It
+counts the milliseconds since 2025, with 4096 positions in each: the entry 1735689600002-5 has the offset 2 × 4096 + 5.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _WITH_SEQUENCE = re.compile(r"(.*)~([0-9]{1,16})")
 
 
 class Moment(NamedTuple):
-    """How far a room was when the hub asked for its state.
+    """A room's position at the time when the hub requested its state.
 
     ``entry`` is the position of its shard. ``head`` and ``head_entry`` are those of a durable room.
     """
@@ -37,7 +37,7 @@ def offset_of(entry_id: str) -> int:
 
 
 def entry_id_of(offset: int) -> str | None:
-    """None if the offset stands for more than one entry."""
+    """The entry id of an offset, or None if the offset stands for more than one entry."""
     if offset == 0:
         return "0-0"
     ms, number = divmod(offset, _PER_MS)

@@ -30,7 +30,7 @@ Render = Callable[[Entry], bytes | None]
 
 _MAX_REPORTED = 1000
 _ENVELOPE = 160
-"""About so many bytes of a publication are not its data."""
+"""About this many bytes of a publication are not its data."""
 
 
 class NotRecoverableError(RelayError):
@@ -39,9 +39,10 @@ class NotRecoverableError(RelayError):
 
 
 class Publication(msgspec.Struct, gc=False):
-    """``id`` is that of the entry, and "0-0" if there is none. ``data`` is JSON, or empty if it is not recoverable. A
-    newer publication with the same ``latest`` may replace this one. ``former`` is the first entry id of an event that
-    Redis had lost, and ``repeat`` says that this process has passed that one."""
+    """An entry, rendered for clients. ``id`` is that of the entry, and "0-0" if there is none. ``data`` is JSON, or
+    empty if it is not recoverable. A newer publication with the same ``latest`` may replace this one. ``former`` is the
+    first entry id of an event that Redis had lost, and ``repeat`` says that this process has read past that id.
+    """
 
     data: bytes
     id: str = "0-0"
@@ -51,13 +52,13 @@ class Publication(msgspec.Struct, gc=False):
     former: str = ""
     repeat: bool = False
     durable: bool = False
-    """Its offset is its sequence."""
+    """Whether its offset is its sequence."""
     exact: bytes | None = None
     """What Protobuf clients get, if that is not ``data``: binary data, or JSON with line breaks."""
     info: Reply | None = None
     """The sender, if clients see it."""
     overhead: int = _ENVELOPE
-    """About so many of its bytes are not ``data``."""
+    """About this many of its bytes are not ``data``."""
     shares: per_user.Shares | None = None
     """With ``Rules.per_user``, what only single users get. ``data`` is then what a spectator gets."""
     shares_size: int = 0
@@ -84,7 +85,7 @@ class Publication(msgspec.Struct, gc=False):
 
 
 def publication_of(data: Any, binary: bool | None) -> Publication:
-    """For data of the application. Bytes must be JSON, unless ``binary`` is set."""
+    """Wrap the application's data in a publication. Bytes must be JSON, unless ``binary`` is set."""
     if not isinstance(data, bytes):
         return Publication(as_json(data))
     json = stored_form(data)[0] if binary else data
@@ -117,7 +118,7 @@ def _keep_shares_apart(publication: Publication, field: str, taken_out: per_user
 
 
 def pushes(codec: Codec, channel: str, publications: Sequence[Publication], user: str = "") -> Frames:
-    """Without a ``user``, they have no shares, so any member may get them."""
+    """Encode publications as push frames. Without a ``user`` they have no private data, so any member may get them."""
     messages: list[bytes] = []
     kinds: dict[int, Hashable] = {}
     for each in publications:
@@ -166,7 +167,7 @@ class Renderer:
         return self._make(entry)
 
     def _make_with_shares(self, entry: Entry, stream: str, field: str) -> Publication | None:
-        """``render`` does not see the field, so it cannot copy a secret to where everybody gets it."""
+        """Render an entry without its private field, so that ``render`` cannot copy a secret into the public data."""
         try:
             if entry.data_bytes is not entry.data:
                 raise msgspec.DecodeError("a stream with per_user cannot carry binary data")

@@ -1,6 +1,6 @@
-"""The past of a ``StreamRoom``: what a client has missed, what came after a snapshot, and its history.
+"""Recovery in a ``StreamRoom``: what a client has missed, what came after a snapshot, and its history.
 
-Each answer is complete until the caller's next ``await``. All functions raise ``BrokerUnavailableError``.
+Each result is complete until the caller's next ``await``. All functions raise ``BrokerUnavailableError``.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ async def missed_since(
         return Missed("invalid")
     if room.shard.may_have_gap_before(after):
         return Missed("trimmed")
-    # A whole room may come back from the same position. It is measured for the first one only.
+    # A whole room may reconnect from the same position. It is measured for the first one only.
     if not by_directive and _is_too_far(room, after, sequence):
         return Missed("far")
     missed = await _read_after(room, after)
@@ -198,7 +198,7 @@ async def history(
     await wait_for_turn(room.channel, buffer.data_bytes if limit else 0)
     room.check_not_lost(known_epoch)
     if limit:
-        # The buffer may have given way to other rooms meanwhile.
+        # The buffer may have been evicted for other rooms meanwhile.
         await room.load_history()
     found = list(buffer.publications)
     if room.history_size is not None:
@@ -272,7 +272,7 @@ async def _whole_past(room: RoomWithPast) -> tuple[str, list[Publication]]:
 
 
 def _is_too_far(room: RoomWithPast, after: str, sequence: int) -> bool:
-    """If a client at the entry 500-0 had missed too much, then so has one at 400-0, unless its snapshot has more."""
+    """Whether the cached ``too_far`` applies. If 500-0 was too far back, so is 400-0, unless its snapshot has more."""
     if room.too_far is None:
         return False
     far_entry, far_sequence = room.too_far
@@ -280,7 +280,7 @@ def _is_too_far(room: RoomWithPast, after: str, sequence: int) -> bool:
 
 
 def _judged_by_id(publications: Sequence[Publication], after: str, position: str) -> list[Publication]:
-    """For a state that is behind this process: it has a repaired event if it had come to the event's first entry."""
+    """Drop the repaired events that a lagging state has: those whose first entry id it had reached."""
     judged = []
     for each in publications:
         if not each.former or entry_order(each.id) > entry_order(position):

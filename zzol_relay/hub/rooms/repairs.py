@@ -1,7 +1,7 @@
-"""Which repaired events are news for a client.
+"""Decides which repaired events a client still needs.
 
 A repaired event is one that Redis had lost and has got again. Every loss makes clients load their room again, so the
-event is behind their position although it is older than their state. Whether the state has it depends on its source.
+event is after their position although it is older than their state. Whether the state has it depends on its source.
 
 For example, Redis loses the events 8 and 9, and a client loads a snapshot with the sequence 8. When both events come
 again, it gets only 9. If nothing says whether its snapshot has them, it needs a new one.

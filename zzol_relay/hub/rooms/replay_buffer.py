@@ -1,4 +1,4 @@
-"""The last publications of a room, in memory, for clients that come back."""
+"""The last publications of a room, in memory, for clients that reconnect."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zzol_relay.hub.rooms.publication import Publication
 
 
 class Total:
-    """The size of all replay buffers of a hub, and those that hold something, the one that grew last at the end."""
+    """The total size of a hub's replay buffers, and the non-empty buffers, the least recently written first."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -23,14 +23,14 @@ class ReplayBuffer:
     """All publications of a room after the entry ``start``.
 
     When it is full, its oldest publications are removed, but never the newest, and ``start`` moves on. When all buffers
-    together are full, those that have been quiet longest give way. Clients can still recover from the stream.
+    together are full, those that have been quiet longest are evicted. Clients can still recover from the stream.
     """
 
     def __init__(self, start: str, limits: Limits, total: Total) -> None:
         self.start = start
         self.publications: deque[Publication] = deque()
         self.given_up = 0
-        """How many publications it has removed for the limit of all buffers."""
+        """How many publications were evicted because of ``replay_total_bytes``."""
         self.data_bytes = 0
         self._limits = limits
         self._total = total

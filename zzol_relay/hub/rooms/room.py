@@ -1,7 +1,7 @@
 """A room is a channel with its members on this server.
 
-There are two kinds. A ``StreamRoom`` finds its past in Redis, and a ``DurableRoom`` in the outbox. The rest of the hub
-uses both through ``Room``. A publication is encoded once for all members.
+There are two kinds. A ``StreamRoom`` finds its history in Redis, and a ``DurableRoom`` in the outbox. The rest of the
+hub uses both through ``Room``. A publication is encoded once for all members.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from zzol_relay.hub.wire.connection import Frames
 from zzol_relay.hub.wire.protocol import Reply
 
 WaitForTurn = Callable[[str, int], Awaitable[None]]
-"""Waits until a channel may write so many bytes."""
+"""Waits until a channel may write this many bytes."""
 Write = Callable[[Client, Frames], None]
 
 _AT_ONCE = 2 * 1024 * 1024
-"""If all members together get more bytes than this, they get them in turns."""
+"""If all members together get more bytes than this, the writes are spread over several loop iterations."""
 _FEW_MEMBERS = 200
-"""More members get their messages in turns too, because each costs a system call, however small the message is."""
+"""Writes to more members are spread too, because each costs a system call, however small the message is."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,10 +54,10 @@ class RoomContext:
 
 
 class Room(abc.ABC):
-    """The methods that wait raise ``BrokerError`` or ``RefusedError``."""
+    """Base class of both kinds of rooms. The async methods raise ``BrokerError`` or ``RefusedError``."""
 
     keeps_direct_events: ClassVar[bool]
-    """Whether they are in its history."""
+    """Whether its history includes direct events."""
 
     def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext) -> None:
         self.channel = channel
@@ -65,14 +65,14 @@ class Room(abc.ABC):
         self.shard = shard
         self.buffer = buffer
         self.members: dict[Member, str] = {}
-        """With the user that each is counted for."""
+        """Each member, with the user whose connection limit it counts against."""
         self.visitors = 0
         """Callers that use the room without being members, such as clients that are about to join."""
         self.removed = False
         self.history_size: int | None = None
         """``Rules.history`` of its stream."""
         self.queued_bytes = 0
-        """What each member is still to get in its turn."""
+        """The bytes per member that wait in the scheduler."""
         self.last_hidden = "0-0"
         """The last entry that ``render`` left out."""
         self._by_user: dict[str, list[Member]] = {}
@@ -82,11 +82,11 @@ class Room(abc.ABC):
 
     @abc.abstractmethod
     async def open(self) -> None:
-        """Get ready for a visitor."""
+        """Prepare the room for use. ``Rooms.visit`` calls this each time."""
 
     @abc.abstractmethod
     def moment(self) -> Moment:
-        """How far it is now."""
+        """The room's current position."""
 
     @abc.abstractmethod
     def offset(self) -> int:
@@ -94,7 +94,7 @@ class Room(abc.ABC):
 
     @abc.abstractmethod
     async def start_for(self, joining: Joining) -> Start:
-        """Find out where a client begins, and wait for its turn. Answer it and call ``join`` without an ``await``."""
+        """Find where a client begins, and wait for the scheduler. Then reply and call ``join`` without an ``await``."""
 
     @abc.abstractmethod
     def join(self, joining: Joining, start: Start) -> None:
@@ -127,15 +127,15 @@ class Room(abc.ABC):
 
     @abc.abstractmethod
     def on_loss(self) -> None:
-        """Redis has lost entries of its shard."""
+        """Handle a loss of entries in the room's shard."""
 
     @abc.abstractmethod
     def move_to(self, shard: Shard) -> None:
-        """The number of shards has changed, and the channel belongs to this one now."""
+        """Handle a resharding that has moved the channel to this shard."""
 
     @abc.abstractmethod
     def quiet_since(self) -> str | None:
-        """The channel's last entry, if its clients need a note that the later ones of the shard are not for them."""
+        """The channel's last entry, if its clients need a marker that the shard's later entries are not for them."""
 
     async def _read_shard_if_possible(self) -> None:
         if self.shard.position:
@@ -162,17 +162,17 @@ class Room(abc.ABC):
         self.discard(member)
 
     def close(self) -> None:
-        """Its members subscribe again, and learn then whether they have missed something."""
+        """Close the room. Its members subscribe again, and learn then whether they have missed something."""
         self.removed = True
         for member in tuple(self.members):
             member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
         self.buffer.clear(self.buffer.newest)
 
     def members_of(self, user: str) -> Sequence[Member]:
-        """The oldest first. Anonymous members belong to no user."""
+        """The members of a user, the oldest first. Anonymous members belong to no user."""
         return self._by_user.get(user, ())
 
-    # Writing to them
+    # Writing to members
 
     def publish(self, publications: Sequence[Publication]) -> int:
         """Write to all members. Returns the number of deliveries."""
@@ -230,7 +230,7 @@ class Room(abc.ABC):
         return deliveries
 
     def writer(self, members: int, size: int) -> Write:
-        """How to write about ``size`` bytes to each of so many members: at once, or in turns if that is much."""
+        """Choose how to write about ``size`` bytes to each member: at once, or scheduled if that is much."""
         if not self.queued_bytes:
             if members <= _FEW_MEMBERS and members * size <= _AT_ONCE:
                 return Client.write

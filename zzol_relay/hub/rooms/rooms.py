@@ -39,12 +39,13 @@ _log = get_logger("zzol_relay.hub")
 _OPENING = 1.0
 """Seconds that a client of a durable stream waits for Redis. It can join without."""
 _LARGE_READ = 100
-"""So many entries are written to their clients at once. They are a sign of long turns, and should not wait until the
-event loop has read all new inputs too."""
+"""A read of this many entries is flushed to the clients at once. It is a sign of long loop iterations, and should not
+wait until the event loop has read all new inputs too.
+"""
 
 
 class Rooms:
-    """The rooms of a hub. An empty room stays for ``Limits.replay_linger``, unless its place is needed."""
+    """The rooms of a hub. An empty room stays for ``Limits.replay_linger``, unless its slot is needed."""
 
     def __init__(
         self,
@@ -80,7 +81,7 @@ class Rooms:
         self._shards: dict[str, Shard] = {}
         self._opening: dict[Shard, asyncio.Task[None]] = {}
         self.shard_counts: dict[str, int] = {}
-        # The others are for publishing.
+        # Leave the other connections of the pool for publishing.
         connections = max(1, min(2, feeds[0].settings.database_pool // 2))
         reader = LogReader(log, connections, self._on_switch)
         self.durable = DurableStreams(reader, self._feeds.keys(), durable, self._remove, feeds[0].settings.source)
@@ -200,7 +201,7 @@ class Rooms:
             if may_linger and buffers_have_space:
                 break
             self._remove(room)
-            # The rooms of a crowd that has left are all due at the same time.
+            # After a mass disconnect, many rooms are due at the same time.
             await self.turns.take(room.channel)
         for shard in self._shards.values():
             shard.close_if_unused()
@@ -226,7 +227,7 @@ class Rooms:
         return room
 
     def _open_in_background(self, shard: Shard) -> asyncio.Task[None]:
-        """Durable rooms need Redis only to be quick, and for direct events."""
+        """Open a shard with retries. Durable rooms need Redis only for low latency, and for direct events."""
 
         async def keep_trying() -> None:
             while shard.users:
@@ -286,13 +287,16 @@ class Rooms:
                 room.on_loss()
 
     def _on_switch(self, stream: str) -> None:
-        """The stream has another durable epoch, or none."""
+        """Remove the rooms of a stream whose durable epoch has changed or ended."""
         for room in self:
             if room.shard.stream == stream:
                 self._remove(room)
 
     def _follow_layout(self, stream: str) -> None:
-        """Durable rooms move to their new shards. The positions in other rooms mean nothing there."""
+        """Apply the current shards.
+
+        Durable rooms move; other moved rooms close, because their positions are invalid.
+        """
         feed = self._feeds[stream]
         keys = feed.keys
         self._keys[stream] = keys

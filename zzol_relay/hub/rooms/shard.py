@@ -25,18 +25,18 @@ from zzol_relay.hub.wire.codes import try_again
 from zzol_relay.subscriptions.subscription import Loss, Subscription, has_projection
 
 NotedEpoch = Callable[[str], str | None]
-"""Asks the database for the epoch in which it last saw a shard: '' if it never has, None if it fails. It blocks."""
+"""A blocking read of the shard's epoch that the database has stored: '' if it has none, None if the read fails."""
 
 _CHECK_INTERVAL = 0.02
 _ITEM_WORK = 32
-"""Looking at an entry takes about as long as writing so many bytes."""
+"""Looking at an entry takes about as long as writing this many bytes."""
 _CLOCK_DRIFT = 0.999
 """The clock of Redis runs at least so fast, compared with ours."""
 _DATA = operator.attrgetter("data")
 
 
 class Shard:
-    """It is read only while the hub has rooms in it."""
+    """The hub's reader of one shard. It reads only while the hub has rooms in the shard."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Shard:
         self.key = key
         self.losses = 0
         self.users = 0
-        """Its rooms, and clients that are about to open one."""
+        """A reference count: its rooms, and clients that are about to open one."""
         self._subscription = subscription
         self._incomplete_until = "0-0"
         self._gap_noticed_at = ""
@@ -63,7 +63,7 @@ class Shard:
         self._noted_epoch = noted_epoch
         self._thread = OwnThreads("hub-epoch")
         self._first_epoch: tuple[str, str] | None = None
-        """The epoch in which it was asked for, and the answer."""
+        """The cached result of ``first_epoch``, after the epoch for which it is valid."""
         self._reads = TaskSet()
         self._ask_first_epoch = SharedRead(self._read_first_epoch, self._reads)
         self._history = HistoryReader(
@@ -78,12 +78,12 @@ class Shard:
 
     @property
     def epoch(self) -> str:
-        """It changes when Redis loses entries."""
+        """The shard's epoch, which changes when Redis loses entries."""
         return self._subscription.epoch(self.key)
 
     @property
     def known_epoch(self) -> str:
-        """What ``ask_epoch`` would answer without asking Redis, or ''."""
+        """The result of ``fetch_epoch`` if it needs no Redis call, or ''."""
         return self.epoch or self._asked_epoch
 
     @property
@@ -92,7 +92,7 @@ class Shard:
         return has_projection(self._subscription)
 
     def note_time(self, entry_id: str) -> None:
-        """This entry was read just now, so the clock of Redis is at least at its id."""
+        """Update our estimate of Redis's clock, which is at least at the id of an entry that was just read."""
         offset = entry_order(entry_id)[0] / 1000 - _CLOCK_DRIFT * time.monotonic()
         self._clock_offset = max(self._clock_offset, offset)
 
@@ -101,7 +101,10 @@ class Shard:
         return ((entry_order(entry_id)[0] + 1) / 1000 - self._clock_offset) / _CLOCK_DRIFT
 
     async def ask_epoch(self) -> str:
-        """Like ``epoch``, also if the shard is not read. Then an answer of Redis serves until ``close_if_unused``."""
+        """Like ``epoch``, but queries Redis if the shard is not read.
+
+        That result is cached until ``close_if_unused``.
+        """
         async with self._asking:
             if not self.known_epoch:
                 self._asked_epoch = await self._history.epoch()
@@ -140,7 +143,7 @@ class Shard:
         self._gap_noticed_at = self.position if isinstance(loss, EntriesMissed) else ""
 
     def may_have_gap_before(self, entry_id: str) -> bool:
-        """Entries that were trimmed unread are noticed only at the next check. Clients got later ones until then."""
+        """Whether a client at this id may have a gap. Unread entries that were trimmed show only at the next check."""
         return bool(self._gap_noticed_at) and entry_order(entry_id) <= entry_order(self._gap_noticed_at)
 
     async def wait_for(self, entry_id: str) -> None:
@@ -154,9 +157,9 @@ class Shard:
         await self.wait_for(await self._history.end())
 
     async def history(self, room: str, after: str, until: str, *, partial: bool) -> PastEntries[Publication]:
-        """See ``HistoryReader.read``. The answer begins behind the last entry that is not recoverable."""
+        """See ``HistoryReader.read``. The result begins after the last entry that is not recoverable."""
         history = await self._history.read(room, after, until, partial=partial)
-        # All who have shared the read go on from here at once.
+        # All callers that have shared the read resume here together, so spread their work.
         await self.turns.take(f"{self.stream}:{room}", _ITEM_WORK * len(history.items))
         if all(map(_DATA, history.items)):
             return history
@@ -173,7 +176,7 @@ class Shard:
             if noted is None:
                 raise try_again("the database is unavailable; try again")
             if noted in ("", first):
-                # Redis is asked again: a worker may have found it emptied, and noted this epoch, in the meantime.
+                # Redis is asked again: a worker may have found it emptied, and stored this epoch, in the meantime.
                 first = await self._history.first_epoch()
             else:
                 first = ""

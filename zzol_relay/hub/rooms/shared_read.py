@@ -1,4 +1,4 @@
-"""One read for all who ask at the same time. After a restart, a whole room asks at once."""
+"""Coalesces concurrent reads into one. After a restart, a whole room makes the same request at once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class SharedRead(Generic[T]):
-    """All who ask while a read is under way share the next one, so nobody gets an answer from before the question.
+    """Callers that arrive during a read share the next one, so no result is older than its request.
 
     A caller that is cancelled does not end the read. ``tasks`` has the unfinished reads, for their owner to end.
     """

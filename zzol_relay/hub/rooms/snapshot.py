@@ -13,7 +13,7 @@ _ENTRY_ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")
 
 
 class _Sequence(enum.IntEnum):
-    """Tells a snapshot that names no sequence from one that has no recorded event yet."""
+    """Distinguishes a snapshot that names no sequence from one that has no recorded event yet."""
 
     UNKNOWN = 0
 

@@ -1,4 +1,4 @@
-"""What a room is asked when a client wants to join, and what it answers."""
+"""The argument and the result of ``Room.start_for``: a client that joins, and where it begins."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ class Joining:
     member: Member
     request: Request
     given: BackendState | None
-    """The state that the backend has answered with. It takes the place of a snapshot."""
+    """The state that the backend has answered with. It replaces a snapshot."""
     snapshot: Callable[[Member], Awaitable[Snapshot | None]] | None
     """The application's callback."""
     wait_for_turn: Callable[[int], Awaitable[None]]
-    """Waits until the client may get so many bytes."""
+    """Waits until the client may get this many bytes."""
 
     @property
     def has_directive_position(self) -> bool:
-        """``Hub.subscribe`` names a position, so that no event gets lost while its directive is on the way."""
+        """Whether ``Hub.subscribe`` has named a position, so that no event is lost while its directive is in flight."""
         return self.member.by_server and bool(self.request.epoch) and not self.request.recover
 
     @property
@@ -46,7 +46,7 @@ class Joining:
 
     @property
     def loads_own_state(self) -> bool:
-        """As with ``getState`` of the SDKs. Such a client has no use for a snapshot."""
+        """Whether the client loads its own state, as with ``getState`` of the SDKs. It then needs no snapshot."""
         return self.request.recover and bool(self.request.flag & REFUSE_IF_NOT_RECOVERED)
 
     @property
@@ -71,7 +71,7 @@ class Joining:
         return await self.snapshot(self.member)
 
     def as_data(self, snapshot: Snapshot) -> Reply:
-        """Call it before the next ``await``, because the application's state may change."""
+        """Encode a snapshot for the reply. Call it before the next ``await``: the application's state may change."""
         publication = publication_in(self.member.rules, snapshot.data)
         return {"data": publication.data_for(self.member.client.codec.binary, self.member.user)}
 
@@ -93,7 +93,7 @@ class Start:
     content: Reply
     """The ``data`` or the ``publications`` of the reply."""
     following: Sequence[Publication] = ()
-    """They are pushed right after the reply."""
+    """The publications to push right after the reply."""
     sequence: int
     """The member has the recorded events up to this one."""
     state: State = State.OWN

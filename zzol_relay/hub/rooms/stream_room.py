@@ -39,11 +39,11 @@ class StreamRoom(Room):
         self.too_far: tuple[tuple[int, int], int] | None = None
         """The last entry and sequence from which a client had missed too much."""
         self.readable_since: str | None = None
-        """A read of its whole past has ended at this entry. No later one gets further back."""
+        """The oldest entry that a full read of its history has reached. No later read gets further back."""
         # Half of the limit, so that new entries still fit after the missed ones.
         self._max_missed = context.limits.max_buffered // 2
         self._collecting: dict[object, list[Publication]] = {}
-        # The history is read again if the buffer has given way to other rooms since.
+        # The buffer's eviction count at the last load. The history is read again after an eviction.
         self._history_loaded_at: int | None = None
         self._history_read: SharedRead[None] | None = None
 
@@ -55,7 +55,7 @@ class StreamRoom(Room):
     # Joining
 
     async def open(self) -> None:
-        """It is ready as soon as its shard is read."""
+        """Do nothing: the room is ready as soon as its shard is read."""
 
     def moment(self) -> Moment:
         return Moment(entry=self.shard.position)
@@ -132,7 +132,7 @@ class StreamRoom(Room):
                 return {}, since
         return {}, Missed("fresh")
 
-    # The past
+    # History
 
     async def history(
         self,
@@ -179,7 +179,7 @@ class StreamRoom(Room):
         await self._read_shard_if_possible()
 
     async def _until_committed_events_are_sent(self, member: Member) -> None:
-        """Wait until Redis has the channel's last committed event, and so all before it. Not for those of a pause."""
+        """Wait until Redis has the channel's last committed event, and so all before it. Paused events do not count."""
         reader = self._context.reader
         last = (await asyncio.shield(reader.end(self.channel, None))).released
         pause = _FIRST_PAUSE
@@ -203,7 +203,7 @@ class StreamRoom(Room):
 
     def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
         if shard is not self.shard:
-            # Their writer has another number of shards. A client that comes back would not find them.
+            # Their writer has another number of shards. A client that reconnects would not find them.
             for entry in entries:
                 _log.warning("an entry is in the wrong shard", extra={"key": shard.key, "id": entry.id})
             return 0, 0

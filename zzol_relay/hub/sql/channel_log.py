@@ -1,7 +1,7 @@
 """Reads the outbox as a log of each channel, for the clients of durable streams.
 
-Each method answers many questions with one or a few statements. All of them read ranges of the unique index on channel
-and sequence. A channel is locked from ``record()`` to the commit, so its rows become visible in their order.
+Each method serves a batch of requests with one or a few statements. All of them read ranges of the unique index on
+channel and sequence. A channel is locked from ``record()`` to the commit, so its rows become visible in their order.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class LogRow(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """``more``: a limit has ended the answer, so the range may have further rows."""
+    """The rows of a range. With ``more``, a limit has cut the result, so the range may have further rows."""
 
     rows: Sequence[LogRow]
     more: bool
@@ -84,7 +84,7 @@ class _Part(NamedTuple):
 
 
 class ChannelLog:
-    """``declare`` stores what this process says about its streams. Any thread may use it."""
+    """The log's queries. ``declare`` stores this process's stream declarations. Thread-safe."""
 
     def __init__(self, database: Database, settings: Settings, declare: Callable[[], None]) -> None:
         self._db = database
@@ -108,7 +108,7 @@ class ChannelLog:
         return self._db.run("log", with_epochs)
 
     def ends(self, connection: Connection, asked: Sequence[tuple[str, int | None]]) -> list[End]:
-        """For each channel, with a sequence that is known to be released, or None.
+        """The ``End`` of each channel. Each comes with a sequence that is known to be released, or None.
 
         A committed event is released whether or not Redis has it, unless an operator holds it back: by a pause, or by
         ``on_dead_letter = "block"``. Then it is released when it has been sent.
@@ -181,7 +181,7 @@ class ChannelLog:
     def sequences_at(self, connection: Connection, asked: Sequence[tuple[str, str]]) -> list[int | None]:
         """For each channel and entry id, the last sequence that a reader of the stream has had at that entry.
 
-        None if the next event is on its way: it may be in the stream, and its row does not say where yet.
+        None if the next event is in flight: it may be in the stream, and its row does not say where yet.
         """
         last = self._last_sequences(connection, [channel for channel, _ in asked])
         pauses = self._pauses(connection)
@@ -274,7 +274,7 @@ def _fitting(asked: Range, rows: Sequence[Sequence[Any]]) -> Sequence[Sequence[A
 
 
 def _published_until(entry_id: str) -> str:
-    """A condition on rows. The milliseconds of all ids have the same number of digits."""
+    """The SQL condition for rows published up to an entry id. The milliseconds of all ids have equally many digits."""
     ms, number = entry_order(entry_id)
     prefix = f"{ms:013d}-"
     same_ms = f"stream_entry_id < '{ms + 1:013d}-' AND SUBSTR(stream_entry_id, {len(prefix) + 1}) + 0 <= {number:d}"

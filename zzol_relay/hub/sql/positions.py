@@ -1,4 +1,4 @@
-"""Reads where a channel of a durable stream stands, in the transaction of the application."""
+"""Reads the current position of a durable channel, in the transaction of the application."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def _connection_of(database: Database, target: Session | Connection) -> Connecti
 
 
 def _warn_of_changing_server(database: Database, session: Session, first: Bind) -> None:
-    """The state could come from a replica that is behind the server of the position."""
+    """Warn if a Session changes its server between reads. The state could then come from a lagging replica."""
     if type(session) in _warned:
         return
     second = session.get_bind(clause=select(database.tables.channel))

@@ -23,7 +23,7 @@ class Reading(NamedTuple):
 def read_at_one_moment(
     connection: Connection, tables: Tables, channel: str, consumer: str | None, read: Callable[[Session], Any]
 ) -> Reading:
-    """``connection`` must be new. Close it afterwards, which rolls its transaction back."""
+    """Read in one transaction. ``connection`` must be new. Close it afterwards, which rolls the transaction back."""
     if connection.dialect.name == "sqlite":
         # Its driver begins no transaction for reads. A savepoint does.
         connection.begin_nested()

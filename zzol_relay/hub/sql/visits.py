@@ -115,7 +115,7 @@ class VisitStore:
         return [(name, bytes(holder)) for name, holder in self._db.read("joins", chosen)]
 
     def end(self, lease: str, holder: bytes, *, own: bool) -> bool:
-        """Let a batch of a hub's members leave. Returns whether there are more.
+        """Record the leaves for a batch of a hub's members. Returns whether there are more.
 
         Unless the lease is the caller's ``own``, this does nothing if it was renewed or is locked.
         """

@@ -107,7 +107,7 @@ class AsgiConnection:
                 on_message(text.encode(errors="replace"))
             else:
                 on_message(message.get("bytes") or b"")
-            # The server may have thousands of messages of this client ready. Others need their turn too.
+            # The server may have thousands of messages of this client ready. Yield to the other clients.
             await asyncio.sleep(0)
         self._end()
 

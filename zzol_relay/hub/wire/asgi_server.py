@@ -1,4 +1,4 @@
-"""Two things that ASGI lacks: to learn that the server is stopping, and to cut a connection.
+"""Two things that ASGI lacks: to learn that the server is stopping, and to abort a connection.
 
 uvicorn stops listening, for example after ``--limit-max-requests``, and then waits for all responses before it tells
 the application. So a response without end would keep it for ever. It also waits for ever for a socket whose client
@@ -31,7 +31,7 @@ _log = get_logger("zzol_relay.hub")
 
 _CHECK_INTERVAL = 0.1
 _CUT_INTERVAL = 1.0
-"""A cut looks at all connections of the server, so there is at most one in this time."""
+"""Aborting scans all connections of the server, so it runs at most once in this time."""
 _MODULES_OF_SERVERS = ("uvicorn.server", "gunicorn.workers.gasgi")
 
 
@@ -59,13 +59,13 @@ class ServerSide:
             self._watch.discard(end)
 
     def cut_if_unread(self, after: float) -> None:
-        """Cut the connection if its client has not taken all bytes ``after`` so many seconds."""
+        """Abort the connection if its client has not read all bytes within ``after`` seconds."""
         if self._watch is not None:
             asyncio.get_running_loop().call_later(after, self._watch.cut_soon, self)
 
 
 class _Watch:
-    """For one server. It does not keep the server in memory, and has timers only while it has work."""
+    """Watches one server. It holds only a weak reference, and has timers only while it has work."""
 
     def __init__(self, server: Any) -> None:
         self._server = weakref.ref(server)

@@ -34,7 +34,7 @@ def codec_of(*, binary: bool) -> Codec:
 
 
 def decode_emulation_request(body: bytes, *, binary: bool) -> EmulationRequest:
-    """Raises ``ValueError`` if it is malformed."""
+    """Decode the body of an emulation request. Raises ``ValueError`` if it is malformed."""
     if binary:
         from zzol_relay.hub.wire.protobuf import parse_emulation_request
 

@@ -10,9 +10,9 @@ _MAX_REASON = 123
 
 
 class CloseCode(IntEnum):
-    """Why the hub closes a connection. Clients come back after 3000-3499, and stay away after 3500-3999 and 1009.
+    """Why the hub closes a connection. Clients reconnect after 3000-3499, but not after 3500-3999 and 1009.
 
-    Your own codes are 4000-4499 (come back) and 4500-4999 (stay away).
+    Your own codes are 4000-4499 (reconnect) and 4500-4999 (do not reconnect).
     """
 
     TOO_BIG = 1009

@@ -10,7 +10,7 @@ PROTOBUF_SUBPROTOCOL = "centrifuge-protobuf"
 
 
 def select_subprotocol(offered: Sequence[str]) -> str | None:
-    """Most JSON clients offer none."""
+    """The first offered subprotocol that the hub supports. Most JSON clients offer none."""
     return next((each for each in offered if each in (PROTOBUF_SUBPROTOCOL, "centrifuge-json")), None)
 
 
@@ -33,7 +33,7 @@ class Frames:
 
 
 def join_frames(parts: Sequence[Frames]) -> Frames:
-    """All their messages, without framing them again."""
+    """Concatenate frames without encoding them again."""
     messages: list[bytes] = []
     kinds: dict[int, Hashable] = {}
     for part in parts:

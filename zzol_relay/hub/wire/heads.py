@@ -1,4 +1,4 @@
-"""What is wrong with the head of an HTTP request, although a web server has let it pass."""
+"""Validates the head of an HTTP request more strictly than web servers do."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def fault_of(address: bytes, fields: Fields) -> str | None:
         return HEAD_TOO_LARGE
     if len(fields) > MAX_HEADERS:
         return TOO_MANY_HEADERS
-    # A proxy may have gone by one, and we would go by the other.
+    # A proxy may have routed by one Host header, while we would use the other.
     return TWO_HOSTS if hosts > 1 else None
 
 

@@ -1,7 +1,7 @@
 """We rely on private parts of uvicorn and websockets. This decides what happens with a version that is new to us.
 
-Shortcuts are turned off, because a changed detail could make them wrong. Guards stay. A guard overrides a method, so it
-would be lost in silence if the library had renamed that. In this case we refuse to start.
+Shortcuts (fast paths) are turned off, because a changed detail could make them wrong. Guards (resource limits) stay. A
+guard overrides a method, so it would be lost silently if the library had renamed that. In this case we refuse to start.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Library:
     newest: tuple[int, int]
     """The newest version with which tests/hub and tests/server have passed. Its patch releases count as known."""
     without_shortcuts: str
-    """What users notice."""
+    """The effect for users when the shortcuts are off."""
 
     @property
     def is_known(self) -> bool:

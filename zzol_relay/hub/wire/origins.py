@@ -21,7 +21,7 @@ _AMBIGUOUS = frozenset("ßς\u200c\u200d")
 
 
 def checked_origins(origins: Collection[str]) -> frozenset[str]:
-    """The origins as browsers send them. Raises ``ConfigurationError`` for one that no page has, or that any has."""
+    """Normalize origins as browsers send them. Raises ``ConfigurationError`` if one matches no site, or every site."""
     return frozenset(map(_as_sent, [origins] if isinstance(origins, str) else origins))
 
 

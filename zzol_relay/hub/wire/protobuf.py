@@ -61,7 +61,7 @@ _SCHEMA = {
     "Unsubscribed": "uint32 code 2, string reason 3",
 }
 _MAX_COMMANDS = 4096
-"""In one WebSocket message. An empty command takes one byte, and costs far more to read."""
+"""The limit for one WebSocket message. An empty command takes one byte, and costs far more to read."""
 
 
 def _message_classes() -> dict[str, Any]:

@@ -55,7 +55,7 @@ class Request(Struct):
 
 
 class Command(Struct):
-    """Has one request. The answer to a ping has no request and no ``id``."""
+    """A client's command, with one request. A pong has no request and no ``id``."""
 
     id: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     rpc: Request | None = None
@@ -83,7 +83,7 @@ _REQUESTS = Command.__struct_fields__[1:]
 
 
 class UnreadableCommand(Command):
-    """Has invalid JSON or invalid text in its request, which is left empty.
+    """A command whose request has invalid JSON or invalid text. The request is left empty.
 
     Libraries send that if an application gives them NaN or half an emoji. It is no reason to end the connection.
     """

@@ -35,7 +35,7 @@ class RefusalLog:
         self._logged_at: dict[str, float] = {}
 
     def refused(self, what: str, reason: str) -> None:
-        """``reason`` is one of a few constant texts. It never quotes the request, which may hold secrets."""
+        """Log a refusal. ``reason`` is a constant text. It never quotes the request, which may hold secrets."""
         now = time.monotonic()
         if now - self._logged_at.get(reason, -math.inf) >= _LOG_INTERVAL:
             self._logged_at[reason] = now

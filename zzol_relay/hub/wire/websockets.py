@@ -5,7 +5,7 @@ connection's ``protocol``, ``transport``, ``loop`` and ``send_data``. ``test_web
 ``libraries`` checks a newer version.
 
 ``websockets_guards`` has the limits for a client, and ``websockets_shortcuts`` has what is there only for speed.
-``websockets_departures`` lets a crowd leave over several turns of the event loop.
+``websockets_departures`` spreads a mass disconnect over several event loop iterations.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Spreads the ends of a crowd's connections over the turns of the event loop, so that the other clients go on.
+"""Spreads a mass disconnect over several event loop iterations, so that the other clients are still served.
 
-The ``websockets`` library needs as long for the end of a connection as the hub needs for an input. Thousands in one
-turn would take most of a second. So the library hears of an end only when it is that connection's turn. To the library
+The ``websockets`` library needs as long for a disconnect as the hub needs for an input. Thousands in one iteration
+would take most of a second. So the library is notified of a disconnect only when the scheduler runs it. To the library
 and the hub, this looks like a slower network.
 
 This file relies on the same private names of the library as ``websockets_guards``.
@@ -23,10 +23,10 @@ _CLOSE_FRAME = 0x88
 
 
 class DepartingServerConnection(DirectServerConnection):
-    """An end has up to three events: a close frame, the end of the data, and the loss of the connection.
+    """Defers the up to three events of a disconnect: the close frame, EOF, and the loss of the connection.
 
-    The first one asks for a turn. They all keep their order, and those that come after the turn do not wait.
-    A connection that waits is still a client of the hub, so ``Limits.connections`` bounds the queue.
+    The first one queues a step in the scheduler. They all keep their order, and those that come after the step do not
+    wait. A connection that waits is still a client of the hub, so ``Limits.connections`` bounds the queue.
     """
 
     _held: tuple[Callable[[], None], ...] = ()

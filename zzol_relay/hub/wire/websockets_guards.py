@@ -127,8 +127,9 @@ class BoundedServerConnection(ServerConnection):
         self._break_reference_cycles(exc)
 
     def _break_reference_cycles(self, exc: Exception | None) -> None:
-        """These refer back to the connection. It would stay in memory until a full garbage collection, which would then
-        stop the server for a tenth of a millisecond for each client that has left."""
+        """Drop the references back to the connection. It would otherwise stay in memory until a full garbage
+        collection, which would then stop the server for a tenth of a millisecond for each client that has left.
+        """
         vars(self.protocol).pop("select_subprotocol", None)
         self.protocol.parser.close()
         # In older versions, the logger's adapter holds the connection itself.

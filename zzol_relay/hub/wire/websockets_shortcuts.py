@@ -106,7 +106,7 @@ def write_frames(websocket: WebSocket, frames: Frames) -> None:
 
 
 def send_frames(websocket: WebSocket, frames: Frames) -> None:
-    """Without the shortcut."""
+    """Send the messages through the library's encoder, without the shortcut."""
     protocol = websocket.protocol
     send = protocol.send_binary if frames.binary else protocol.send_text
     for payload in frames.messages:

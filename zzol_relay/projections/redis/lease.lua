@@ -1,5 +1,5 @@
 #!lua flags=allow-oom
--- Take or renew the lease on one shard of a projection, and look at its snapshot.
+-- Take or renew the lease on one shard of a projection, and read its snapshot's header.
 --
 -- It also runs while Redis is full: projections must go on.
 --

@@ -9,7 +9,7 @@
 --       2 header of the snapshot to replace, or ''
 --       3 new header
 --       4 '1' if all states follow, '0' if only those that have changed
---       5 notes of the new snapshot
+--       5 metadata of the new snapshot (the field "notes")
 --       6... pairs of a channel's key and its state; '' removes the state
 --
 -- Replies 1 if it was updated.

@@ -1,4 +1,4 @@
-"""What a projection keeps in Redis for each shard, a snapshot and a lease, and the entries behind the snapshot."""
+"""What a projection keeps in Redis for each shard, a snapshot and a lease, and the entries after the snapshot."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ _PROJECTION_SAVE = read_script(__package__, "save.lua")
 class Header(msgspec.Struct, frozen=True):
     """Describes a snapshot. It has the states after the entry ``position``, and was ``saved`` at these milliseconds.
 
-    ``basis`` says how far its maker had read when entries were last lost. Of two bases, the higher one knows more.
-    It must not get more fields: earlier releases compare its JSON with their own.
+    ``basis`` says how far its writer had read when entries were last lost. Of two bases, the higher one is more
+    complete. It must not get more fields: earlier releases compare its JSON with their own.
     """
 
     epoch: str = ""
@@ -40,9 +40,11 @@ class Header(msgspec.Struct, frozen=True):
 
 
 class Notes(msgspec.Struct, frozen=True):
-    """More about the snapshot with this ``header``. Earlier releases and ``reshard`` save snapshots without notes.
+    """The metadata of the snapshot with this ``header``, in the field "notes".
 
-    It was saved when the stream had so many ``shards``, in an epoch that ``began`` at this id. ``States`` describes
+    Earlier releases and ``reshard`` omit it.
+
+    It was saved when the stream had this many ``shards``, in an epoch that ``began`` at this id. ``States`` describes
     the rest.
     """
 
@@ -65,7 +67,7 @@ class Lease(NamedTuple):
 class Page(NamedTuple):
     """Some entries. ``last``: they reach the end of the shard, which is in this ``epoch``.
 
-    So many entries were ``trimmed`` from the shard, and all with an id below ``kept_from``.
+    ``trimmed`` counts the entries that were trimmed from the shard, which are all with an id below ``kept_from``.
     """
 
     entries: Sequence[Entry]
@@ -76,7 +78,7 @@ class Page(NamedTuple):
 
 
 class ProjectionStore:
-    """Methods take the key of a shard, and raise ``BrokerUnavailableError`` while Redis is away."""
+    """A projection's Redis commands. They take a shard's key, and raise ``BrokerUnavailableError`` in an outage."""
 
     def __init__(self, settings: Settings, name: str, version: int) -> None:
         self._settings = settings
@@ -102,7 +104,7 @@ class ProjectionStore:
         header = _header(fields.get("snapshot"))
         notes = msgspec.json.decode(fields["notes"], type=Notes) if "notes" in fields else Notes(header)
         if notes.header != header:
-            # They are about an earlier snapshot.
+            # The metadata belongs to an earlier snapshot.
             notes = Notes(header)
         return notes, states
 
@@ -134,7 +136,7 @@ class ProjectionStore:
         return bool(saved)
 
     async def entries(self, shard: str, after: str) -> Page:
-        """The next entries behind the id ``after``."""
+        """The next entries after the id ``after``."""
         found, info, (epoch, *_) = await self._client(shard).execute(
             ("XRANGE", shard, f"({after}", "+", "COUNT", _PAGE),
             ("XINFO", "STREAM", shard),

@@ -18,7 +18,7 @@ _CLOCK_STEP = timedelta(minutes=1)
 
 
 class TrimmedRows:
-    """Synchronous. Raises what the database raises."""
+    """Synchronous queries for trimmed events. They raise the database's errors."""
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
