@@ -46,10 +46,10 @@ from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixt
 from tests.support.tls import Authority
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.base.background import jobs as scheduler
+from zzol_relay.base.config.settings import ENV_PREFIX
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import EmbeddedServiceError
-from zzol_relay.base.settings import ENV_PREFIX
 from zzol_relay.embedded import DatabaseServer, RedisServer
 from zzol_relay.embedded import sqlite_url as make_sqlite_url
 from zzol_relay.outbox import poller
@@ -69,8 +69,8 @@ FAST: dict[str, Any] = {
 }
 """Settings of ``make_relay``, with short pauses."""
 # Not settings, but also too long for tests.
-poller.SHARD_RETRY = 0.2
-scheduler._RETRY_DELAY_MAX = 2.0
+poller.SHARD_RETRY_SECONDS = 0.2
+scheduler._MAX_RETRY_DELAY_SECONDS = 2.0
 caches.install()
 ports.keep_apart()
 # As in the programs of the tests: see tests/support/startup.

@@ -8,6 +8,7 @@ follows one event through the code, and has the map of all folders.
 from zzol_relay import old_names, old_places
 from zzol_relay import tracing as tracing
 from zzol_relay.app import Relay
+from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.failures.error_groups import ErrorGroup
 from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
@@ -42,7 +43,6 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.base.telemetry import Observer, TelemetryEvent
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.state_machine import StateMachine

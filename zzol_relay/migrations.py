@@ -14,11 +14,11 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database import migrate as internal
 from zzol_relay.base.database.connections.url import backend_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.settings import Settings
 
 __all__ = ["IncludeName", "include_name", "migrate", "migration_sql", "pending_revisions", "upgrade"]
 

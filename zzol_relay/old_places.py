@@ -15,7 +15,7 @@ from types import ModuleType
 
 import zzol_relay.core  # noqa: F401 - the one old package that is still a folder
 
-_TODAY = {
+_CURRENT_MODULES = {
     "core.delivery.lifecycle": "base.database.row_status",
     "core.delivery.pauses": "base.deployment.pauses",
     "core.entries.client_info": "base.events.client_info",
@@ -34,7 +34,7 @@ _TODAY = {
     "database.outbox.writer": "outbox.sql.writer",
     "database.servers.errors": "base.database.connections.errors",
     "database.servers.interrupted": "base.database.connections.interrupted",
-    "settings": "base.settings",
+    "settings": "base.config.settings",
     "streams.entry": "base.redis.entry",
     "streams.formats": "base.redis.formats",
     "streams.live.shard": "subscriptions.shard",
@@ -44,19 +44,19 @@ _TODAY = {
 
 def attach() -> None:
     """Register the old module paths. ``import zzol_relay`` calls this once."""
-    for old_place, today in _TODAY.items():
-        module = importlib.import_module(f"zzol_relay.{today}")
-        _offer(f"zzol_relay.{old_place}", module)
+    for old_module, current in _CURRENT_MODULES.items():
+        module = importlib.import_module(f"zzol_relay.{current}")
+        _register_alias(f"zzol_relay.{old_module}", module)
         for thing in vars(module).values():
             if isinstance(thing, type) and thing.__module__ == module.__name__:
-                _set_module(thing, f"zzol_relay.{old_place}")
+                _set_module(thing, f"zzol_relay.{old_module}")
 
 
-def _offer(name: str, module: ModuleType) -> None:
+def _register_alias(name: str, module: ModuleType) -> None:
     """Let every form of ``import`` find the module under this name. Packages that are gone become empty stubs."""
     package, _, last_part = name.rpartition(".")
     if package not in sys.modules:
-        _offer(package, ModuleType(package))
+        _register_alias(package, ModuleType(package))
     sys.modules[name] = module
     setattr(sys.modules[package], last_part, module)
 

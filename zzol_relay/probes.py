@@ -32,7 +32,7 @@ __all__ = ["ProbeServer", "probes_app", "serve_probes"]
 
 _log = get_logger("zzol_relay.probes")
 
-_STATUS_TIMEOUT = 2.0
+_STATUS_TIMEOUT_SECONDS = 2.0
 
 Answer = tuple[str, object]
 """The HTTP status line, and what to send as JSON."""
@@ -163,7 +163,7 @@ class _Handler(WSGIRequestHandler):
 def _status(relay: Relay, status: SingleFlight[Any]) -> dict[str, Any]:
     found = error = None
     try:
-        found = status(_STATUS_TIMEOUT)
+        found = status(_STATUS_TIMEOUT_SECONDS)
     except Exception as failure:
         # Only the type: the text may contain internals, and everybody can read the probes.
         error = type(failure).__name__

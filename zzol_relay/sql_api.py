@@ -14,6 +14,7 @@ from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from zzol_relay.base.config.settings import Settings, Stream, by_name
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_missing_table, is_outage, is_retryable
 from zzol_relay.base.database.connections.url import backend_of
@@ -24,7 +25,6 @@ from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.requirements.server_requirements import Check
-from zzol_relay.base.settings import Settings, Stream, by_name
 from zzol_relay.outbox.sql.procedure_script import installation_script
 from zzol_relay.outbox.sql.procedures import Fault, Procedures, StreamRow
 
@@ -32,7 +32,7 @@ __all__ = ["install", "problems"]
 
 _log = get_logger("zzol_relay.database")
 
-_PATIENCE = 90.0
+_INSTALL_TIMEOUT_SECONDS = 90.0
 """Seconds for one statement of an installation. The server stops waiting for a lock before that."""
 _NO_STREAM = "the procedures need at least one stream: --stream NAME"
 _NOT_IN_SQLITE = "SQLite has no stored procedures; use MySQL or MariaDB"
@@ -58,7 +58,7 @@ def install(
     """
     settings = settings or Settings.load()
     declared = by_name(streams)
-    streams = _following(engine, settings, declared.values(), LayoutStore.resharded)
+    streams = _with_deployed_shards(engine, settings, declared.values(), LayoutStore.resharded)
     for stream in streams:
         if (shards := declared[stream.name].shards) != stream.shards:
             fix = f"name {stream.shards} shards, or run 'zzol-relay reshard {stream.name} {shards}'"
@@ -70,7 +70,7 @@ def install(
         if not known and not wanted:
             raise ConfigurationError(_NO_STREAM)
         for name, row in wanted.items():
-            if not change and (difference := _other_keys(name, row, known)):
+            if not change and (difference := _key_mismatch(name, row, known)):
                 raise ConfigurationError(
                     f"{difference}. If you mean it, run 'zzol-relay sql-api install --change' with the same streams."
                     " To change the shards of a stream that has had events, run 'zzol-relay reshard' instead"
@@ -84,7 +84,7 @@ def install(
             raise faults[0].as_error()
         if faults is None:
             _log.warning("could not try the procedures; run 'zzol-relay check' as a user that may call them")
-        if doubt := procedures.doubt():
+        if doubt := procedures.restore_warning():
             _log.warning("calls of the procedures may fail", extra={"reason": doubt.found, "fix": doubt.steps})
         for each in procedures.weaknesses():
             _log.warning("the procedures should be replaced", extra={"reason": str(each)})
@@ -113,7 +113,7 @@ def problems(
 
 def find_faults(engine: Engine | AsyncEngine | str, streams: Iterable[Stream], settings: Settings) -> list[Fault]:
     """Like ``problems``, but returns ``Fault`` objects, because ``zzol-relay serve`` tolerates some of them."""
-    streams = _following(engine, settings, streams, LayoutStore.resharded)
+    streams = _with_deployed_shards(engine, settings, streams, LayoutStore.resharded)
     with _procedures(engine, settings) as procedures:
         known = procedures.streams()
         if not known:
@@ -126,14 +126,14 @@ def find_faults(engine: Engine | AsyncEngine | str, streams: Iterable[Stream], s
 def check(settings: Settings, running: Iterable[Stream], engine: Engine | None = None) -> Check:
     """The line of ``zzol-relay check``. ``running`` are the streams of the processes that run."""
     source = engine or settings.database_url
-    running = _following(source, settings, running, LayoutStore.shards)
+    running = _with_deployed_shards(source, settings, running, LayoutStore.shards)
     with _procedures(source, settings) as procedures:
         known = procedures.streams()
         if not known:
             return Check("procedures", "ok", "not installed; only other languages need them")
         failures = procedures.faults(min(known))
         weaknesses = procedures.weaknesses()
-        doubt = procedures.doubt()
+        doubt = procedures.restore_warning()
     if wrong := [*(failures or ()), *map(Fault, _differences(running, known, settings))]:
         return _as_check("fail", wrong)
     if doubt:
@@ -146,7 +146,7 @@ def check(settings: Settings, running: Iterable[Stream], engine: Engine | None =
     return Check("procedures", "ok", f"they work for the streams {', '.join(sorted(known))}")
 
 
-def _following(
+def _with_deployed_shards(
     engine: Engine | AsyncEngine | str,
     settings: Settings,
     streams: Iterable[Stream],
@@ -189,13 +189,13 @@ def _row(stream: Stream, settings: Settings) -> StreamRow:
 def _differences(streams: Iterable[Stream], known: Mapping[str, StreamRow], settings: Settings) -> Iterator[str]:
     for stream in streams:
         row = _row(stream, settings)
-        if difference := _other_keys(stream.name, row, known):
+        if difference := _key_mismatch(stream.name, row, known):
             yield difference
         elif (limit := known.get(stream.name, row).max_payload_bytes) != row.max_payload_bytes:
             yield f"the procedures allow {limit} bytes in the stream {stream.name}, not {row.max_payload_bytes}"
 
 
-def _other_keys(name: str, row: StreamRow, known: Mapping[str, StreamRow]) -> str:
+def _key_mismatch(name: str, row: StreamRow, known: Mapping[str, StreamRow]) -> str:
     keys = known.get(name, row).keys
     if len(keys) != len(row.keys):
         return f"the procedures know the stream {name} with shards={len(keys)}, not {len(row.keys)}"
@@ -205,7 +205,9 @@ def _other_keys(name: str, row: StreamRow, known: Mapping[str, StreamRow]) -> st
 @contextmanager
 def _procedures(engine: Engine | AsyncEngine | str, settings: Settings, *, lock: bool = False) -> Iterator[Procedures]:
     # A procedure keeps the sql_mode and the character set that it was created with. Those of the relay are known.
-    database = Database(engine, msgspec.structs.replace(settings, database_timeout=_PATIENCE) if lock else settings)
+    database = Database(
+        engine, msgspec.structs.replace(settings, database_timeout=_INSTALL_TIMEOUT_SECONDS) if lock else settings
+    )
     if database.is_sqlite:
         raise ConfigurationError(_NOT_IN_SQLITE)
     try:

@@ -14,7 +14,7 @@ from zzol_relay.loadtest.machine import machine_line
 __all__ = ["Aim", "Benchmark", "Findings", "Options", "Report", "overview"]
 
 _T = TypeVar("_T")
-_MOST_COLUMNS = 8
+_MAX_COLUMNS = 8
 """With more figures, a table has a row for each, and a column for each variant."""
 
 
@@ -147,11 +147,11 @@ class Report:
             for name, each in variants.items()
         }
         rows = [["variant", *columns], *([name, *each] for name, each in cells.items())]
-        if is_turned := len(columns) > _MOST_COLUMNS:
+        if is_transposed := len(columns) > _MAX_COLUMNS:
             rows = [list(each) for each in zip(["figure", *columns], *rows[1:], strict=True)]
         for number, heading in enumerate(rows[0]):
             table.add_column(
-                heading, justify="right" if number else "left", no_wrap=is_turned and not number, overflow="fold"
+                heading, justify="right" if number else "left", no_wrap=is_transposed and not number, overflow="fold"
             )
         for row in rows[1:]:
             table.add_row(*row)

@@ -17,7 +17,7 @@ import uvloop
 from websockets.asyncio.client import connect
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.tap_table import QUICK, SERVE, Program, Table
+from loadtest.bench.tap_testbed import QUICK, SERVE, Program, Testbed
 from loadtest.harness.measuring import median_ratio, percentile
 from loadtest.harness.servers import Services
 from zzol_relay.loadtest.processes import Processes
@@ -35,8 +35,8 @@ _DATA = '{"x":412,"y":377}'
 _BODY = f'{{"client":"c","transport":"websocket","protocol":"json","encoding":"json","user":"","data":{_DATA}}}'
 _POST = f"POST / HTTP/1.1\r\nHost:b\r\nX-Zzol-Secret: {_SECRET}\r\nContent-Length: {len(_BODY)}\r\n\r\n{_BODY}".encode()
 _ANSWER = b'{"result":{"data":{"ok":true}}}'
-_PATIENCE = 30.0
-_PAUSE = 0.002
+_TIMEOUT_SECONDS = 30.0
+_CALL_GAP_SECONDS = 0.002
 """The gap between two calls, so that each finds the processes idle."""
 
 
@@ -83,7 +83,7 @@ async def _measure(port: int, backend_port: int, rounds: int, calls: int) -> dic
 
         async def subscribe() -> float:
             await ask("unsubscribe", '{"channel":"room:B"}')
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_CALL_GAP_SECONDS)
             return await ask("subscribe", '{"channel":"room:B"}')
 
         variants: dict[str, Callable[[], Awaitable[float]]] = {
@@ -97,8 +97,8 @@ async def _measure(port: int, backend_port: int, rounds: int, calls: int) -> dic
         found: dict[str, list[list[float]]] = {name: [[] for _ in range(rounds + 1)] for name in variants}
         with contextlib.closing(writer):
             for number, name, _ in itertools.product(range(rounds + 1), variants, range(calls)):
-                await asyncio.sleep(_PAUSE)
-                async with asyncio.timeout(_PATIENCE):
+                await asyncio.sleep(_CALL_GAP_SECONDS)
+                async with asyncio.timeout(_TIMEOUT_SECONDS):
                     found[name][number].append(1000 * await variants[name]())
     # The first round warms up.
     return {name: each[1:] for name, each in found.items()}
@@ -115,9 +115,9 @@ def _run(services: Services, options: Options) -> Findings:
             lambda port, redis_url, _: SERVE.command(port, redis_url, str(config)),
             environment={"ZZOL_BACKEND_SECRET": _SECRET},
         )
-        with Table(services, program, QUICK) as table:
-            table.start().server.resume()
-            found = uvloop.run(_measure(table.port, backend_port, rounds, calls))
+        with Testbed(services, program, QUICK) as testbed:
+            testbed.start().server.resume()
+            found = uvloop.run(_measure(testbed.port, backend_port, rounds, calls))
     medians = {name: [statistics.median(times) for times in each] for name, each in found.items()}
     variants: dict[str, Any] = {
         name: {

@@ -23,7 +23,7 @@ __all__ = ["BENCHMARK"]
 
 _THREADS = 2
 _DAY = 86_400.0
-_PURGED = 1_000
+_MAX_PURGE_BACKLOG = 1_000
 
 _Cleanup = Callable[[], tuple[int, float]]
 """Returns how many rows were deleted, and in how many seconds."""
@@ -133,7 +133,7 @@ def _wait_for_purge(engine: Engine) -> None:
     deadline = time.monotonic() + 60.0
     statement = text("SELECT COUNT FROM information_schema.INNODB_METRICS WHERE NAME = 'trx_rseg_history_len'")
     with engine.connect() as connection:
-        while time.monotonic() < deadline and int(connection.execute(statement).scalar_one()) > _PURGED:
+        while time.monotonic() < deadline and int(connection.execute(statement).scalar_one()) > _MAX_PURGE_BACKLOG:
             connection.rollback()
             time.sleep(0.2)
 

@@ -15,7 +15,7 @@ from loadtest.harness.servers import Services
 
 __all__ = ["bench"]
 
-_FEWEST_EVENTS = 1000
+_MIN_EVENTS = 1000
 
 
 def bench(
@@ -48,8 +48,8 @@ def bench(
         return
     if name and name not in BENCHMARKS:
         raise typer.BadParameter(f"{name!r} is none of: {', '.join(BENCHMARKS)}", param_hint="NAME")
-    if 0 < events < _FEWEST_EVENTS:
-        raise typer.BadParameter(f"use at least {_FEWEST_EVENTS}", param_hint="--events")
+    if 0 < events < _MIN_EVENTS:
+        raise typer.BadParameter(f"use at least {_MIN_EVENTS}", param_hint="--events")
     options = Options(quick=quick, rounds=rounds, seconds=seconds, events=events, baseline=baseline)
 
     def measure(name: str) -> Report:

@@ -60,8 +60,8 @@ class _Backlog:
         self._client.flushdb()
         pipeline = self._client.pipeline(transaction=False)
         for number in range(self.events):
-            played, place = divmod(number, _CHANNELS)
-            room = f"R{place:08d}"
+            played, index = divmod(number, _CHANNELS)
+            room = f"R{index:08d}"
             event = Event(
                 f"results:{room}",
                 "round.finished",

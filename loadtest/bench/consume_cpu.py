@@ -92,7 +92,7 @@ class Sizes:
         return {"steady": self.steady_events, "backlog": 5 * self.channels}.get(load, self.channels)
 
 
-class _Turn(NamedTuple):
+class _Measurement(NamedTuple):
     cpu_ms: float
     delay_ms: float
     per_s: float
@@ -117,7 +117,7 @@ class _Contender:
         sizes: Sizes,
         recorded: _SampleEntries,
     ) -> None:
-        self.turns: dict[str, list[_Turn]] = defaultdict(list)
+        self.measurements: dict[str, list[_Measurement]] = defaultdict(list)
         self._name = name
         self._key = key_of(name)
         self._records = "recording" in name
@@ -141,7 +141,7 @@ class _Contender:
         yield
         self._command("stop", "stopped")
 
-    def take_turn(self, load: str) -> None:
+    def measure_load(self, load: str) -> None:
         first = self._sent
         count = self._sizes.events_of(load)
         timers_before = self._timers_published()
@@ -166,7 +166,9 @@ class _Contender:
             raise RuntimeError(f"{self._name} has published {timers} recorded events instead of {count}")
         delay = statistics.median(float(row.handled - row.sent) for row in rows)
         seconds = float(max(row.handled for row in rows) - min(row.sent for row in rows))
-        self.turns[load].append(_Turn(cpu_ms=1000 * cpu / count, delay_ms=1000 * delay, per_s=count / seconds))
+        self.measurements[load].append(
+            _Measurement(cpu_ms=1000 * cpu / count, delay_ms=1000 * delay, per_s=count / seconds)
+        )
 
     def _command(self, line: str, answer: str) -> None:
         earlier = self._process.lines.count(answer)
@@ -250,19 +252,19 @@ def _play_round(contenders: dict[str, _Contender]) -> None:
     for role, loads in _loads().items():
         with contenders[role].running():
             for load in loads:
-                contenders[role].take_turn(load)
+                contenders[role].measure_load(load)
 
 
 def _figures(case: _Case, contenders: dict[str, _Contender]) -> dict[str, float]:
-    ours = contenders[case.role].turns[case.load]
-    floor = contenders[case.floor].turns[case.load_of_floor]
+    ours = contenders[case.role].measurements[case.load]
+    floor = contenders[case.floor].measurements[case.load_of_floor]
     return {
-        "per_s": statistics.median(turn.per_s for turn in ours),
-        "cpu_ms": statistics.median(turn.cpu_ms for turn in ours),
-        "cpu_to_floor": median_ratio([turn.cpu_ms for turn in ours], [turn.cpu_ms for turn in floor]),
-        "delay_ms": statistics.median(turn.delay_ms for turn in ours),
-        "delay_to_floor": median_ratio([turn.delay_ms for turn in ours], [turn.delay_ms for turn in floor]),
-        "floor_delay_ms": statistics.median(turn.delay_ms for turn in floor),
+        "per_s": statistics.median(one.per_s for one in ours),
+        "cpu_ms": statistics.median(one.cpu_ms for one in ours),
+        "cpu_to_floor": median_ratio([one.cpu_ms for one in ours], [one.cpu_ms for one in floor]),
+        "delay_ms": statistics.median(one.delay_ms for one in ours),
+        "delay_to_floor": median_ratio([one.delay_ms for one in ours], [one.delay_ms for one in floor]),
+        "floor_delay_ms": statistics.median(one.delay_ms for one in floor),
     }
 
 

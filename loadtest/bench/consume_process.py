@@ -31,12 +31,12 @@ KINDS = ("def", "async", "django")
 LINGER = 0.025
 _ROLES = ("relay", "linger", "alone", "recording")
 """The roles of the relay's consumers. The simplest consumer has the roles ``floor`` and ``recording_floor``."""
-_READ: dict[str, Any] = {"count": 200, "block": 200}
+_READ_OPTIONS: dict[str, Any] = {"count": 200, "block": 200}
 
 _SAVE = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (:consumer, :room, :n, :sent, :handled)"
-_NOTE = "INSERT IGNORE INTO bench_inbox VALUES (:consumer, :event_id, UTC_TIMESTAMP(6))"
+_INSERT_INBOX = "INSERT IGNORE INTO bench_inbox VALUES (:consumer, :event_id, UTC_TIMESTAMP(6))"
 _SAVE_IN_DJANGO = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (%s, %s, %s, %s, %s)"
-_NOTE_IN_DJANGO = "INSERT IGNORE INTO bench_inbox VALUES (%s, %s, UTC_TIMESTAMP(6))"
+_INSERT_INBOX_DJANGO = "INSERT IGNORE INTO bench_inbox VALUES (%s, %s, UTC_TIMESTAMP(6))"
 _RECORD = "INSERT INTO bench_outbox VALUES (NULL, :id, :subject, :data, 0, UTC_TIMESTAMP(6))"
 _MARK = "UPDATE bench_outbox SET sent = 1 WHERE id = :id"
 _RECORD_IN_DJANGO = "INSERT INTO bench_outbox VALUES (NULL, %s, %s, %s, 0, UTC_TIMESTAMP(6))"
@@ -68,7 +68,7 @@ def _row(name: str, data: Any) -> dict[str, Any]:
     return {"consumer": name, "room": data["room"], "n": data["n"], "sent": data["sent"], "handled": time.time()}
 
 
-def _note(name: str, fields: _Fields) -> dict[str, Any]:
+def _inbox_row(name: str, fields: _Fields) -> dict[str, Any]:
     return {"consumer": name, "event_id": uuid.UUID(fields[b"id"].decode()).bytes}
 
 
@@ -96,7 +96,7 @@ def _floor_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields],
     def run() -> None:
         with redis.Redis.from_url(redis_url) as client:
             while not stop.is_set():
-                reply: Any = client.xreadgroup(name, "floor", {key: ">"}, **_READ)
+                reply: Any = client.xreadgroup(name, "floor", {key: ">"}, **_READ_OPTIONS)
                 for _, entries in reply:
                     for _, fields in entries:
                         handle(name, fields)
@@ -112,14 +112,14 @@ def _floor_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields],
 def _serve_def(database_url: str, redis_url: str) -> None:
     engine = create_engine(database_url)
     client = redis.Redis.from_url(redis_url)
-    save, note = text(_SAVE), text(_NOTE)
+    save, insert_inbox = text(_SAVE), text(_INSERT_INBOX)
     record, mark = text(_RECORD), text(_MARK)
 
     def handle_once(name: str, fields: _Fields) -> None:
         data = orjson.loads(fields[b"data"])
         with Session(engine) as session, session.begin():
-            noted: Any = session.execute(note, _note(name, fields))
-            if not noted.rowcount:
+            inserted: Any = session.execute(insert_inbox, _inbox_row(name, fields))
+            if not inserted.rowcount:
                 return
             session.execute(save, _row(name, data))
             if "recording" not in name:
@@ -148,14 +148,14 @@ def _serve_def(database_url: str, redis_url: str) -> None:
 
 async def _serve_async(database_url: str, redis_url: str) -> None:
     engine = create_async_engine(make_url(database_url).set(drivername="mysql+asyncmy"))
-    save, note = text(_SAVE), text(_NOTE)
+    save, insert_inbox = text(_SAVE), text(_INSERT_INBOX)
     record, mark = text(_RECORD), text(_MARK)
 
     async def handle_once(client: redis.asyncio.Redis, name: str, fields: _Fields) -> None:
         data = orjson.loads(fields[b"data"])
         async with AsyncSession(engine) as session, session.begin():
-            noted: Any = await session.execute(note, _note(name, fields))
-            if not noted.rowcount:
+            inserted: Any = await session.execute(insert_inbox, _inbox_row(name, fields))
+            if not inserted.rowcount:
                 return
             await session.execute(save, _row(name, data))
             if "recording" not in name:
@@ -171,7 +171,7 @@ async def _serve_async(database_url: str, redis_url: str) -> None:
         key = key_of(name)
         async with redis.asyncio.Redis.from_url(redis_url) as client:
             while not stop.done():
-                reply: Any = await client.xreadgroup(name, "floor", {key: ">"}, **_READ)
+                reply: Any = await client.xreadgroup(name, "floor", {key: ">"}, **_READ_OPTIONS)
                 for _, entries in reply:
                     for _, fields in entries:
                         await handle_once(client, name, fields)
@@ -212,7 +212,7 @@ def _serve_django(database_url: str, redis_url: str) -> None:
     def handle_once(name: str, fields: _Fields) -> None:
         data = orjson.loads(fields[b"data"])
         with transaction.atomic():
-            if not execute(_NOTE_IN_DJANGO, _note(name, fields)):
+            if not execute(_INSERT_INBOX_DJANGO, _inbox_row(name, fields)):
                 return
             execute(_SAVE_IN_DJANGO, _row(name, data))
             if "recording" not in name:

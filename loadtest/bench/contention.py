@@ -19,7 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.chaos.evidence import read_entries, read_outbox
-from loadtest.chaos.verdict import KINDS, Evidence, judge
+from loadtest.chaos.verdict import KINDS, Evidence, verify
 from loadtest.harness.measuring import interleave
 from loadtest.harness.outbox import wait_until_published
 from loadtest.harness.servers import Services, create_tables
@@ -35,7 +35,7 @@ __all__ = ["BENCHMARK"]
 _SHARDS = 4
 _CHANNELS = 50
 _START_TIMEOUT = 180.0
-_ROLLED_BACK = 0.02
+_ROLLBACK_SHARE = 0.02
 _LOCK_ERRORS = (1213, 1205)
 """Deadlock, and lock wait timeout."""
 _COMMITTED = "bench_committed"
@@ -161,7 +161,7 @@ class _Contention:
         return _Steady(
             len(committed) / self._seconds("due_at"),
             len(committed),
-            Counter(finding.kind for finding in judge(evidence)),
+            Counter(finding.kind for finding in verify(evidence)),
             sum(escaped for escaped, _ in produced + worked),
             {"producers": sum(cpu for _, cpu in produced), "workers": sum(cpu for _, cpu in worked)},
         )
@@ -280,7 +280,7 @@ def _commit_all(relay: Relay, engine: Engine, rng: random.Random, events: int, d
         size = min(events, rng.randint(1, 3))
         events -= size
         rooms = rng.sample(range(_CHANNELS), size)
-        roll_back = rng.random() < _ROLLED_BACK
+        roll_back = rng.random() < _ROLLBACK_SHARE
         while time.monotonic() < deadline:
             try:
                 with relay.begin(engine) as connection:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.crowds import beside_a_big_room, with_hidden_hands
+from loadtest.bench.big_rooms import beside_a_big_room, with_hidden_hands
 from loadtest.harness.hub_processes import (
     EVENTS,
     HTTP_STREAM,
@@ -33,8 +33,8 @@ from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["BENCHMARK", "measure"]
 
-_SIZE = 130
-_PACED = 5000
+_MESSAGE_BYTES = 130
+_PACED_DELIVERIES_PER_SECOND = 5000
 """Deliveries per second in the second half. The first half is as fast as possible."""
 _SERVERS: dict[str, tuple[Callable[..., None], Dialect]] = {
     "hub": (hub_server, JSON),
@@ -76,8 +76,8 @@ def _run(services: Services, options: Options) -> Findings:
 
     return Findings(
         settings={
-            "rounds": rounds, "clients": count, "rooms": rooms, "messages": messages, "message_bytes": _SIZE,
-            "loop": loop_name(), "paced_deliveries_per_s": _PACED, "paced_seconds": seconds,
+            "rounds": rounds, "clients": count, "rooms": rooms, "messages": messages, "message_bytes": _MESSAGE_BYTES,
+            "loop": loop_name(), "paced_deliveries_per_s": _PACED_DELIVERIES_PER_SECOND, "paced_seconds": seconds,
         },
         variants=variants,
         aims={
@@ -128,7 +128,7 @@ def measure(
         def deliver(messages: int, rate: float) -> dict[str, float]:
             wanted = messages * count // rooms
             cpu, started = server_usage(server).cpu, time.perf_counter()
-            publish(admin, messages, rooms, rate, _SIZE, dialect)
+            publish(admin, messages, rooms, rate, _MESSAGE_BYTES, dialect)
             received = receive_all(players, wanted, 60.0)
             if received.count != wanted:
                 raise RuntimeError(f"{received.count} messages were delivered instead of {wanted}")
@@ -141,7 +141,7 @@ def measure(
 
         deliver(4 * rooms, 200.0)
         fast = deliver(messages, 0.0)
-        rate = _PACED * rooms / count
+        rate = _PACED_DELIVERIES_PER_SECOND * rooms / count
         paced = deliver(int(rate * seconds), rate)
     del paced["deliveries_per_s"]
     return {

@@ -28,7 +28,7 @@ __all__ = ["BENCHMARK"]
 _PROGRAMS = {"game-1": "server", "results": "results", "worker": "worker"}
 _SERVERS = {"Redis": "redis", "database": "database"}
 """The parts that a load test watches, with their names in the figures."""
-_SHORTEST_TURN = 5.0
+_MIN_ROUND_SECONDS = 5.0
 """CPU usage is sampled once per second."""
 
 
@@ -43,17 +43,17 @@ def _export(commit: str, directory: str) -> None:
     subprocess.run([sys.executable, "-m", "compileall", "-q", directory], check=True)
 
 
-def _percent_in_each_turn(result: Result, turns: int) -> dict[str, list[float]]:
+def _cpu_percent_per_round(result: Result, round_count: int) -> dict[str, list[float]]:
     """The CPU of each part and of several together, in percent of a core. The ramp does not count."""
-    length = result.plan.seconds / turns
+    length = result.plan.seconds / round_count
     percent: dict[str, list[float]] = defaultdict(list)
-    for turn in range(turns):
-        begin = result.began + result.plan.ramp + turn * length
+    for index in range(round_count):
+        begin = result.began + result.plan.ramp + index * length
         readings = [each for each in result.readings if begin < each.at <= begin + length]
         for part, name in (_PROGRAMS | _SERVERS).items():
             percent[name].append(100 * statistics.fmean(each.cpu[part] for each in readings))
-        percent["python"].append(sum(percent[name][turn] for name in _PROGRAMS.values()))
-        percent["all"].append(percent["python"][turn] + sum(percent[name][turn] for name in _SERVERS.values()))
+        percent["python"].append(sum(percent[name][index] for name in _PROGRAMS.values()))
+        percent["all"].append(percent["python"][index] + sum(percent[name][index] for name in _SERVERS.values()))
     return percent
 
 
@@ -69,12 +69,12 @@ def _figures(result: Result, percent: Mapping[str, Sequence[float]]) -> dict[str
 
 def _run(services: Services, options: Options) -> Findings:
     """Players keep playing across rounds. A room lasts about half a minute, and so does a round."""
-    turns = options.rounds or options.choose(1, 5)
-    seconds = max(_SHORTEST_TURN, options.seconds or options.choose(0, 30))
+    round_count = options.rounds or options.choose(1, 5)
+    seconds = max(_MIN_ROUND_SECONDS, options.seconds or options.choose(0, 30))
     plan = Plan(
         rooms=options.choose(4, 50),
         ramp=options.choose(1, 10),
-        seconds=turns * seconds,
+        seconds=round_count * seconds,
         drain=0,
         processes=1,
         db=services.kind,
@@ -85,7 +85,7 @@ def _run(services: Services, options: Options) -> Findings:
             _export(options.baseline, directory)
             plans["baseline"] = dataclasses.replace(plan, checkout=directory)
         results = dict(zip(plans, run_side_by_side(list(plans.values())), strict=True))
-    percent = {name: _percent_in_each_turn(result, turns) for name, result in results.items()}
+    percent = {name: _cpu_percent_per_round(result, round_count) for name, result in results.items()}
 
     def ratio(part: str) -> float:
         return median_ratio(percent["this"][part], percent["baseline"][part])
@@ -97,7 +97,7 @@ def _run(services: Services, options: Options) -> Findings:
         figures["python_cpu_to_baseline"] = ratio("python")
     return Findings(
         settings={
-            "rounds": turns,
+            "rounds": round_count,
             "seconds_per_round": seconds,
             "rooms": plan.rooms,
             "players": plan.players,

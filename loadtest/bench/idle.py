@@ -19,7 +19,7 @@ from zzol_relay.outbox.sql.poller.claims import ClaimStore
 
 __all__ = ["BENCHMARK"]
 
-_SMALLER = 10
+_SIZE_RATIO = 10
 
 
 def _polls(engine: Engine, prefix: str, published: int, waiting: int, count: int) -> Callable[[], list[float]]:
@@ -51,7 +51,7 @@ def _run(services: Services, options: Options) -> Findings:
     times = interleave(
         {
             "large": _polls(services.engine, "zzol_large_", published, waiting, count),
-            "small": _polls(services.engine, "zzol_small_", published // _SMALLER, waiting // _SMALLER, count),
+            "small": _polls(services.engine, "zzol_small_", published // _SIZE_RATIO, waiting // _SIZE_RATIO, count),
         },
         rounds=rounds,
     )
@@ -62,7 +62,7 @@ def _run(services: Services, options: Options) -> Findings:
             "polls_per_round": count,
             "published_rows": published,
             "waiting_rows": waiting,
-            "smaller": _SMALLER,
+            "smaller": _SIZE_RATIO,
         },
         variants={
             name: {
@@ -84,6 +84,6 @@ BENCHMARK = Benchmark(
     _run,
     {
         "large": "an empty claim with its commit, in a large table",
-        "small": f"the same in a table that is {_SMALLER} times smaller",
+        "small": f"the same in a table that is {_SIZE_RATIO} times smaller",
     },
 )

@@ -13,7 +13,7 @@ from zzol_relay.base.redis.keys import stream_keys
 
 __all__ = ["Rows", "add_rows", "replace_rows"]
 
-_TRANSACTION = 100_000
+_ROWS_PER_TRANSACTION = 100_000
 """Rows of one transaction. A larger one would take minutes to undo if it were interrupted."""
 _DIGITS = "(SELECT 0 AS d UNION ALL " + " UNION ALL ".join(f"SELECT {d}" for d in range(1, 10)) + ")"
 
@@ -47,7 +47,7 @@ def add_rows(engine: Engine, tables: Tables, rows: Rows) -> None:
     """Add these rows and their channels, in the order in which they are due."""
     outbox, prefix = tables.outbox.name, secrets.token_hex(8)
     keys = ", ".join(f"'{key}'" for key in stream_keys("zzol", "room", rows.shards))
-    places = range(len(str(min(rows.count, _TRANSACTION) - 1)))
+    places = range(len(str(min(rows.count, _ROWS_PER_TRANSACTION) - 1)))
     insert = text(
         f"INSERT INTO {outbox} (event_id, stream_key, channel, sequence, prev_sequence,"
         " event_type, schema_version, payload, occurred_at, status, retry_count, due_at, claim_token, replays,"
@@ -67,10 +67,10 @@ def add_rows(engine: Engine, tables: Tables, rows: Rows) -> None:
     )
     with engine.begin() as connection:
         now = connection.execute(text("SELECT UTC_TIMESTAMP(6)")).scalar_one()
-    for start in range(0, rows.count, _TRANSACTION):
+    for start in range(0, rows.count, _ROWS_PER_TRANSACTION):
         values = {
             **dataclasses.asdict(rows), "prefix": prefix, "status": rows.status.value, "now": now, "age": -rows.age,
-            "start": start, "stop": min(rows.count, start + _TRANSACTION),
+            "start": start, "stop": min(rows.count, start + _ROWS_PER_TRANSACTION),
         }  # fmt: skip
         with engine.begin() as connection:
             connection.execute(insert, values)

@@ -21,7 +21,7 @@ from zzol_relay import Event, Relay, Settings, Stream
 __all__ = ["BENCHMARK"]
 
 _PIPELINE = 100
-_SINGLES = 500
+_SINGLE_CALLS = 500
 
 
 def _data(number: int) -> dict[str, Any]:
@@ -73,7 +73,7 @@ async def _publish_soon(relay: Relay, count: int) -> None:
 async def _one_by_one(publish: Callable[[int], Awaitable[object]]) -> list[float]:
     """The milliseconds of each of some calls."""
     times = []
-    for number in range(_SINGLES):
+    for number in range(_SINGLE_CALLS):
         started = time.perf_counter()
         await publish(number)
         times.append((time.perf_counter() - started) * 1000)

@@ -29,9 +29,9 @@ from zzol_relay.loadtest.processes import Processes
 __all__ = ["BENCHMARK"]
 
 _STREAM = Stream(name="room", shards=4, durable=True)
-_MISSED = 10
+_MISSED_EVENTS = 10
 """Events that each client has missed."""
-_PATIENCE = 300.0
+_TIMEOUT_SECONDS = 300.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -45,10 +45,10 @@ class _Round:
 
 def _wait_until(what: str, is_true: Callable[[], bool], pause: float = 0.02) -> float:
     """Returns the time at which it was true."""
-    deadline = time.perf_counter() + _PATIENCE
+    deadline = time.perf_counter() + _TIMEOUT_SECONDS
     while not is_true():
         if time.perf_counter() > deadline:
-            raise TimeoutError(f"after {_PATIENCE:g} s, it is still not true that {what}")
+            raise TimeoutError(f"after {_TIMEOUT_SECONDS:g} s, it is still not true that {what}")
         time.sleep(pause)
     return time.perf_counter()
 
@@ -96,8 +96,8 @@ def _drain_and_repair(services: Services, count: int) -> _Round:
 def _hello(since: dict[str, object], channel: bytes) -> bytes:
     """``clients`` calls a room ``r7``, and ``Rows`` calls it ``R00000007``."""
     name = f"room:R{int(channel.removeprefix(b'room:r')):08d}"
-    wish = {"id": 2, "subscribe": {"channel": name, **since}}
-    return b'{"id":1,"connect":{}}\n' + orjson.dumps(wish)
+    subscribe = {"id": 2, "subscribe": {"channel": name, **since}}
+    return b'{"id":1,"connect":{}}\n' + orjson.dumps(subscribe)
 
 
 def _connect(services: Services, count: int, channels: int, *, recover: bool) -> tuple[float, int]:
@@ -107,7 +107,7 @@ def _connect(services: Services, count: int, channels: int, *, recover: bool) ->
     """
     engine = services.engine
     with _empty_tables(services) as tables, RedisServer() as empty, Processes() as server, Processes() as players:
-        rows = Rows(channels * _MISSED, Status.PUBLISHED, 3600.0, channels, _MISSED, _STREAM.shards)
+        rows = Rows(channels * _MISSED_EVENTS, Status.PUBLISHED, 3600.0, channels, _MISSED_EVENTS, _STREAM.shards)
         replace_rows(engine, tables, rows)
         Relay(engine, [_STREAM], redis_url=empty.url, worker=False).start().stop()
         with engine.begin() as connection:
@@ -116,12 +116,12 @@ def _connect(services: Services, count: int, channels: int, *, recover: bool) ->
             connection.execute(change, {"data": b'{"t":%d,"pad":"%s"}' % (time.time_ns(), b"x" * 60)})
             epoch = connection.execute(tables.layout.select()).one().durable_epoch
         server.start(1, hub_server, services.database_url, empty.url, 0, _STREAM)
-        (port,) = server.receive(_PATIENCE)
+        (port,) = server.receive(_TIMEOUT_SECONDS)
         hello = functools.partial(_hello, {"recover": True, "epoch": epoch} if recover else {})
-        wanted = count * _MISSED if recover else 0
+        wanted = count * _MISSED_EVENTS if recover else 0
         began = time.perf_counter()
         players.start(1, clients, port, count, channels, 0, JSON._replace(hello=hello), 500)
-        players.receive(_PATIENCE)
+        players.receive(_TIMEOUT_SECONDS)
         received = receive_all(players, wanted, 60.0)
         return received.finished - began, abs(wanted - received.count)
 
@@ -129,26 +129,26 @@ def _connect(services: Services, count: int, channels: int, *, recover: bool) ->
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 3)
     count, players, channels = options.choose((300, 20, 5), (50_000, 5_000, 1_000))
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most_files != resource.RLIM_INFINITY:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if max_files != resource.RLIM_INFINITY:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     done = [_drain_and_repair(services, count) for _ in range(rounds)]
-    crowds = [_connect(services, players, channels, recover=recover) for recover in (True, False) * rounds]
-    recoveries, joins = crowds[::2], crowds[1::2]
+    connect_results = [_connect(services, players, channels, recover=recover) for recover in (True, False) * rounds]
+    recoveries, joins = connect_results[::2], connect_results[1::2]
     drains, repairs = [each.drain for each in done], [each.repair for each in done]
     seconds = statistics.median(seconds for seconds, _ in recoveries)
     return Findings(
-        settings={"rounds": rounds, "rows": count, "clients": players, "channels": channels, "missed": _MISSED},
+        settings={"rounds": rounds, "rows": count, "clients": players, "channels": channels, "missed": _MISSED_EVENTS},
         variants={
             "drain": rates_of(drains, "event"),
             "repair": rates_of(repairs, "event"),
-            "clients": {"per_s": players * _MISSED / seconds},
+            "clients": {"per_s": players * _MISSED_EVENTS / seconds},
         },
         aims={
             "ratio_to_drain": Aim(median_ratio(repairs, drains), "at least", 0.38),
             "first_event_s": Aim(statistics.median(each.first for each in done), "at most", 3.0),
             "clients_recovered_s": Aim(seconds, "at most", 20.0),
-            "lost_or_doubled": Aim(sum(wrong for _, wrong in crowds), "at most", 0),
+            "lost_or_doubled": Aim(sum(wrong for _, wrong in connect_results), "at most", 0),
         },
         figures={
             "per_s": statistics.median(repairs),

@@ -15,7 +15,7 @@ from zzol_relay.loadtest.processes import Processes
 __all__ = ["BENCHMARK"]
 
 _DEAF = 10
-_SIZE = 2000
+_MESSAGE_BYTES = 2000
 _RATE = 1000.0
 
 
@@ -32,7 +32,7 @@ def _run(services: Services, options: Options) -> Findings:
     calm, slow = variants["calm"], variants["slow"]
     return Findings(
         settings={
-            "rounds": 1, "seconds": seconds, "bytes_per_s": _RATE * _SIZE, "message_bytes": _SIZE,
+            "rounds": 1, "seconds": seconds, "bytes_per_s": _RATE * _MESSAGE_BYTES, "message_bytes": _MESSAGE_BYTES,
             "clients": readers + _DEAF, "deaf": _DEAF,
         },
         variants=variants,
@@ -66,7 +66,9 @@ def _measure(
             deadline = time.monotonic() + 30.0
             while sum(reading.ask("count")) < sent * readers and time.monotonic() < deadline:
                 time.sleep(0.01)
-            publisher = threading.Thread(target=publish, args=(admin, min(step, messages - sent), 1, _RATE, _SIZE))
+            publisher = threading.Thread(
+                target=publish, args=(admin, min(step, messages - sent), 1, _RATE, _MESSAGE_BYTES)
+            )
             publisher.start()
             while publisher.is_alive():
                 publisher.join(0.1)

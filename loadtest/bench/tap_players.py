@@ -31,8 +31,8 @@ _CALL = b"POST /api/publish HTTP/1.1\r\nHost: bench\r\nX-API-Key: %b\r\nContent-
     API_KEY.encode(), len(_BODY), _BODY,
 )  # fmt: skip
 _CALLERS = 32
-_AT_ONCE = 100
-_TIMER_STEP = 0.002
+_CONCURRENT_CONNECTS = 100
+_TIMER_RESOLUTION_SECONDS = 0.002
 """The loop's timers may fire this late. That is not the server's latency."""
 
 
@@ -83,10 +83,10 @@ class Taps:
 
 
 class _Player(WSListener):
-    def __init__(self, crowd: _Crowd, channel: str) -> None:
-        self._crowd, self._dialect = crowd, crowd.dialect
+    def __init__(self, group: _PlayerGroup, channel: str) -> None:
+        self._group, self._dialect = group, group.dialect
         self._hello, self._tap = (
-            text.replace("{channel}", channel).encode() for text in (crowd.dialect.hello, crowd.dialect.tap)
+            text.replace("{channel}", channel).encode() for text in (group.dialect.hello, group.dialect.tap)
         )
         self._commands = 2
         self.joined: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -102,7 +102,7 @@ class _Player(WSListener):
     def on_ws_frame(self, transport: WSTransport, frame: WSFrame) -> None:
         if frame.msg_type != WSMsgType.TEXT:
             return
-        message, now, taps = frame.get_payload_as_bytes(), time.monotonic(), self._crowd.taps
+        message, now, taps = frame.get_payload_as_bytes(), time.monotonic(), self._group.taps
         if self._dialect.ping in message.split(b"\n"):
             transport.send(WSMsgType.TEXT, self._dialect.pong)
         if not self.joined.done():
@@ -110,7 +110,7 @@ class _Player(WSListener):
                 self.joined.set_result(b'"error"' not in message)
             return
         for kind, text in _DUE.findall(message):
-            if (due := float(text)) >= self._crowd.began:
+            if (due := float(text)) >= self._group.began:
                 (taps.seen if kind == b"due" else taps.recorded).append((due, now - due))
         if errors := message.count(b'"error"'):
             temporary = message.count(b'"temporary":true')
@@ -122,7 +122,7 @@ class _Player(WSListener):
         self.transport.send(WSMsgType.TEXT, self._tap % (self._commands, b'{"x":412,"y":377,"due":%.6f}' % due))
 
 
-class _Crowd:
+class _PlayerGroup:
     """A group of players. Each public method is a command from the parent process."""
 
     def __init__(self, port: int, dialect: Dialect, name: str) -> None:
@@ -135,14 +135,16 @@ class _Crowd:
 
     async def join(self, count: int) -> None:
         """Connect players until the group has this size."""
-        for first in range(len(self._players), count, _AT_ONCE):
-            self._players += await asyncio.gather(*map(self._connect, range(first, min(count, first + _AT_ONCE))))
+        for first in range(len(self._players), count, _CONCURRENT_CONNECTS):
+            self._players += await asyncio.gather(
+                *map(self._connect, range(first, min(count, first + _CONCURRENT_CONNECTS)))
+            )
 
-    async def storm(self, count: int, patience: float) -> tuple[float, int, int]:
+    async def storm(self, count: int, timeout_seconds: float) -> tuple[float, int, int]:
         """Connect this many at once. Returns the duration, the failed attempts, and how many are not connected."""
         began = time.monotonic()
         tasks = [asyncio.create_task(self._connect(number)) for number in range(count)]
-        _, outside = await asyncio.wait(tasks, timeout=patience)
+        _, outside = await asyncio.wait(tasks, timeout=timeout_seconds)
         for task in outside:
             task.cancel()
         return time.monotonic() - began, self._refusals, len(outside)
@@ -174,7 +176,9 @@ class _Crowd:
             await asyncio.sleep(pause * (0.5 + self._chance.random()))
             pause = min(2 * pause, 8.0)
 
-    async def tap(self, count: int, began: float, phases: Sequence[tuple[float, float]], patience: float) -> Taps:
+    async def tap(
+        self, count: int, began: float, phases: Sequence[tuple[float, float]], timeout_seconds: float
+    ) -> Taps:
         """The first ``count`` players tap at random. ``phases`` are taps per second, each with its seconds."""
         taps, players = Taps(), self._players[:count]
         self.taps, self.began, end = taps, began, began
@@ -187,9 +191,9 @@ class _Crowd:
                     await asyncio.sleep(0)
                 # The loop's timers may also be early. A tap from before the beginning would not be counted.
                 now = max(time.monotonic(), began + 1e-6)
-                taps.sent.append(now if now - due < _TIMER_STEP else due)
+                taps.sent.append(now if now - due < _TIMER_RESOLUTION_SECONDS else due)
                 self._chance.choice(players).tap(taps.sent[-1])
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout_seconds
         while taps.missing and time.monotonic() < deadline:
             await asyncio.sleep(0.02)
         self.taps = Taps()
@@ -214,17 +218,17 @@ class _Crowd:
 
 
 def players(pipe: Connection, number: int, port: int, dialect: Dialect, name: str) -> None:
-    """Runs the commands of ``_Crowd``, each given as a name and arguments. ``name`` prefixes its room keys."""
+    """Runs the commands of ``_PlayerGroup``, each given as a name and arguments. ``name`` prefixes its room keys."""
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     # A garbage collection here would look like server latency.
     gc.disable()
 
-    async def obey() -> None:
-        crowd = _Crowd(port, dialect, name)
+    async def run_commands() -> None:
+        group = _PlayerGroup(port, dialect, name)
         with contextlib.suppress(EOFError):
             while True:
                 command: tuple[Any, ...] = await asyncio.to_thread(pipe.recv)
-                pipe.send(await getattr(crowd, command[0])(*command[1:]))
+                pipe.send(await getattr(group, command[0])(*command[1:]))
 
-    uvloop.run(obey())
+    uvloop.run(run_commands())

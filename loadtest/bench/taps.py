@@ -12,7 +12,7 @@ from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
-from loadtest.bench.tap_table import (
+from loadtest.bench.tap_testbed import (
     ASGI,
     BEARABLE_MS,
     FLOOR,
@@ -21,9 +21,9 @@ from loadtest.bench.tap_table import (
     QUICK_MS,
     SERVE,
     Figures,
-    Table,
+    Testbed,
     highest_rate,
-    in_turns,
+    interleaved,
     median_curve,
     medians,
     ms_at,
@@ -42,24 +42,26 @@ def _run(services: Services, options: Options) -> Findings:
     rounds, plan = options.rounds or options.choose(1, 5), options.choose(QUICK, FULL)
     plan = dataclasses.replace(plan, seconds=options.seconds or plan.seconds, warm_up=2 * plan.lead)
     with contextlib.ExitStack() as stack:
-        serve, floor, asgi = (stack.enter_context(Table(services, each, plan)).start() for each in (SERVE, FLOOR, ASGI))
-        calls = in_turns({"serve": serve, "asgi": asgi}, Table.calls, rounds)
+        serve, floor, asgi = (
+            stack.enter_context(Testbed(services, each, plan)).start() for each in (SERVE, FLOOR, ASGI)
+        )
+        calls = interleaved({"serve": serve, "asgi": asgi}, Testbed.calls, rounds)
         tapped = {"serve": serve, "floor": floor}
-        in_turns(tapped, Table.warm_up)
-        costs = in_turns(tapped, Table.cost, rounds)
+        interleaved(tapped, Testbed.warm_up)
+        costs = interleaved(tapped, Testbed.cost, rounds)
         serve.server.resume()
-        curve = median_curve([_rested(serve).ladder() for _ in range(rounds)])
+        curve = median_curve([_after_cooldown(serve).ladder() for _ in range(rounds)])
         capacity = highest_rate(curve, BEARABLE_MS) or plan.rate
-        overloads = [_overload(_rested(serve), capacity) for _ in range(rounds)]
-        leavers = serve.another_crowd("L")
-        departures = [_departure(_rested(serve), leavers) for _ in range(rounds)]
-        storm = _storm(_rested(serve))
+        overloads = [_overload(_after_cooldown(serve), capacity) for _ in range(rounds)]
+        leavers = serve.start_player_process("L")
+        departures = [_departure(_after_cooldown(serve), leavers) for _ in range(rounds)]
+        storm = _storm(_after_cooldown(serve))
     ours = {
         **medians(calls["serve"]), **medians(costs["serve"]), "taps_per_s": highest_rate(curve, QUICK_MS),
         "capacity_per_s": capacity, **medians(overloads), **medians(departures), **storm,
     }  # fmt: skip
-    all_turns = (*costs["serve"], *overloads, *departures, storm)
-    missing = sum(each[key] for each in all_turns for key in each if "missing" in key)
+    all_rounds = (*costs["serve"], *overloads, *departures, storm)
+    missing = sum(each[key] for each in all_rounds for key in each if "missing" in key)
     return Findings(
         settings={"rounds": rounds, **dataclasses.asdict(plan)},
         variants={"serve": ours, "floor": medians(costs["floor"]), "asgi": medians(calls["asgi"])},
@@ -77,40 +79,40 @@ def _run(services: Services, options: Options) -> Findings:
     )
 
 
-def _rested(table: Table) -> Table:
+def _after_cooldown(testbed: Testbed) -> Testbed:
     """Wait for the overload state to end, which happens one second after the last refusal."""
-    time.sleep(5 * table.plan.lead)
-    return table
+    time.sleep(5 * testbed.plan.lead)
+    return testbed
 
 
-def _overload(table: Table, capacity: float) -> Figures:
+def _overload(testbed: Testbed, capacity: float) -> Figures:
     """Run at twice the capacity, between phases at a quarter of it, while events are recorded and clients connect."""
-    plan, services = table.plan, table.services
+    plan, services = testbed.plan, testbed.services
     seconds = 2 * plan.seconds
-    knocks: list[bool] = []
+    connects_refused: list[bool] = []
     memory: list[float] = []
     with Relay(services.engine, [Stream(name="room")], redis_url=services.redis_url, worker=False) as relay:
         phases = (capacity / 4, plan.lead), (2 * capacity, seconds), (capacity / 4, plan.seconds)
-        start = table.begin(*phases) + plan.lead
+        start = testbed.begin(*phases) + plan.lead
         time.sleep(plan.lead)
-        while not knocks or time.monotonic() < start + seconds:
+        while not connects_refused or time.monotonic() < start + seconds:
             with Session(services.engine) as session, session.begin():
                 relay.record(session, "room:R0", "scored", {"recorded": time.monotonic()})
-            knocks.append(_is_refused(table.port))
-            memory.append(table.server.memory_info().rss / 2**20)
+            connects_refused.append(_is_refused(testbed.port))
+            memory.append(testbed.server.memory_info().rss / 2**20)
             time.sleep(0.1)
-        taps, end = table.end(), start + seconds
+        taps, end = testbed.end(), start + seconds
     noticed, sent = start + min(1.0, seconds / 2), sum(start <= due < end for due in taps.sent)
-    troubles = [*taps.refused, *(due for due, took in taps.seen if took > _NORMAL_MS / 1000)]
+    degraded_at = [*taps.refused, *(due for due, took in taps.seen if took > _NORMAL_MS / 1000)]
     return {
         "overload.accepted_per_s": (sent - len(taps.refused)) / seconds,
         "overload.refused_per_s": len(taps.refused) / seconds,
         "overload.p99_ms": ms_at(0.99, taps.seen, noticed, end),
         "overload.first_second_p99_ms": ms_at(0.99, taps.seen, start, noticed),
         "overload.recorded_p99_ms": ms_at(0.99, taps.recorded, noticed),
-        "overload.connections_refused": statistics.mean(knocks),
+        "overload.connections_refused": statistics.mean(connects_refused),
         "overload.second_half_growth_mib": memory[-1] - memory[len(memory) // 2],
-        "overload.normal_after_s": max([end, *troubles]) - end,
+        "overload.normal_after_s": max([end, *degraded_at]) - end,
         "overload.uncertain": taps.uncertain,
         "overload.missing": taps.missing + taps.surplus,
     }
@@ -125,15 +127,15 @@ def _is_refused(port: int) -> bool:
     return True
 
 
-def _departure(table: Table, leavers: Processes) -> Figures:
+def _departure(testbed: Testbed, leavers: Processes) -> Figures:
     """Very many clients leave at once, while the players tap at the plan's rate."""
-    plan = table.plan
+    plan = testbed.plan
     leavers.ask(("join", plan.storm // 2), 300.0)
-    table.begin((plan.rate, plan.lead + plan.seconds))
+    testbed.begin((plan.rate, plan.lead + plan.seconds))
     time.sleep(plan.lead)
     began = time.monotonic()
     leavers.ask(("leave",), 60.0)
-    taps = table.end()
+    taps = testbed.end()
     return {
         "leave.longest_wait_ms": ms_at(1.0, taps.seen, began),
         "leave.refused_taps": len(taps.refused),
@@ -141,13 +143,13 @@ def _departure(table: Table, leavers: Processes) -> Figures:
     }
 
 
-def _storm(table: Table) -> Figures:
+def _storm(testbed: Testbed) -> Figures:
     """Very many clients connect at once, while the players tap at the plan's rate."""
-    plan, others = table.plan, table.another_crowd("S")
+    plan, others = testbed.plan, testbed.start_player_process("S")
     others.ask(("join", 0), 60.0)
-    began = table.begin((plan.rate, plan.storm_seconds))
+    began = testbed.begin((plan.rate, plan.storm_seconds))
     seconds, failed, outside = others.ask(("storm", plan.storm, plan.storm_seconds), 300.0)[0]
-    taps = table.end()
+    taps = testbed.end()
     return {
         "storm.seconds": seconds,
         "storm.failed_attempts": failed,

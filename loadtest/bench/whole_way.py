@@ -24,7 +24,7 @@ from zzol_relay import Settings
 __all__ = ["BENCHMARK"]
 
 _QUICK_RATE = 40.0
-_NIGHT = 30
+_NIGHT_BACKLOG_SECONDS = 30
 """The nightly cleanup deletes the events of this many seconds at the highest rate."""
 _OUTBOX = "zzol_outbox_event"
 _INBOX = "zzol_inbox_event"
@@ -54,7 +54,7 @@ def _run(services: Services, options: Options) -> Findings:
         logged = binary_log.bytes_by_table(services.engine, file, [_OUTBOX, _INBOX])
         events = deployment.events - events_before
 
-        night = deployment.night(half_rate, round(limit.held.rate * _NIGHT))
+        night = deployment.night(half_rate, round(limit.held.rate * _NIGHT_BACKLOG_SECONDS))
         lost_or_doubled = deployment.lost_or_doubled() + comparison.figures["lost_or_doubled"]
 
     # The application and the handler each write one row of their own, which is no cost of the event.

@@ -36,7 +36,7 @@ WARM_UP = RETENTION + CLEANUP_EVERY
 """After this many seconds at one rate, rows expire and are deleted at that rate too."""
 _ROWS_PER_EVENT = 2
 """One in the outbox, and one in the inbox."""
-_SAMPLE_EVERY = 0.17
+_SAMPLE_INTERVAL_SECONDS = 0.17
 """No divisor of ``CLEANUP_EVERY``, so that samples meet the cleanup in all its phases."""
 _DAY = 86_400.0
 
@@ -136,7 +136,7 @@ class Deployment:
             with self._measuring() as figures:
                 samples = [self._sample(load)]
                 while samples[-1].at - samples[0].at < seconds:
-                    time.sleep(_SAMPLE_EVERY)
+                    time.sleep(_SAMPLE_INTERVAL_SECONDS)
                     samples.append(self._sample(load))
         return Trial(rate, growth_of(samples, rate), figures)
 
@@ -240,7 +240,7 @@ class Deployment:
         """At the end of the block, the dictionary gets the rate, the latencies and the CPU time of that block."""
         figures: dict[str, float] = {}
         for name in self._readers:
-            self._take_delays(name)
+            self._take_latencies(name)
         cpu_before = self._cpu_seconds()
         committed_before = self._committed()
         began = time.perf_counter()
@@ -250,14 +250,14 @@ class Deployment:
         cpu = {name: used - cpu_before[name] for name, used in self._cpu_seconds().items()}
         figures["per_s"] = events / seconds
         for name in self._readers:
-            delays = self._take_delays(name)
+            delays = self._take_latencies(name)
             figures[f"{name}_p50_ms"] = delays.percentile(0.5)
             figures[f"{name}_p99_ms"] = delays.percentile(0.99)
         figures["cores"] = sum(cpu.values()) / seconds
         for name, used in {**cpu, "all": sum(cpu.values())}.items():
             figures[f"cpu_ms_per_event.{name}"] = 1000 * used / max(1, events)
 
-    def _take_delays(self, name: str) -> Received:
+    def _take_latencies(self, name: str) -> Received:
         received: Received = self._readers[name].ask("take", TIMEOUT)[0]
         self._taken[name] += received.count
         return received

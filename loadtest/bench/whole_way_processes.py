@@ -55,7 +55,7 @@ _SHORT_LIVED: dict[str, Any] = {
     "dedup_window": RETENTION,
     "claim_lease": 1.9,
 }
-_BOOKMARK_EVERY = 1.0
+_OFFSET_COMMIT_INTERVAL_SECONDS = 1.0
 """A consumer saves its committed offset with each heartbeat.
 
 If the cleanup deleted newer inbox rows before that, the consumer would conclude that the database has lost them.
@@ -94,8 +94,8 @@ class Application:
     def __init__(self, commit_event: Callable[[str, Any], None], engine: Engine, number: int) -> None:
         self._commit_event = commit_event
         self._engine = engine
-        self._first_turns = range(number, APPLICATIONS * THREADS, APPLICATIONS)
-        self._committed = dict.fromkeys(self._first_turns, 0)
+        self._first_indexes = range(number, APPLICATIONS * THREADS, APPLICATIONS)
+        self._committed = dict.fromkeys(self._first_indexes, 0)
         self._stopping = threading.Event()
 
     def serve(self, pipe: Connection) -> None:
@@ -107,10 +107,10 @@ class Application:
 
     def _run(self, load: Load, pipe: Connection) -> None:
         """Commit until "stop" comes. Answers this, and each message before it, with the number of commits."""
-        self._committed = dict.fromkeys(self._first_turns, 0)
+        self._committed = dict.fromkeys(self._first_indexes, 0)
         self._stopping.clear()
         with ThreadPoolExecutor(THREADS) as pool:
-            threads = [pool.submit(self._take_turns, load, first) for first in self._first_turns]
+            threads = [pool.submit(self._commit_loop, load, first) for first in self._first_indexes]
             try:
                 while pipe.recv() != "stop":
                     pipe.send(sum(self._committed.values()))
@@ -120,12 +120,12 @@ class Application:
             thread.result()
         pipe.send(sum(self._committed.values()))
 
-    def _take_turns(self, load: Load, first: int) -> None:
-        for turn in itertools.count(first, APPLICATIONS * THREADS):
-            due = load.start + turn / load.rate
+    def _commit_loop(self, load: Load, first: int) -> None:
+        for index in itertools.count(first, APPLICATIONS * THREADS):
+            due = load.start + index / load.rate
             if self._stopping.wait(max(0.0, due - time.time())):
                 return
-            room = f"r{turn % ROOMS}"
+            room = f"r{index % ROOMS}"
             if load.with_event:
                 # Latencies count from the planned time, so they include the wait of a commit that is late.
                 self._commit_event(room, {"t": int(due * 1e9), "pad": _PAD})
@@ -231,7 +231,7 @@ RELAY = System(
     application=application,
     hub=partial(hub_server, stream=STREAM),
     dialect=JSON,
-    consumer=partial(consumer, heartbeat_interval=_BOOKMARK_EVERY),
+    consumer=partial(consumer, heartbeat_interval=_OFFSET_COMMIT_INTERVAL_SECONDS),
     worker=worker,
     count_unpublished="SELECT COUNT(*) FROM zzol_outbox_event WHERE status != 'PUBLISHED'",
     expiry_columns={"zzol_outbox_event": "due_at", "zzol_inbox_event": "processed_at"},

@@ -12,11 +12,11 @@ __all__ = ["TOLERANCE", "Limit", "Sample", "Trial", "find_limit", "growth_of"]
 
 TOLERANCE = 0.05
 """A backlog grows if it gains more than this share of the rate. Less than that is noise in a trial of seconds."""
-_USUAL_BACKLOG = 1.5
+_USUAL_BACKLOG_SECONDS = 1.5
 """The events of this many seconds may wait for a stage, on average."""
 _STEP = 1.5
-_CLOSE_ENOUGH = 1.06
-_MOST_TRIALS = 9
+_CONVERGED_RATIO = 1.06
+_MAX_TRIALS = 9
 
 
 class Sample(NamedTuple):
@@ -67,7 +67,7 @@ def growth_of(samples: Sequence[Sample], rate: float) -> dict[str, float]:
     for stage in samples[0].backlogs:
         seconds_behind = [sample.backlogs[stage] / rate for sample in samples]
         slope = statistics.linear_regression(times, seconds_behind).slope
-        excess = statistics.mean(seconds_behind) - _USUAL_BACKLOG
+        excess = statistics.mean(seconds_behind) - _USUAL_BACKLOG_SECONDS
         if excess > 0:
             growth[stage] = max(slope, excess / (times[-1] - times[0]))
         else:
@@ -83,7 +83,7 @@ def find_limit(try_rate: Callable[[float], Trial], guess: float) -> Limit:
     held: Trial | None = None
     failed: Trial | None = None
     rate = guess
-    for _ in range(_MOST_TRIALS):
+    for _ in range(_MAX_TRIALS):
         trial = try_rate(rate)
         if trial.holds:
             held = trial
@@ -93,7 +93,7 @@ def find_limit(try_rate: Callable[[float], Trial], guess: float) -> Limit:
             rate *= _STEP
         elif held is None:
             rate /= _STEP
-        elif failed.rate / held.rate <= _CLOSE_ENOUGH:
+        elif failed.rate / held.rate <= _CONVERGED_RATIO:
             break
         else:
             rate = math.sqrt(held.rate * failed.rate)

@@ -28,9 +28,9 @@ __all__ = ["BENCHMARK"]
 
 _STREAMS = [Stream(name="writers")]
 (_KEY,) = stream_keys("zzol", "writers", 1)
-_SELDOM = 5.0
+_SPARSE_GAP_SECONDS = 5.0
 """The interval between two infrequent events."""
-_CALMING = 1.5
+_IDLE_AFTER_SECONDS = 1.5
 """Seconds after an event until a worker is idle."""
 
 _Figures = dict[str, float]
@@ -117,7 +117,7 @@ class _Backend:
         return {"events": len(times), "p50_ms": percentile(times, 0.5), "p99_ms": percentile(times, 0.99)}
 
 
-class _Turns:
+class _RoundRunner:
     """Measures with one value of ``wake`` at a time. Each round returns the figures of its variants."""
 
     def __init__(self, backend: _Backend, worker: Processes, database_pid: int | None, options: Options) -> None:
@@ -131,7 +131,7 @@ class _Turns:
         backend = self._backend
         self._worker.ask(wake, 120)
         backend.measure(backend.call, self.seconds / 10)
-        time.sleep(self._options.choose(0.0, _CALMING))
+        time.sleep(self._options.choose(0.0, _IDLE_AFTER_SECONDS))
         self._cpu()
         time.sleep(self.seconds)
         idle = self._cpu("idle_")
@@ -152,7 +152,7 @@ class _Turns:
     def _seldom(self) -> _Figures:
         """Two events, and the cost of the time from the first to the second."""
         first = self._backend.measure(self._backend.call, 0)
-        time.sleep(self._options.choose(0.0, _SELDOM))
+        time.sleep(self._options.choose(0.0, _SPARSE_GAP_SECONDS))
         cost = self._cpu()
         second = self._backend.measure(self._backend.call, 0)
         return {"events": 2, "p50_ms": statistics.median([first["p50_ms"], second["p50_ms"]]), **cost}
@@ -174,18 +174,18 @@ def _run(services: Services, options: Options) -> Findings:
     with relay, redis.Redis.from_url(services.redis_url) as client, Processes() as worker:
         worker.start(1, _work, services.database_url, services.redis_url)
         backend = _Backend(engine, relay, client)
-        turns = _Turns(backend, worker, server.pid, options)
-        takes = {wake: functools.partial(turns.take, wake) for wake in ("off", "binlog", "probe")}
+        runner = _RoundRunner(backend, worker, server.pid, options)
+        takes = {wake: functools.partial(runner.take, wake) for wake in ("off", "binlog", "probe")}
         by_wake = interleave(takes, rounds=rounds, warmup=0)
-    by_variant = {name: [turn[name] for turn in taken] for taken in by_wake.values() for name in taken[0]}
+    by_variant = {name: [one[name] for one in taken] for taken in by_wake.values() for name in taken[0]}
     found = {
-        name: {figure: statistics.median(turn[figure] for turn in taken) for figure in taken[0]}
+        name: {figure: statistics.median(one[figure] for one in taken) for figure in taken[0]}
         for name, taken in by_variant.items()
     }
-    p50 = {name: [turn["p50_ms"] for turn in taken] for name, taken in by_variant.items()}
+    p50 = {name: [one["p50_ms"] for one in taken] for name, taken in by_variant.items()}
     cost_of_probe = max(0.0, found["probe"]["idle_percent"] - found["off"]["idle_percent"])
     return Findings(
-        settings={"rounds": rounds, "seconds": turns.seconds, "log_bin": 1, "sync_binlog": 1},
+        settings={"rounds": rounds, "seconds": runner.seconds, "log_bin": 1, "sync_binlog": 1},
         variants=found,
         aims={
             "probe_p99_ms": Aim(found["probe"]["p99_ms"], "at most", 80),

@@ -9,15 +9,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
 from loadtest.chaos.facts import Finding
-from loadtest.chaos.shared import LEAST_UNDONE
+from loadtest.chaos.shared import MIN_UNDONE_EVENTS
 
 __all__ = ["Account", "Case", "Excuse", "Remark", "Topic", "count", "too_little", "uses"]
 
 Topic = tuple[str, Literal["recorded", "direct"]]
 """A delivery path (a row of the verdict), and a kind of event."""
 
-_LEAST_JUDGED = 20
-_LEAST_SHARES = {
+_MIN_VERIFIED_EVENTS = 20
+_MIN_VERIFIED_SHARES = {
     "consumer": 0.5,
     "webhook": 0.5,
     "subscription": 0.5,
@@ -139,10 +139,10 @@ def too_little(accounts: Mapping[Topic, Account], expected: Iterable[Topic], mar
     for path, events in expected:
         account = accounts.get((path, events), Account())
         excused = sum(account.excused.values())
-        least = LEAST_UNDONE if path == "undone" else _LEAST_JUDGED
-        if path in _LEAST_SHARES:
-            share = _LEAST_SHARES[path] + margin
-            least = max(least, round(share * (account.judged + excused)))
-        if account.judged < least:
-            about = f"the run has judged too little: {account.judged} {events} events instead of {least}"
+        minimum = MIN_UNDONE_EVENTS if path == "undone" else _MIN_VERIFIED_EVENTS
+        if path in _MIN_VERIFIED_SHARES:
+            share = _MIN_VERIFIED_SHARES[path] + margin
+            minimum = max(minimum, round(share * (account.judged + excused)))
+        if account.judged < minimum:
+            about = f"the run has judged too little: {account.judged} {events} events instead of {minimum}"
             yield Finding(path, "unjudged", "", f"{about}, and has excused {excused}")

@@ -24,22 +24,22 @@ from loadtest.chaos.history import History, Version
 from loadtest.chaos.shared import TAPS
 from zzol_relay.base.events.entry_ids import entry_order
 
-__all__ = ["judge_clients"]
+__all__ = ["verify_clients"]
 
 _Had = dict[int, tuple[Version, Got]]
 """The recorded events that a client has received, by sequence."""
 
 
-def judge_clients(history: History) -> Iterator[Remark]:
+def verify_clients(history: History) -> Iterator[Remark]:
     """Verify all clients. Each violation is reported once per event."""
     evidence = history.evidence
     of_taps = History(dataclasses.replace(evidence, direct=[evidence.taps]))
     peers = _Peers(evidence.clients)
     for client in evidence.clients:
         is_player = client.channel.startswith(f"{TAPS}:")
-        judge = _ClientJudge(of_taps if is_player else history, peers, client)
+        verifier = _ClientVerifier(of_taps if is_player else history, peers, client)
         reported: set[str] = set()
-        for remark in judge.remarks(is_player):
+        for remark in verifier.remarks(is_player):
             if isinstance(remark, Finding) and remark.event_id:
                 if remark.event_id in reported:
                     continue
@@ -59,7 +59,7 @@ class _Peers:
                         self.entries[got.event_id][span.epoch] = got.entry_id
 
 
-class _ClientJudge:
+class _ClientVerifier:
     """Verifies one client in one channel."""
 
     def __init__(self, history: History, peers: _Peers, client: Client) -> None:

@@ -65,10 +65,10 @@ class Order:
         """
         row = self._history.evidence.rows[event_id]
         got = self._got[row.channel]
-        place = bisect.bisect_left(got, (row.sequence + 1,))
-        got.insert(place, (row.sequence, event_id, entry_id))
+        position = bisect.bisect_left(got, (row.sequence + 1,))
+        got.insert(position, (row.sequence, event_id, entry_id))
         lateness = Lateness()
-        for sequence, ahead, ahead_entry_id in got[place + 1 :]:
+        for sequence, ahead, ahead_entry_id in got[position + 1 :]:
             lateness = Lateness(sequence, self._excuse(ahead, ahead_entry_id, event_id, entry_id))
             if lateness.excuse is None:
                 break
@@ -183,14 +183,14 @@ def direct_in_order(evidence: Evidence, path: str, who: str, got: Iterable[Arriv
         is_late = entry_order(one.latest) < entry_order(ahead.earliest)
         if not is_late or not (one.event_id in evidence.sent or ahead.event_id in evidence.sent):
             continue
-        if excuse := _excuse_for_place(evidence, path, ahead, one):
+        if excuse := _excuse_for_position(evidence, path, ahead, one):
             yield Case(path, who, one.event_id, excuse)
         else:
             about = f"{who} got {one.latest} of {event.channel} after {ahead.earliest}"
             yield Finding(path, "out_of_order", one.event_id, about)
 
 
-def _excuse_for_place(evidence: Evidence, path: str, ahead: Arrival, late: Arrival) -> Excuse | None:
+def _excuse_for_position(evidence: Evidence, path: str, ahead: Arrival, late: Arrival) -> Excuse | None:
     """Entry ids say nothing about the order of two entries that no stream has had together."""
     if path == "consumer" and _is_back_after_lost_handling(evidence, late.event_id, time_of(ahead.earliest)):
         return Excuse.OLDER_COPY

@@ -72,7 +72,7 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
         last_posted={words[0]: at for at, words in posted},
         listed=listed,
         told=[Loss(at, words[0]) for at, words in _lines(directory / TOLD)],
-        heard_at=_times_of_hearing(directory),
+        heard_at=_delivery_times(directory),
         scheduled=list(_scheduled(directory)),
         projected="room",
         states=read_states(directory),
@@ -119,7 +119,7 @@ def count_actions(directory: Path) -> Counter[str]:
     return did
 
 
-def find_in_logs(directory: Path, event_id: str, most: int = 8) -> list[str]:
+def find_in_logs(directory: Path, event_id: str, max_lines: int = 8) -> list[str]:
     """The lines about an event in all logs."""
     return [
         f"{file.stem}: {line}"
@@ -127,7 +127,7 @@ def find_in_logs(directory: Path, event_id: str, most: int = 8) -> list[str]:
         for file in sorted(directory.glob(f"*.{kind}"))
         for line in file.read_text(errors="replace").splitlines()
         if event_id in line
-    ][:most]
+    ][:max_lines]
 
 
 def read_rows(connection: Connection) -> dict[str, Row]:
@@ -186,7 +186,7 @@ def _heard(directory: Path, listed: Iterable[Listed]) -> list[Entry]:
     return heard
 
 
-def _times_of_hearing(directory: Path) -> dict[tuple[str, str], float]:
+def _delivery_times(directory: Path) -> dict[tuple[str, str], float]:
     times: dict[tuple[str, str], float] = {}
     for log in sorted(directory.glob(f"*.{HEARD}")):
         for at, (entry_id, event_id, *_) in _lines(log):

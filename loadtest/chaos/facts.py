@@ -343,8 +343,8 @@ class Evidence:
         if loss in self.split and not is_rolled_back:
             return False
         next_loss = min((began for began, ended in self.lossy if ended > over), default=math.inf)
-        looks = self.sightings.get((entry_id, event_id), ())
-        return any(over < at < next_loss for at in looks)
+        scans = self.sightings.get((entry_id, event_id), ())
+        return any(over < at < next_loss for at in scans)
 
     def may_be_gone(self, channel: str, entry_id: str, setback: Setback) -> bool:
         """Whether Redis may have lost or trimmed this entry before the relay could reconcile the setback."""

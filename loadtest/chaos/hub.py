@@ -32,12 +32,12 @@ __all__: list[str] = []
 
 _LAST = text("SELECT COALESCE(MAX(sequence), 0) FROM zzol_outbox_event WHERE channel = :channel")
 _LIMITS = Limits(max_delay=0.05, messages_per_second=10_000, frames_per_second=10_000)
-_TAP_WORK = 0.0003
+_TAP_CPU_SECONDS = 0.0003
 """Seconds of CPU time for each accepted tap, so that a short burst is an overload."""
 
 
 def _allow(member: Member) -> bool:
-    end = time.thread_time() + _TAP_WORK
+    end = time.thread_time() + _TAP_CPU_SECONDS
     while time.thread_time() < end:
         pass
     return True

@@ -21,14 +21,14 @@ class OnLoss:
         self._evidence = history.evidence
         self._history = history
 
-    def was_told_of_direct(self, direct: Direct, losses: Iterable[Period]) -> bool:
+    def was_notified_of_direct(self, direct: Direct, losses: Iterable[Period]) -> bool:
         """One of the ``losses`` has taken this event. The call must come before the next entry of its channel."""
         sent = time_of(direct.entry_id)
         first_loss, _ = min(losses)
-        until = self._first_hearing(direct.channel, lambda entry: time_of(entry.id) > sent)
-        return self._was_told(direct.channel, sent, max(sent, first_loss), until)
+        until = self._first_delivery(direct.channel, lambda entry: time_of(entry.id) > sent)
+        return self._was_notified(direct.channel, sent, max(sent, first_loss), until)
 
-    def was_told_of_undone(self, undone: Entry, setback: Setback) -> bool:
+    def was_notified_of_undone(self, undone: Entry, setback: Setback) -> bool:
         """The call must come before the new event with this sequence, and before all that follows the relay's scan."""
         evidence = self._evidence
         sent = time_of(undone.id)
@@ -36,7 +36,7 @@ class OnLoss:
         settled = evidence.settled_at(setback)
         if evidence.may_have_escaped(undone.channel, undone.id, undone.event_id, setback):
             # A relay that has not found the entry cannot report it in time.
-            return self.was_told_since(since)
+            return self.was_notified_since(since)
 
         # A Redis that has forgotten the sequence takes the new event before the relay has noticed the setback.
         has_kept_sequence = not during(evidence.lossy, sent, settled)
@@ -44,22 +44,22 @@ class OnLoss:
         def must_follow_the_call(entry: Entry) -> bool:
             added = time_of(entry.id)
             is_successor = entry.sequence == undone.sequence and added > since
-            is_after_the_look = sent < setback.began and added > settled
-            return is_after_the_look or (is_successor and has_kept_sequence)
+            is_after_the_scan = sent < setback.began and added > settled
+            return is_after_the_scan or (is_successor and has_kept_sequence)
 
-        until = self._first_hearing(undone.channel, must_follow_the_call)
-        return self._was_told(undone.channel, sent, since, until)
+        until = self._first_delivery(undone.channel, must_follow_the_call)
+        return self._was_notified(undone.channel, sent, since, until)
 
-    def was_told_since(self, since: float) -> bool:
+    def was_notified_since(self, since: float) -> bool:
         """Whether any call came after this time. Enough only where the manual names no moment for it."""
         return any(since <= loss.at for loss in self._evidence.told)
 
-    def _first_hearing(self, channel: str, fits: Callable[[Entry], bool]) -> float:
+    def _first_delivery(self, channel: str, fits: Callable[[Entry], bool]) -> float:
         heard_at = self._evidence.heard_at
         times = (heard_at.get((entry.id, entry.event_id), math.inf) for entry in self._heard[channel] if fits(entry))
         return min(times, default=math.inf)
 
-    def _was_told(self, channel: str, sent: float, since: float, until: float) -> bool:
+    def _was_notified(self, channel: str, sent: float, since: float, until: float) -> bool:
         stream, _, _ = channel.partition(":")
         key = self._key_at(channel, sent)
         for loss in self._evidence.told:

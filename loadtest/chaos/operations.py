@@ -63,7 +63,7 @@ class Operator:
     def resume_consumer_again(self) -> None:
         """Repeat the resume, which the database may have lost. A paused consumer would not exercise later faults."""
         if "consumer" not in self._paused:
-            self._insist("resume chaos", lambda relay: relay.pauses.resume("consumer", "chaos"))
+            self._retry("resume chaos", lambda relay: relay.pauses.resume("consumer", "chaos"))
 
     def resume_again(self) -> None:
         """Repeat the resumes, which a lossy failover or restore may have undone."""
@@ -97,13 +97,13 @@ class Operator:
         return alerts, {one.name for one in found if (one.level == "notice") != (one.name == UNDONE)}
 
     def _resume_stream(self, stream: str) -> None:
-        self._insist(f"resume {stream}", lambda relay: relay.pauses.resume("stream", stream))
+        self._retry(f"resume {stream}", lambda relay: relay.pauses.resume("stream", stream))
 
     def _pause(self, kind: PauseKind, name: str, seconds: float) -> None:
         self._paused.add(kind)
-        self._insist(f"pause {name}", lambda relay: relay.pauses.pause(kind, name, reason="chaos", force=True))
+        self._retry(f"pause {name}", lambda relay: relay.pauses.pause(kind, name, reason="chaos", force=True))
         time.sleep(seconds)
-        self._insist(f"resume {name}", lambda relay: relay.pauses.resume(kind, name))
+        self._retry(f"resume {name}", lambda relay: relay.pauses.resume(kind, name))
         self._paused.remove(kind)
 
     def _reshard(self, stream: str) -> None:
@@ -122,13 +122,13 @@ class Operator:
             if line.startswith("moving "):
                 moving.append(time.time())
 
-        self._insist(
+        self._retry(
             f"reshard {stream} {shards}",
             lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=progress),
         )
         self.moves += [(stream, since, time.time()) for since in moving[:1]]
 
-    def _insist(self, what: str, command: Callable[[Relay], object]) -> None:
+    def _retry(self, what: str, command: Callable[[Relay], object]) -> None:
         while True:
             self._log.write(what)
             try:

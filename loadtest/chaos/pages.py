@@ -53,8 +53,8 @@ class Page:
             if not comes_back:
                 return
             # Sometimes for longer than the short retention.
-            is_away_for_long = not calm.exists() and rng.random() < 0.2
-            await asyncio.sleep(rng.uniform(0.0, 8.0 if is_away_for_long else _MAX_DELAY))
+            is_long_disconnect = not calm.exists() and rng.random() < 0.2
+            await asyncio.sleep(rng.uniform(0.0, 8.0 if is_long_disconnect else _MAX_DELAY))
 
     async def _listen(self, http: aiohttp.ClientSession) -> bool:
         query = [*(("channel", each) for each in self._channels), ("format", "full"), ("since", self._since)]

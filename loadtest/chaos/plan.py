@@ -88,7 +88,7 @@ DEPLOYS = frozenset({"move-redis", "wrong-redis-deploy"})
 """The faults in which all servers get another ``redis_url``."""
 PARTS = ACTIVITIES | OPERATIONS | FAULTS | LOSSES | SILENCES | FAILOVERS | SETBACKS | MISTAKES
 
-_TIME_TO_JUDGE = 10.0
+_RECONCILE_SECONDS = 10.0
 """Losses in Redis wait until the relay has reconciled the first setback.
 
 The schedule leaves this many seconds for that.
@@ -172,7 +172,7 @@ def operations(plan: Plan) -> list[Fault]:
     rng = random.Random(f"{plan.seed} operations")
     kinds = ("pause-consumer", "pause-room", f"pause-{DURABLE}", "reshard-room", "reshard-room", f"reshard-{DURABLE}")
     steps, at = [], rng.uniform(1.0, 4.0)
-    for kind in _in_turns(rng, kinds):
+    for kind in _shuffled_cycle(rng, kinds):
         # The consumer may be paused for longer than the short retention.
         seconds = round(rng.uniform(0.5, 8.0 if kind == "pause-consumer" else 2.0), 1) * kind.startswith("pause")
         if at > plan.seconds * 0.9:
@@ -183,7 +183,7 @@ def operations(plan: Plan) -> list[Fault]:
     return steps
 
 
-def _in_turns(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
+def _shuffled_cycle(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
     """Yield all items in shuffled cycles, so that even a short run has many different ones."""
     while True:
         yield from rng.sample(kinds, len(kinds))
@@ -191,7 +191,7 @@ def _in_turns(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
 
 def _redis(rng: random.Random, last: float) -> Iterator[Fault]:
     at, saved = rng.uniform(1.0, 3.0), False
-    for kind in _in_turns(rng, ("redis-down", "stall-redis", "cut-redis", *LOSSES)):
+    for kind in _shuffled_cycle(rng, ("redis-down", "stall-redis", "cut-redis", *LOSSES)):
         # The copy may be older than other losses and than a change of shards.
         if not saved or rng.random() < 0.4:
             yield Fault("save-redis", round(at - 0.2, 1))
@@ -241,11 +241,11 @@ def _with_setbacks(plan: Plan, rng: random.Random, last: float, of_redis: Sequen
     if plan.seed % 2 == 0:
         kinds.reverse()
     first = Fault(kinds[0], round(rng.uniform(0.05, 0.15) * last, 1), round(rng.uniform(0.5, 3.0), 1))
-    calm_until = first.at + first.seconds + min(_TIME_TO_JUDGE, last / 3)
+    calm_until = first.at + first.seconds + min(_RECONCILE_SECONDS, last / 3)
     faults = [first, *(one for one in of_redis if one.at > calm_until or not plan.loses_entries(one.kind))]
 
     at = calm_until
-    for kind in itertools.chain(kinds[1:], _in_turns(rng, (*kinds, "mysql-switchover"))):
+    for kind in itertools.chain(kinds[1:], _shuffled_cycle(rng, (*kinds, "mysql-switchover"))):
         seconds = 0.0 if kind == "mysql-switchover" else round(rng.uniform(0.5, 3.0), 1)
         faults.append(Fault(kind, round(at, 1), seconds))
         at += seconds + rng.uniform(3.0, 12.0)
@@ -268,8 +268,8 @@ def _silences(rng: random.Random, last: float) -> Iterator[Fault]:
     """Each server has at least one of each kind, however short the run is."""
     for kinds in (("mysql-blackout", "forget-mysql"), ("redis-blackout", "forget-redis")):
         count = max(2, round(last / 12))
-        for turn, kind in zip(range(count), _in_turns(rng, kinds), strict=False):
-            at = round((turn + rng.uniform(0.1, 0.6)) * last / count, 1)
+        for index, kind in zip(range(count), _shuffled_cycle(rng, kinds), strict=False):
+            at = round((index + rng.uniform(0.1, 0.6)) * last / count, 1)
             yield Fault(kind, at, round(rng.uniform(1.0, 7.0), 1) if "blackout" in kind else 0.0)
             if kind == "forget-mysql" and rng.random() < 0.5:
                 # For the database, the workers' hosts vanish inside their transactions.

@@ -48,7 +48,9 @@ def read_states(directory: Path) -> dict[str, dict[str, list[Applied]]]:
 
 def _applied(runs: Runs, marks: str) -> list[Applied]:
     sequences = [sequence for first, last in runs for sequence in range(first, last + 1)]
-    return [Applied(sequence, marks[place * MARK : (place + 1) * MARK]) for place, sequence in enumerate(sequences)]
+    return [
+        Applied(sequence, marks[position * MARK : (position + 1) * MARK]) for position, sequence in enumerate(sequences)
+    ]
 
 
 def _apply(state: State | None, entry: Entry) -> tuple[State | None, None]:

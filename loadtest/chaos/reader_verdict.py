@@ -10,13 +10,13 @@ from loadtest.chaos.delivery import Arrival, arrivals, direct_in_order, excuse_f
 from loadtest.chaos.facts import Direct, Evidence, Finding, Handled, Period, during, mark_of, time_of
 from loadtest.chaos.history import History
 from loadtest.chaos.on_loss import OnLoss
-from loadtest.chaos.undone_verdict import surviving_hearings, surviving_posts, surviving_state
+from loadtest.chaos.undone_verdict import surviving_deliveries, surviving_posts, surviving_state
 from zzol_relay.base.events.entry_ids import entry_order
 
-__all__ = ["judge_consumer", "judge_projection", "judge_subscription", "judge_webhook"]
+__all__ = ["verify_consumer", "verify_projection", "verify_subscription", "verify_webhook"]
 
 
-def judge_consumer(history: History, handled: Handled) -> Iterator[Remark]:
+def verify_consumer(history: History, handled: Handled) -> Iterator[Remark]:
     """Verify what the consumer committed. A setback rolls back its effects, so no undone event is allowed."""
     evidence = history.evidence
     who = "the handler"
@@ -57,7 +57,7 @@ def judge_consumer(history: History, handled: Handled) -> Iterator[Remark]:
             yield Finding("consumer", "stuck", event_id, f"{what} is not handled yet")
 
 
-def judge_webhook(history: History, posted: Sequence[str]) -> Iterator[Remark]:
+def verify_webhook(history: History, posted: Sequence[str]) -> Iterator[Remark]:
     """Verify the webhook's deliveries. Duplicates are allowed, and only the first arrival counts."""
     evidence = history.evidence
     who = "the backend"
@@ -101,8 +101,8 @@ def _arrivals_at_backend(history: History, first: Iterable[str]) -> Iterator[Arr
         posted = evidence.first_posted.get(event_id)
         if row is None or posted is None or any(event_id in setback.lost for setback in evidence.setbacks):
             continue
-        noted = {*history.entries_of(event_id, row.sequence), *evidence.sides.get(event_id, ())}
-        known = sorted(noted, key=entry_order)
+        observed = {*history.entries_of(event_id, row.sequence), *evidence.sides.get(event_id, ())}
+        known = sorted(observed, key=entry_order)
         entries = [one for one in known if time_of(one) <= posted]
         if not entries:
             continue
@@ -124,11 +124,11 @@ def _may_have_lost_twice(evidence: Evidence, sent: float, posted: float, sent_ag
     return is_twice and bool(during(losses, sent, posted))
 
 
-def judge_subscription(history: History, heard: Sequence[tuple[str, str]]) -> Iterator[Remark]:
+def verify_subscription(history: History, heard: Sequence[tuple[str, str]]) -> Iterator[Remark]:
     """Verify the subscription. It may miss a direct event that Redis has lost, but must then be notified."""
     evidence = history.evidence
     who = "the listener"
-    got, excused = surviving_hearings(history, heard)
+    got, excused = surviving_deliveries(history, heard)
     yield from (Case("subscription", who, event_id, excuse) for event_id, excuse in excused)
     yield from once_in_order(history, "subscription", who, got)
     yield from direct_in_order(evidence, "subscription", who, arrivals(got))
@@ -148,19 +148,19 @@ def judge_subscription(history: History, heard: Sequence[tuple[str, str]]) -> It
             continue
         if not losses:
             yield Finding("subscription", "lost", direct.event_id, about)
-        elif _was_told(evidence, on_loss, direct, losses):
+        elif _was_notified(evidence, on_loss, direct, losses):
             yield Case("subscription", who, direct.event_id, excuse_for_losses(evidence, losses))
         else:
             yield Finding("subscription", "lost", direct.event_id, f"{about}, and on_loss was not called in time")
 
 
-def _was_told(evidence: Evidence, on_loss: OnLoss, direct: Direct, losses: Sequence[Period]) -> bool:
+def _was_notified(evidence: Evidence, on_loss: OnLoss, direct: Direct, losses: Sequence[Period]) -> bool:
     """With two servers, later entries can come from one while the event is on the other."""
     first_loss = min(losses)
     if first_loss in evidence.split:
         began, _ = first_loss
-        return on_loss.was_told_since(began)
-    return on_loss.was_told_of_direct(direct, losses)
+        return on_loss.was_notified_since(began)
+    return on_loss.was_notified_of_direct(direct, losses)
 
 
 def _passed_in_shard(evidence: Evidence, heard: Iterable[tuple[str, str]]) -> set[str]:
@@ -168,25 +168,25 @@ def _passed_in_shard(evidence: Evidence, heard: Iterable[tuple[str, str]]) -> se
     furthest: dict[float, tuple[int, int]] = {}
     for entry_id, event_id in heard:
         order = entry_order(entry_id)
-        for look in evidence.sightings.get((entry_id, event_id), ()):
-            furthest[look] = max(order, furthest.get(look, order))
+        for scan in evidence.sightings.get((entry_id, event_id), ()):
+            furthest[scan] = max(order, furthest.get(scan, order))
 
     passed = set()
     for direct in evidence.sent.values():
-        looks = evidence.sightings.get((direct.entry_id, direct.event_id), ())
-        if any(entry_order(direct.entry_id) < furthest.get(look, (0, 0)) for look in looks):
+        scans = evidence.sightings.get((direct.entry_id, direct.event_id), ())
+        if any(entry_order(direct.entry_id) < furthest.get(scan, (0, 0)) for scan in scans):
             passed.add(direct.event_id)
     return passed
 
 
-def judge_projection(history: History) -> Iterator[Remark]:
+def verify_projection(history: History) -> Iterator[Remark]:
     """Verify the projected state of each process."""
     evidence = history.evidence
     rows = {id_: row for id_, row in evidence.rows.items() if _is_of(evidence.projected, row.channel)}
     ids = {(row.channel, (row.sequence, mark_of(event_id))): event_id for event_id, row in rows.items()}
     on_new_redis = {event_id for (_, event_id), is_new in evidence.is_on_new_redis.items() if is_new}
     # A subscription skips a repaired event that is older than itself. A projection does not.
-    on_new_redis |= {event_id for (_, event_id), looks in evidence.sightings.items() if looks[-1] > evidence.moved}
+    on_new_redis |= {event_id for (_, event_id), scans in evidence.sightings.items() if scans[-1] > evidence.moved}
     for process, states in evidence.states.items():
         applied, excused = surviving_state(history, [(channel, one) for channel in states for one in states[channel]])
         yield from (Case("projection", process, event_id, excuse) for event_id, excuse in excused)

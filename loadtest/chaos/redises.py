@@ -19,7 +19,7 @@ from zzol_relay.embedded import RedisServer
 
 __all__ = ["ClusterRedis", "ReplicatedRedis", "SentinelRedis"]
 
-_PATIENCE = 60.0
+_TIMEOUT_SECONDS = 60.0
 _DOWN_AFTER_MS = 2500
 """With less, a busy machine causes failovers that nobody has planned."""
 
@@ -47,7 +47,7 @@ class ReplicatedRedis(ABC):
         time.sleep(behind)
         old.kill()
         _ask(new, "CONFIG", "SET", "masterauth", "")
-        wait_until(lambda: self._leads(new), _PATIENCE)
+        wait_until(lambda: self._leads(new), _TIMEOUT_SECONDS)
         old.start()
         _wait_until_replica(old)
 
@@ -56,7 +56,7 @@ class ReplicatedRedis(ABC):
         old, new = self._choose()
         old.pause()
         try:
-            wait_until(lambda: self._leads(new), _PATIENCE)
+            wait_until(lambda: self._leads(new), _TIMEOUT_SECONDS)
         finally:
             old.resume()
         _wait_until_replica(old)
@@ -69,7 +69,7 @@ class ReplicatedRedis(ABC):
 
     def _choose(self) -> tuple[RedisServer, RedisServer]:
         primary = self._primary()
-        wait_until(lambda: "slave0" in _replication(primary), _PATIENCE)
+        wait_until(lambda: "slave0" in _replication(primary), _TIMEOUT_SECONDS)
         return primary, next(node for node in self.nodes if node.port == _replication(primary)["slave0"]["port"])
 
     def _leads(self, node: RedisServer) -> bool:
@@ -108,7 +108,7 @@ class SentinelRedis(ReplicatedRedis):
                 return _ask(self._sentinels[0], "SENTINEL", "FAILOVER", "main")
             return False
 
-        wait_until(accepted, _PATIENCE)
+        wait_until(accepted, _TIMEOUT_SECONDS)
 
 
 class ClusterRedis(ReplicatedRedis):
@@ -139,7 +139,7 @@ class ClusterRedis(ReplicatedRedis):
 
 
 def _wait_until_replica(node: RedisServer) -> None:
-    wait_until(lambda: _replication(node).get("master_link_status") == "up", _PATIENCE)
+    wait_until(lambda: _replication(node).get("master_link_status") == "up", _TIMEOUT_SECONDS)
 
 
 def _replication(node: RedisServer) -> Any:

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from loadtest.chaos.accounts import Case, Remark
 from loadtest.chaos.facts import MILLISECOND, Evidence, Finding, Scheduled
 
-__all__ = ["judge_scheduled"]
+__all__ = ["verify_scheduled"]
 
 
-def judge_scheduled(evidence: Evidence) -> Iterator[Remark]:
+def verify_scheduled(evidence: Evidence) -> Iterator[Remark]:
     """Check that no event is early, and that those of one channel are ordered by due time."""
     rows = evidence.rows
     by_channel: dict[str, list[Scheduled]] = collections.defaultdict(list)

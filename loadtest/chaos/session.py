@@ -22,7 +22,7 @@ from loadtest.chaos.operations import UNDONE, Operator
 from loadtest.chaos.plan import DEPLOYS, MISTAKES, SETBACKS, SILENCES, UNDOING, Plan, operations, schedule
 from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
-from loadtest.chaos.verdict import examine, judge
+from loadtest.chaos.verdict import examine, verify
 from loadtest.chaos.views import Views
 from loadtest.harness.faults import FaultRunner
 from zzol_relay import RelayError, Settings
@@ -30,9 +30,9 @@ from zzol_relay.loadtest.faults import Fault, Killable, Occurrence, Targets
 
 __all__ = ["Outcome", "run", "settle"]
 
-_LONGEST_WAIT = 10
+_MAX_WAIT_FACTOR = 10
 """The total wait is limited to this multiple of the idle timeout, even if there is still progress."""
-_LEAST_IN_CALM = 60
+_MIN_EVENTS_AFTER_FAULTS = 60
 """After the faults, the producers commit at least this many transactions, and publish as many direct events."""
 _MARGIN = 0.05
 """Producers continue until each reader's verified share is this far above the minimum, since it may still drop."""
@@ -123,8 +123,8 @@ class _WatchedFaults(_Faults):
 
     def _do(self, fault: Fault, killed: Sequence[Killable]) -> None:
         if self._plan.loses_entries(fault.kind):
-            self._views.look()
-            self._views.glance()
+            self._views.scan()
+            self._views.scan_newest()
             # The scan's duration is not part of the fault, so it allows no anomalies.
             occurrence = next(one for one in self.occurrences if one.fault is fault)
             occurrence.began = time.time()
@@ -147,37 +147,37 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         stack.on_move = operator.move_to
         began = time.time()
         views = Views(lambda: stack.redis_url, lambda: stack.redis_urls.copy())
-        stack.before_second_loss = views.glance
+        stack.before_second_loss = views.scan_newest
         with views.watching():
             first = _reshard_first(plan, stack, operator, progress)
             (directory / GENTLE).unlink(missing_ok=True)
-            happened, troubles = _break_things(plan, stack, operator, views, directory, progress)
+            happened, failures = _inject_faults(plan, stack, operator, views, directory, progress)
         happened = [*first, *happened]
         for one in happened:
             log.write(f"{one.fault} {' '.join(one.killed)} lasted from {one.began:.3f} to {one.over:.3f}")
             if one.went_wrong or not one.over:
-                troubles.append(f"{one.fault}: {one.went_wrong or 'never ended'}")
+                failures.append(f"{one.fault}: {one.went_wrong or 'never ended'}")
         if _has_lost_the_evidence(plan, stack, happened):
             operator.report_restore()
         evidence = Evidence((), {}, ())
 
-        def look() -> list[Finding]:
+        def check() -> list[Finding]:
             nonlocal evidence
             try:
                 evidence = _gather(plan, stack, operator, directory, happened, views)
             except _UNREADABLE as error:
                 return [Finding("process", "stuck", "", f"the evidence cannot be read: {error!r}")]
-            return judge(evidence)
+            return verify(evidence)
 
-        settled, findings = settle(look, plan.patience)
+        settled, findings = settle(check, plan.patience)
         if settled is not None:
             # A new process must load exact states, and its clients must go on. Late repeats show up meanwhile.
             stack.hubs[0].kill()
             stack.hubs[0].start()
-            again, findings = settle(look, plan.patience)
+            again, findings = settle(check, plan.patience)
             settled = None if again is None else settled
-        troubles += stop_all([stack.clients])
-        troubles += stop_all([*stack.workers, *stack.hubs, stack.subscriber])
+        failures += stop_all([stack.clients])
+        failures += stop_all([*stack.workers, *stack.hubs, stack.subscriber])
     did = count_actions(directory)
     for client in evidence.clients:
         kind = "durable" if client.durable else "ordinary"
@@ -198,7 +198,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         undone=sum(len(setback.lost) for setback in evidence.setbacks),
         listed=sum(one.status == "UNDONE" for one in evidence.listed),
         settled=settled,
-        findings=[*(Finding("process", "stuck", "", trouble) for trouble in troubles), *findings, *unjudged],
+        findings=[*(Finding("process", "stuck", "", failure) for failure in failures), *findings, *unjudged],
         accounts=verdict.accounts,
         evidence=evidence,
     )
@@ -222,14 +222,14 @@ def _reshard_first(plan: Plan, stack: Stack, operator: Operator, progress: Calla
     progress("changing the number of shards")
     steps = [Fault(f"reshard-{name}", 0.0) for name in ("room", DURABLE)]
     commands = _Faults(stack, steps, operator.actions, time.time(), plan.seed)
-    operator.give_up_in(_LONGEST_WAIT * plan.patience)
+    operator.give_up_in(_MAX_WAIT_FACTOR * plan.patience)
     commands.start()
-    commands.wait(_LONGEST_WAIT * plan.patience + 90.0)
+    commands.wait(_MAX_WAIT_FACTOR * plan.patience + 90.0)
     operator.give_up_in(math.inf)
     return commands.occurrences
 
 
-def _break_things(
+def _inject_faults(
     plan: Plan, stack: Stack, operator: Operator, views: Views, directory: Path, progress: Callable[[str], None]
 ) -> tuple[list[Occurrence], list[str]]:
     """Returns when the time is over and the producers have stopped: what happened, and which of them failed."""
@@ -259,25 +259,25 @@ def _break_things(
         runner.cancel()
     faults.finish()
     (directory / CALM).touch()
-    longest_command = _LONGEST_WAIT * plan.patience + 90.0
-    operator.give_up_in(_LONGEST_WAIT * plan.patience)
-    pauses.wait(longest_command)
+    command_timeout = _MAX_WAIT_FACTOR * plan.patience + 90.0
+    operator.give_up_in(_MAX_WAIT_FACTOR * plan.patience)
+    pauses.wait(command_timeout)
     # A setback may have brought a pause back. That would hold up the next events, and a change of shards.
-    troubles = _failure_of(operator.resume_again) if plan.setbacks else []
+    failures = _failure_of(operator.resume_again) if plan.setbacks else []
     operator.give_up_in(math.inf)
 
     _wait_for_calm_events(plan, directory)
-    _wait_until_enough_is_judged(plan, lambda: _gather(plan, stack, operator, directory, faults.occurrences, views))
+    _wait_for_coverage(plan, lambda: _gather(plan, stack, operator, directory, faults.occurrences, views))
     if "deadlocks" not in plan.without:
         _wait_for_a_deadlock(directory)
-    troubles += stop_all(stack.producers)
+    failures += stop_all(stack.producers)
     # On a busy machine, the consumer catches up only now. A change of shards waits for that.
-    operator.give_up_in(_LONGEST_WAIT * plan.patience)
-    reshards.wait(longest_command)
+    operator.give_up_in(_MAX_WAIT_FACTOR * plan.patience)
+    reshards.wait(command_timeout)
     if plan.setbacks:
-        troubles += _failure_of(operator.change_shards_again)
+        failures += _failure_of(operator.change_shards_again)
     happened = (one for runner in (faults, *commands) for one in runner.occurrences)
-    return sorted(happened, key=lambda one: one.began), troubles
+    return sorted(happened, key=lambda one: one.began), failures
 
 
 def _commands(plan: Plan, stack: Stack, operator: Operator, kind: str, began: float) -> _Faults:
@@ -378,29 +378,29 @@ def _wait_for_calm_events(plan: Plan, directory: Path) -> None:
     if "direct" in plan.activities:
         actions.append("direct acknowledged")
     did = count_actions(directory)
-    wanted = {action: did[action] + max(_LEAST_IN_CALM, did[action] // 4) for action in actions}
+    wanted = {action: did[action] + max(_MIN_EVENTS_AFTER_FAULTS, did[action] // 4) for action in actions}
     deadline = time.monotonic() + max(60.0, plan.seconds)
     while any(did[action] < wanted[action] for action in actions) and time.monotonic() < deadline:
         time.sleep(0.5)
         did = count_actions(directory)
 
 
-def _wait_until_enough_is_judged(plan: Plan, gather: Callable[[], Evidence]) -> None:
+def _wait_for_coverage(plan: Plan, gather: Callable[[], Evidence]) -> None:
     """On a busy machine the readers are behind, so each loss takes many of their events. Let the producers go on."""
     # More events add nothing to the list of undone ones.
     topics = [(path, events) for path, events in _topics(plan) if path != "undone"]
-    deadline = time.monotonic() + _LONGEST_WAIT * plan.patience
+    deadline = time.monotonic() + _MAX_WAIT_FACTOR * plan.patience
     while (began := time.monotonic()) < deadline:
         with contextlib.suppress(*_UNREADABLE):
             accounts = examine(gather()).accounts
             if not any(too_little(accounts, topics, _MARGIN)):
                 return
-        _rest_after_look(began, least=2.0)
+        _sleep_after_check(began, minimum=2.0)
 
 
-def _rest_after_look(began: float, *, least: float) -> None:
+def _sleep_after_check(began: float, *, minimum: float) -> None:
     """Sleep as long as the check took. The database's proxy runs in this process, and is slow during a check."""
-    time.sleep(max(least, time.monotonic() - began))
+    time.sleep(max(minimum, time.monotonic() - began))
 
 
 def _wait_for_a_deadlock(directory: Path) -> None:
@@ -411,21 +411,21 @@ def _wait_for_a_deadlock(directory: Path) -> None:
 
 
 def settle(
-    look: Callable[[], list[Finding]], patience: float, pause: float = 0.5
+    check: Callable[[], list[Finding]], patience: float, pause: float = 0.5
 ) -> tuple[float | None, list[Finding]]:
     """Wait until nothing is missing. Returns how many seconds that took, and the last findings.
 
     The seconds are None if nothing has moved for ``patience`` seconds.
     """
     began = moved = time.monotonic()
-    least = sys.maxsize
+    minimum = sys.maxsize
     while True:
-        now, findings = time.monotonic(), look()
+        now, findings = time.monotonic(), check()
         left = sum(one.kind in ("stuck", "lost") or one.path == "operator" for one in findings)
         if left == 0:
             return now - began, findings
-        if left < least:
-            least, moved = left, now
-        if now - moved >= patience or now - began >= _LONGEST_WAIT * patience:
+        if left < minimum:
+            minimum, moved = left, now
+        if now - moved >= patience or now - began >= _MAX_WAIT_FACTOR * patience:
             return None, findings
-        _rest_after_look(now, least=pause)
+        _sleep_after_check(now, minimum=pause)

@@ -21,7 +21,7 @@ from sqlalchemy.pool import NullPool
 
 from loadtest.chaos.evidence import read_handled, read_listed, read_rows
 from loadtest.chaos.facts import Listed, Row, Setback, settled_at
-from loadtest.chaos.shared import DURABLE, LEAST_UNDONE
+from loadtest.chaos.shared import DURABLE, MIN_UNDONE_EVENTS
 from loadtest.harness import dumps
 from loadtest.harness.replication import ReplicatedDatabase
 from loadtest.harness.waiting import wait_until
@@ -59,10 +59,10 @@ class DatabaseSetbacks:
 
     @property
     def happened(self) -> list[Setback]:
-        return [dataclasses.replace(one, judged=self._judged(one)) for one in self._setbacks]
+        return [dataclasses.replace(one, judged=self._reconciled_at(one)) for one in self._setbacks]
 
     @property
-    def has_judged_the_first(self) -> bool:
+    def has_reconciled_the_first(self) -> bool:
         """Whether the relay has reconciled the first setback, and no later one can take that work back."""
         happened = self.happened
         if not happened:
@@ -88,7 +88,7 @@ class DatabaseSetbacks:
         database.replica.start()
         former = self._contents(database.replica)
         database.replica.kill()
-        self._note(former, kept, since=since, began=began, over=over)
+        self._record_setback(former, kept, since=since, began=began, over=over)
         database.new_replica()
 
     def restore(self, age: float) -> None:
@@ -104,7 +104,7 @@ class DatabaseSetbacks:
         former = self._contents(database.primary)
         dumps.restore(database.url_of(database.primary), backup)
         kept = self._contents(database.primary)
-        self._note(former, kept, since=since, began=began, over=time.time())
+        self._record_setback(former, kept, since=since, began=began, over=time.time())
         database.proxy.refuse(on=False)
         database.catch_up()
 
@@ -118,7 +118,7 @@ class DatabaseSetbacks:
                 with contextlib.suppress(SQLAlchemyError), self._engine(self._database.primary).connect() as connection:
                     timeline = connection.scalar(_TIMELINE)
                     if timeline:
-                        self._note_timeline(json.loads(timeline))
+                        self._record_timeline(json.loads(timeline))
 
         thread = threading.Thread(target=watch, name="watch-timeline", daemon=True)
         thread.start()
@@ -136,19 +136,19 @@ class DatabaseSetbacks:
         while not self._setbacks and time.monotonic() < deadline:
             with self._engine(self._database.primary).connect() as connection:
                 # Some of them are scheduled ones, which come back.
-                if connection.scalar(_SENT_SINCE, {"since": since}) >= 3 * LEAST_UNDONE:
+                if connection.scalar(_SENT_SINCE, {"since": since}) >= 3 * MIN_UNDONE_EVENTS:
                     return
             time.sleep(0.2)
 
-    def _note_timeline(self, timeline: Mapping[str, Any]) -> None:
+    def _record_timeline(self, timeline: Mapping[str, Any]) -> None:
         self._checked.append((time.time(), timeline["checked_to"] / 1000))
         for milliseconds in timeline["setbacks"].values():
             self.last_noticed = max(self.last_noticed, milliseconds / 1000)
 
-    def _judged(self, setback: Setback) -> float:
+    def _reconciled_at(self, setback: Setback) -> float:
         return next((seen for seen, checked_to in self._checked if checked_to > setback.over), setback.judged)
 
-    def _note(self, former: _Contents, kept: _Contents, *, since: float, began: float, over: float) -> None:
+    def _record_setback(self, former: _Contents, kept: _Contents, *, since: float, began: float, over: float) -> None:
         setback = Setback(
             since=since,
             began=began,

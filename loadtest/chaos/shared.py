@@ -26,9 +26,9 @@ __all__ = [
     "DURABLE",
     "GENTLE",
     "HEARD",
-    "LEAST_UNDONE",
     "LIMITS",
     "MAX_SHARDS",
+    "MIN_UNDONE_EVENTS",
     "RECEIVED",
     "TABLES",
     "TAPPED",
@@ -65,7 +65,7 @@ CALM = "calm"
 GENTLE = "gentle"
 """While this file exists, the producers send so little that the consumer keeps up."""
 TOKENS = Tokens({"chaos": "the key of the tokens of a chaos run"}, subscriptions=True)
-LEAST_UNDONE = 5
+MIN_UNDONE_EVENTS = 5
 """The first setback undoes at least this many events that were sent."""
 ACCOUNTS = 4
 BUSY_ROOMS = 4

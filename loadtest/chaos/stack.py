@@ -111,7 +111,7 @@ class Stack:
         """Delay data loss in Redis until the relay has reconciled a setback, so its undone events must be listed."""
         if self.setbacks is None or not self._plan.undoes_events:
             return False
-        return self._plan.loses_entries(fault) and not self.setbacks.has_judged_the_first
+        return self._plan.loses_entries(fault) and not self.setbacks.has_reconciled_the_first
 
     def __enter__(self) -> Self:
         return self

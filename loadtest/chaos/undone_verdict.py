@@ -1,6 +1,6 @@
 """Verification after a setback: a failover or restore in which the database has lost commits.
 
-``judge_undone`` compares the relay's list of undone events with the commits that the database has lost. The other
+``verify_undone`` compares the relay's list of undone events with the commits that the database has lost. The other
 functions take single events out of what a reader received, each with its allowed anomaly. The usual rules verify the
 rest.
 """
@@ -16,9 +16,9 @@ from loadtest.chaos.facts import Applied, Evidence, Finding, Listed, Setback, ma
 from loadtest.chaos.history import History
 from loadtest.chaos.on_loss import OnLoss
 
-__all__ = ["judge_undone", "surviving_hearings", "surviving_posts", "surviving_state", "void_entries"]
+__all__ = ["surviving_deliveries", "surviving_posts", "surviving_state", "verify_undone", "void_entries"]
 
-_SLOWEST_REQUEST = 10.0
+_MAX_REQUEST_SECONDS = 10.0
 """A webhook's request that began before the setback may arrive this many seconds later."""
 
 _Item = TypeVar("_Item")
@@ -30,12 +30,12 @@ class _Surviving(NamedTuple, Generic[_Item]):
     """The ids of the events that were taken out, and why."""
 
 
-def judge_undone(history: History) -> Iterator[Remark]:
+def verify_undone(history: History) -> Iterator[Remark]:
     """Check that the list has exactly the undone events that were sent, and that their recipients were notified."""
     evidence = history.evidence
     yield from _wrongly_listed(history)
     yield from _not_listed(history)
-    yield from _not_told(history)
+    yield from _not_notified(history)
     yield from _posted_too_late(evidence)
     has_undone = any(one.status == "UNDONE" for one in evidence.listed)
     if has_undone and not evidence.undone_alert:
@@ -96,13 +96,13 @@ def _not_listed(history: History) -> Iterator[Remark]:
             yield Case("undone", str(sequence), event_id, Excuse.GONE_BEFORE_THE_LOOK)
 
 
-def _not_told(history: History) -> Iterator[Finding]:
+def _not_notified(history: History) -> Iterator[Finding]:
     on_loss = OnLoss(history)
     for entry in history.evidence.heard_entries:
         if not history.is_undone(entry.event_id, entry.sequence):
             continue
         setbacks = history.lost_in(entry.event_id, entry.sequence)
-        if not any(on_loss.was_told_of_undone(entry, setback) for setback in setbacks):
+        if not any(on_loss.was_notified_of_undone(entry, setback) for setback in setbacks):
             about = f"the listener got the undone {entry.channel}#{entry.sequence}, and on_loss was not called in time"
             yield Finding("subscription", "invented", entry.event_id, about)
 
@@ -111,7 +111,7 @@ def _posted_too_late(evidence: Evidence) -> Iterator[Finding]:
     for setback in evidence.setbacks:
         for event_id in setback.lost.keys() - evidence.rows.keys():
             is_lost_again = any(event_id in other.lost for other in evidence.setbacks if other.began > setback.began)
-            if not is_lost_again and evidence.last_posted.get(event_id, 0.0) > setback.over + _SLOWEST_REQUEST:
+            if not is_lost_again and evidence.last_posted.get(event_id, 0.0) > setback.over + _MAX_REQUEST_SECONDS:
                 about = f"the backend got the undone {setback.lost[event_id]} after the setback"
                 yield Finding("webhook", "invented", event_id, about)
 
@@ -128,7 +128,7 @@ def void_entries(history: History) -> dict[tuple[str, str], Excuse]:
     return void
 
 
-def surviving_hearings(history: History, heard: Sequence[tuple[str, str]]) -> _Surviving[tuple[str, str]]:
+def surviving_deliveries(history: History, heard: Sequence[tuple[str, str]]) -> _Surviving[tuple[str, str]]:
     """A listener that has received a replaced entry need not get its replacement. No entry is excused twice.
 
     It may get an event once more each time that it was lost and then recorded again, even with the same sequence.
@@ -170,19 +170,21 @@ def surviving_posts(evidence: Evidence, posted: Sequence[str]) -> _Surviving[str
     first one behind the event before it.
     """
     lost = {event_id for setback in evidence.setbacks for event_id in setback.lost}
-    places = collections.defaultdict(list)
-    for place, event_id in enumerate(posted):
-        places[event_id].append(place)
-    counts_at = {event_id: found[0] for event_id, found in places.items() if event_id not in lost}
+    positions = collections.defaultdict(list)
+    for position, event_id in enumerate(posted):
+        positions[event_id].append(position)
+    counts_at = {event_id: found[0] for event_id, found in positions.items() if event_id not in lost}
 
     ids = {(row.channel, row.sequence): event_id for event_id, row in evidence.rows.items()}
-    recorded_again = lost & evidence.rows.keys() & places.keys()
+    recorded_again = lost & evidence.rows.keys() & positions.keys()
     for event_id in sorted(recorded_again, key=lambda event_id: evidence.rows[event_id].sequence):
         row = evidence.rows[event_id]
         before = counts_at.get(ids.get((row.channel, row.sequence - 1), ""), -1)
-        counts_at[event_id] = next((place for place in places[event_id] if place > before), places[event_id][-1])
+        counts_at[event_id] = next(
+            (position for position in positions[event_id] if position > before), positions[event_id][-1]
+        )
 
-    undone = [(event_id, Excuse.UNDONE) for event_id in places.keys() - counts_at.keys()]
+    undone = [(event_id, Excuse.UNDONE) for event_id in positions.keys() - counts_at.keys()]
     return _Surviving(sorted(counts_at, key=counts_at.__getitem__), undone)
 
 

@@ -10,15 +10,15 @@ import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from loadtest.chaos.accounts import Account, Case, Excuse, Remark, Topic, count
-from loadtest.chaos.client_verdict import judge_clients
+from loadtest.chaos.client_verdict import verify_clients
 from loadtest.chaos.delivery import Order, arrivals, excuse_for_losses, owed_direct
 from loadtest.chaos.facts import Entry, Evidence, Finding
 from loadtest.chaos.history import History
-from loadtest.chaos.reader_verdict import judge_consumer, judge_projection, judge_subscription, judge_webhook
-from loadtest.chaos.scheduled_verdict import judge_scheduled
-from loadtest.chaos.undone_verdict import judge_undone, void_entries
+from loadtest.chaos.reader_verdict import verify_consumer, verify_projection, verify_subscription, verify_webhook
+from loadtest.chaos.scheduled_verdict import verify_scheduled
+from loadtest.chaos.undone_verdict import verify_undone, void_entries
 
-__all__ = ["KINDS", "PATHS", "Evidence", "Verdict", "examine", "judge"]
+__all__ = ["KINDS", "PATHS", "Evidence", "Verdict", "examine", "verify"]
 
 PATHS = (
     "outbox", "scheduled", "direct", "consumer", "webhook", "subscription", "projection", "durable_client",
@@ -42,7 +42,7 @@ class Verdict:
     gone: Collection[str]
 
 
-def judge(evidence: Evidence) -> list[Finding]:
+def verify(evidence: Evidence) -> list[Finding]:
     """Return all violations. The list is empty if every guarantee held."""
     return [remark for remark in _remarks(History(evidence)) if isinstance(remark, Finding)]
 
@@ -61,37 +61,37 @@ def examine(evidence: Evidence) -> Verdict:
 
 def _remarks(history: History) -> Iterator[Remark]:
     evidence = history.evidence
-    yield from judge_undone(history)
-    yield from _judge_streams(history)
-    yield from judge_scheduled(evidence)
+    yield from verify_undone(history)
+    yield from _verify_streams(history)
+    yield from verify_scheduled(evidence)
     if evidence.handled is not None:
-        yield from judge_consumer(history, evidence.handled)
+        yield from verify_consumer(history, evidence.handled)
     if evidence.posted is not None:
-        yield from judge_webhook(history, evidence.posted)
+        yield from verify_webhook(history, evidence.posted)
     if evidence.heard is not None:
-        yield from judge_subscription(history, evidence.heard)
-    yield from judge_projection(history)
-    yield from judge_clients(history)
-    yield from _judge_operator(evidence)
+        yield from verify_subscription(history, evidence.heard)
+    yield from verify_projection(history)
+    yield from verify_clients(history)
+    yield from _verify_operator(evidence)
 
 
-def _judge_streams(history: History) -> Iterator[Remark]:
+def _verify_streams(history: History) -> Iterator[Remark]:
     evidence = history.evidence
     void = void_entries(history)
     senders = {event.event_id: number for number, events in enumerate(evidence.direct) for event in events}
     remarks: dict[Remark, None] = {}
     for view in (*evidence.earlier, evidence.entries):
         valid = [entry for entry in view if (entry.id, entry.event_id) not in void]
-        remarks |= dict.fromkeys(_judge_entries(history, valid, senders))
+        remarks |= dict.fromkeys(_verify_entries(history, valid, senders))
     yield from remarks
     yield from (Case("outbox", "", event_id, excuse) for (_, event_id), excuse in void.items())
 
     at_the_end = [(one.id, one.event_id) for one in evidence.entries if (one.id, one.event_id) not in void]
-    yield from _judge_outbox(evidence, present={event_id for _, event_id in at_the_end})
-    yield from _judge_direct(evidence, at_the_end)
+    yield from _verify_outbox(evidence, present={event_id for _, event_id in at_the_end})
+    yield from _verify_direct(evidence, at_the_end)
 
 
-def _judge_entries(history: History, entries: Sequence[Entry], senders: Mapping[str, int]) -> Iterator[Remark]:
+def _verify_entries(history: History, entries: Sequence[Entry], senders: Mapping[str, int]) -> Iterator[Remark]:
     """Verify one snapshot of the streams."""
     evidence = history.evidence
     seen: set[str] = set()
@@ -129,7 +129,7 @@ def _fault(path: str, kind: str, entry: Entry, about: str) -> Finding:
     return Finding(path, kind, entry.event_id, f"{where}, {about}")
 
 
-def _judge_outbox(evidence: Evidence, present: Collection[str]) -> Iterator[Remark]:
+def _verify_outbox(evidence: Evidence, present: Collection[str]) -> Iterator[Remark]:
     for event_id in evidence.committed:
         status = evidence.outbox.get(event_id, "missing")
         row = evidence.rows.get(event_id)
@@ -149,7 +149,7 @@ def _judge_outbox(evidence: Evidence, present: Collection[str]) -> Iterator[Rema
             yield Finding("outbox", "lost", event_id, f"{what}, but in no stream; its row is {status}")
 
 
-def _judge_direct(evidence: Evidence, entries: Sequence[tuple[str, str]]) -> Iterator[Remark]:
+def _verify_direct(evidence: Evidence, entries: Sequence[tuple[str, str]]) -> Iterator[Remark]:
     for direct, is_there, losses in owed_direct(evidence, arrivals(entries)):
         excuse = _excuse_for_absence(evidence, direct.channel, direct.entry_id)
         if losses:
@@ -169,7 +169,7 @@ def _excuse_for_absence(evidence: Evidence, channel: str, entry_id: str) -> Excu
     return None
 
 
-def _judge_operator(evidence: Evidence) -> Iterator[Finding]:
+def _verify_operator(evidence: Evidence) -> Iterator[Finding]:
     for alert in evidence.alerts:
         yield Finding("operator", "invented", "", f"an alert: {alert}")
     if "repaired" not in evidence.notices and any(row.first_entry_id for row in evidence.rows.values()):

@@ -22,7 +22,7 @@ from zzol_relay.base.redis.connections.cluster import Servers
 
 __all__ = ["Views"]
 
-_EVERY = 1.5
+_SCAN_INTERVAL_SECONDS = 1.5
 _GROUPS = """
 if redis.call('EXISTS', KEYS[1]) == 0 then return {} end
 local groups = {}
@@ -87,8 +87,8 @@ class Views:
         stop = threading.Event()
 
         def watch() -> None:
-            while not stop.wait(_EVERY):
-                self.look()
+            while not stop.wait(_SCAN_INTERVAL_SECONDS):
+                self.scan()
 
         thread = threading.Thread(target=watch, name="watch-streams", daemon=True)
         thread.start()
@@ -98,7 +98,7 @@ class Views:
             stop.set()
             thread.join()
 
-    def look(self) -> None:
+    def scan(self) -> None:
         """Read all shards once. Gives up on a Redis that does not respond. Thread-safe."""
         with self._lock:
             current = self._redis_url()
@@ -108,9 +108,9 @@ class Views:
                     contextlib.closing(Servers(url, timeout=1.0)) as servers,
                 ):
                     for key in ALL_KEYS:
-                        self._look_at(servers.of(key), key, url, is_current=url == current)
+                        self._scan_redis(servers.of(key), key, url, is_current=url == current)
 
-    def glance(self) -> None:
+    def scan_newest(self) -> None:
         """Record the newest entries of the current Redis, in one round trip. Call it right before a loss.
 
         A full scan takes seconds on a busy machine, and the loss would excuse every event of that time.
@@ -118,7 +118,7 @@ class Views:
         url = self._redis_url()
         # The verdict tells the shards apart by their times.
         began = time.time()
-        times = {key: began + place * 1e-6 for place, key in enumerate(ALL_KEYS)}
+        times = {key: began + position * 1e-6 for position, key in enumerate(ALL_KEYS)}
         commands = [(key, ("EVAL", script, 1, key)) for key in ALL_KEYS for script in (_GROUPS, _NEWEST, _GROUPS)]
         try:
             with contextlib.closing(Servers(url, timeout=1.0)) as servers:
@@ -132,13 +132,13 @@ class Views:
             before, newest, after = of_shard
             direct = []
             for entry_id, event_id, kind in map(str.split, newest.splitlines()):
-                self._note_sighting(entry_id, event_id, times[key])
+                self._record_sighting(entry_id, event_id, times[key])
                 self.redis_of[entry_id, event_id] = url
                 if kind == "direct":
                     direct.append((entry_id, event_id))
-            self._note_acknowledged(direct, _groups(before), _groups(after))
+            self._record_acknowledged(direct, _groups(before), _groups(after))
 
-    def _look_at(self, client: redis.Redis, key: str, url: str, *, is_current: bool) -> None:
+    def _scan_redis(self, client: redis.Redis, key: str, url: str, *, is_current: bool) -> None:
         now = time.time()
         # If Redis loses data meanwhile, only one of the two replies about the groups is about these entries.
         before = _groups(client.eval(_GROUPS, 1, key))
@@ -146,19 +146,19 @@ class Views:
         after = _groups(client.eval(_GROUPS, 1, key))
 
         if is_current:
-            self._note_view(key, entries)
+            self._record_view(key, entries)
             for entry in entries:
-                self._note_sighting(entry.id, entry.event_id, now)
+                self._record_sighting(entry.id, entry.event_id, now)
         for entry in entries:
             self.redis_of[entry.id, entry.event_id] = url
         direct = [(entry.id, entry.event_id) for entry in entries if entry.sequence is None]
-        self._note_acknowledged(direct, before, after)
+        self._record_acknowledged(direct, before, after)
 
-    def _note_sighting(self, entry_id: str, event_id: str, at: float) -> None:
+    def _record_sighting(self, entry_id: str, event_id: str, at: float) -> None:
         # A scan of the newest entries can overtake a full scan.
         bisect.insort(self.sightings.setdefault((entry_id, event_id), []), at)
 
-    def _note_acknowledged(
+    def _record_acknowledged(
         self, direct: Sequence[tuple[str, str]], before: Mapping[str, _Group], after: Mapping[str, _Group]
     ) -> None:
         """``direct`` are (entry id, event id)."""
@@ -170,7 +170,7 @@ class Views:
                 if before[name].has_acknowledged(entry_id) and after[name].has_acknowledged(entry_id):
                     done.add(event_id)
 
-    def _note_view(self, key: str, entries: Sequence[Entry]) -> None:
+    def _record_view(self, key: str, entries: Sequence[Entry]) -> None:
         newest = self._newest.get(key)
         has_only_grown = newest is not None and entries[: len(newest)] == newest
         if newest is None or not has_only_grown:

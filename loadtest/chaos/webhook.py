@@ -23,7 +23,7 @@ __all__ = ["POSTED", "backend", "declare_webhook"]
 
 POSTED = "posted"
 """The file with what the backend received."""
-_PHASE = 5.0
+_PHASE_SECONDS = 5.0
 """The second replica is unhealthy for this many seconds, and then healthy for as long."""
 
 
@@ -43,7 +43,7 @@ async def backend(directory: Path, seed: str) -> AsyncIterator[None]:
     async def answer(request: web.BaseRequest) -> web.Response:
         nonlocal down_until
         events = (await request.json())["events"]
-        is_sick_phase = (time.monotonic() - began) % (2 * _PHASE) < _PHASE
+        is_sick_phase = (time.monotonic() - began) % (2 * _PHASE_SECONDS) < _PHASE_SECONDS
         if next(replicas) == "second" and is_sick_phase:
             return web.Response(status=500)
         chance = rng.random()

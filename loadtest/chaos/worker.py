@@ -26,12 +26,12 @@ from zzol_relay.cli.logs import configure
 __all__: list[str] = []
 
 
-def _is_time_for_full_pages() -> bool:
+def _is_time_for_full_batches() -> bool:
     """A handler that records an event ends its batch. So handlers record nothing in alternate ten-second periods."""
     return time.monotonic() % 20 < 10
 
 
-def _trouble_the_page(session: Session, rng: random.Random) -> None:
+def _inject_batch_failure(session: Session, rng: random.Random) -> None:
     if rng.random() < 0.05:
         session.execute(text("UPDATE chaos_ranking SET points = points + 1 WHERE id = :id"), {"id": rng.randrange(4)})
     if rng.random() < 0.002:
@@ -49,8 +49,8 @@ def _relay(name: str, activities: Sequence[str], rng: random.Random) -> Relay:
             text("INSERT INTO chaos_handled (event_id, entry_id) VALUES (:id, :entry)"),
             {"id": event.event_id.bytes, "entry": event.entry_id},
         )
-        if "full-pages" in activities and _is_time_for_full_pages():
-            _trouble_the_page(session, rng)
+        if "full-pages" in activities and _is_time_for_full_batches():
+            _inject_batch_failure(session, rng)
         elif rng.random() < 0.1:
             record = rng.choice([relay.record, relay.record_at_commit])
             remember(session, record(session, event.reply("answered", channel=f"{DURABLE}:re-{event.key}")))

@@ -42,7 +42,7 @@ _POOL = 10
 _REQUESTS = 64
 _POOL_TIMEOUT = 1.0
 _REDIS_TIMEOUT = 1.0
-_ROLLED_BACK = 0.02
+_ROLLBACK_SHARE = 0.02
 
 
 @dataclasses.dataclass(slots=True)
@@ -135,7 +135,7 @@ def create_rooms(
                 time.sleep(pause)
             in_use = engine.pool.checkedout()  # type: ignore[attr-defined]
             requests.most_connections = max(requests.most_connections, in_use)
-            threads.submit(request, count % ROOMS, rng.random() < _ROLLED_BACK)
+            threads.submit(request, count % ROOMS, rng.random() < _ROLLBACK_SHARE)
         threads.shutdown(wait=True)
         pipe.send(requests)
         with contextlib.suppress(EOFError):

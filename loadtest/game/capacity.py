@@ -12,7 +12,7 @@ from loadtest.game.samples import INPUT
 
 __all__ = ["Step", "find_capacity", "limit_of"]
 
-_FULL = 0.85
+_SATURATED_CPU_SHARE = 0.85
 """A component is saturated if it uses this share of its CPUs."""
 _GROWTH = 1.5
 _REFINEMENTS = 2
@@ -56,12 +56,12 @@ def find_capacity(plan: Plan, play: Callable[[Plan], Result], *, most: int = 409
 def limit_of(cpu: dict[str, float], cpus: int, instances: int, processes: int) -> str:
     """Name the bottleneck, based on each component's mean CPU usage."""
     total = sum(cpu.values())
-    if cpu.get("clients", 0.0) >= _FULL * processes:
+    if cpu.get("clients", 0.0) >= _SATURATED_CPU_SHARE * processes:
         return f"the load generator: its {processes} process(es) are full; use more, or another machine"
-    if total >= _FULL * cpus:
+    if total >= _SATURATED_CPU_SHARE * cpus:
         shares = ", ".join(f"{part} {share:.2f}" for part, share in sorted(cpu.items(), key=lambda pair: -pair[1]))
         return f"the machine: {total:.2f} of {cpus} CPUs in use ({shares})"
-    if sum(used for part, used in cpu.items() if part.startswith("game-")) >= _FULL * instances:
+    if sum(used for part, used in cpu.items() if part.startswith("game-")) >= _SATURATED_CPU_SHARE * instances:
         return f"the game servers: each uses one core, and it is full; use more than {instances}"
     busiest = max(cpu, key=lambda part: cpu[part], default="nobody")
     return (

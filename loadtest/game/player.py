@@ -24,10 +24,10 @@ _NO_ERRORS = frozenset(
 )
 _ACKNOWLEDGED_TAPS = 4
 """The web page sends taps unacknowledged. Here every fourth requests a reply, so that it can be measured."""
-_SLOW_EVERY = 5.0
+_STALL_INTERVAL_SECONDS = 5.0
 _SLOW_FOR = (1.0, 2.0)
-_DROP_EVERY = 10.0
-_RETRY_PAUSE = 0.05
+_DROP_INTERVAL_SECONDS = 10.0
+_RETRY_DELAY_SECONDS = 0.05
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class Player(Bot):
                     await self.connect()
                 elif not self.connected:
                     # The bot reconnects by itself.
-                    await asyncio.sleep(_RETRY_PAUSE)
+                    await asyncio.sleep(_RETRY_DELAY_SECONDS)
                     continue
                 self._entering = way, time.perf_counter()
                 await (self.create() if code is None else self.join(code))
@@ -265,7 +265,7 @@ class Player(Bot):
 
     async def _read_slowly(self) -> None:
         while self.slow:
-            await asyncio.sleep(self.random.expovariate(1 / _SLOW_EVERY))
+            await asyncio.sleep(self.random.expovariate(1 / _STALL_INTERVAL_SECONDS))
             socket = self._socket
             if socket is not None and self.connected and not socket.transport.is_closing():
                 socket.transport.pause_reading()
@@ -278,6 +278,6 @@ class Player(Bot):
 
     async def _lose_connections(self) -> None:
         while self._drops:
-            await asyncio.sleep(self.random.expovariate(1 / _DROP_EVERY))
+            await asyncio.sleep(self.random.expovariate(1 / _DROP_INTERVAL_SECONDS))
             if self._socket is not None and self.connected:
                 await self.cut()

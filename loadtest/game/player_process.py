@@ -18,7 +18,7 @@ from loadtest.game.samples import Samples
 
 __all__ = ["Counts", "ProcessLog", "play"]
 
-_COUNT_EVERY = 0.5
+_REPORT_INTERVAL_SECONDS = 0.5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -189,7 +189,7 @@ class _PlayerProcess:
 
     async def _send_counts(self) -> None:
         while True:
-            await asyncio.sleep(_COUNT_EVERY)
+            await asyncio.sleep(_REPORT_INTERVAL_SECONDS)
             log = self._log
             self._pipe.send(
                 Counts(

@@ -28,9 +28,9 @@ __all__ = [
     "recoveries",
 ]
 
-_SETTLING = 1.0
+_SETTLE_SECONDS = 1.0
 """Seconds after a fault that still belong to it."""
-_DISTURBING = 0.02
+_CPU_STEAL_WARNING_CORES = 0.02
 """CPU steal, in cores, that is enough to affect a p99."""
 
 
@@ -115,7 +115,7 @@ class Result:
     @property
     def warning(self) -> str:
         """Why the latencies say little about the servers, or ''."""
-        if self.stolen_cpus < _DISTURBING:
+        if self.stolen_cpus < _CPU_STEAL_WARNING_CORES:
             return ""
         return (
             f"This virtual machine had to wait for its host: {self.stolen_cpus:.2f} CPUs on average (steal time)."
@@ -212,7 +212,7 @@ def recoveries(
                 sum(one.began <= at <= until for at in failed), one.went_wrong,
             )
         )  # fmt: skip
-        spans.append((one.began - 0.2, max(until, one.over + (one.drained_in or 0.0)) + _SETTLING))
+        spans.append((one.began - 0.2, max(until, one.over + (one.drained_in or 0.0)) + _SETTLE_SECONDS))
     return found, spans
 
 

@@ -100,7 +100,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
         ended, stolen = time.time(), stolen_seconds() - stolen_before
         players.send("finish")
         log = _collect_logs(players, processes, plan.drain + _END_TIMEOUT)
-        judgement = _judge(plan, stack, engine, log)
+        judgement = _verify(plan, stack, engine, log)
         monitor.stop()
     seconds = ended - began
     if stack is None:
@@ -173,7 +173,7 @@ def _collect_logs(players: Processes, processes: int, timeout: float) -> Process
     return merged
 
 
-def _judge(plan: Plan, stack: Stack | None, engine: Engine | None, log: ProcessLog) -> Judgement:
+def _verify(plan: Plan, stack: Stack | None, engine: Engine | None, log: ProcessLog) -> Judgement:
     if stack is None or engine is None:
         return judgement_of(judge_clients(log.players), log, clients_only=True)
     wait_until_published(engine, _END_TIMEOUT)

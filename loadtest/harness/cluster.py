@@ -118,17 +118,17 @@ class Cluster:
     def join(self) -> None:
         """Make one cluster of the nodes."""
         step = -(-_SLOTS // _PRIMARIES)
-        for place, node in enumerate(self.nodes):
-            self._ask(node, "CLUSTER", "SET-CONFIG-EPOCH", place + 1)
-        for place, node in enumerate(self.nodes):
-            if place < _PRIMARIES:
-                first, last = place * step, min(_SLOTS, (place + 1) * step) - 1
+        for position, node in enumerate(self.nodes):
+            self._ask(node, "CLUSTER", "SET-CONFIG-EPOCH", position + 1)
+        for position, node in enumerate(self.nodes):
+            if position < _PRIMARIES:
+                first, last = position * step, min(_SLOTS, (position + 1) * step) - 1
                 self._ask(node, "CLUSTER", "ADDSLOTSRANGE", first, last)
             for other, bus in zip(self.nodes, self._buses, strict=True):
                 self._ask(node, "CLUSTER", "MEET", "127.0.0.1", other.port, bus)
         wait_until(lambda: all(self._knows_all(node) for node in self.nodes), timeout=20)
-        for place, node in enumerate(self.nodes[_PRIMARIES:]):
-            primary = self._ask(self.nodes[place], "CLUSTER", "MYID").decode()
+        for position, node in enumerate(self.nodes[_PRIMARIES:]):
+            primary = self._ask(self.nodes[position], "CLUSTER", "MYID").decode()
             self._ask(node, "CLUSTER", "REPLICATE", primary)
         wait_until(lambda: all(self._is_ready(node) for node in self.nodes), timeout=20)
 

@@ -43,9 +43,9 @@ __all__ = [
     "Dialect",
     "Received",
     "ServerUsage",
+    "big_room_server",
     "broadcast_server",
     "clients",
-    "crowd_server",
     "http_server",
     "hub_server",
     "loop_name",
@@ -130,7 +130,7 @@ def hub_server(
     _serve(pipe, running, lambda: len(dropped))
 
 
-def crowd_server(
+def big_room_server(
     pipe: Connection, number: int, database_url: str, redis_url: str, per_user: str | None, in_turns: bool
 ) -> None:
     """A hub for big rooms. Its first four members are the users ``p0`` to ``p3``, and all others are anonymous.
@@ -138,7 +138,7 @@ def crowd_server(
     Without ``in_turns`` it writes to all members of a room at once, as a baseline.
     """
     if not in_turns:
-        hub_room._FEW_MEMBERS = Limits().connections
+        hub_room._MAX_IMMEDIATE_MEMBERS = Limits().connections
     seats = itertools.count()
 
     def subscribe(member: Member) -> bool:

@@ -11,7 +11,7 @@ from zzol_relay.loadtest.processes import Processes
 
 __all__ = ["delayed"]
 
-_PATIENCE = 120.0
+_TIMEOUT_SECONDS = 120.0
 
 
 @contextmanager
@@ -22,7 +22,7 @@ def delayed(ports: Sequence[int], seconds: float) -> Iterator[list[int]]:
     """
     with Processes() as network:
         network.start(1, _forward, list(ports), seconds)
-        (delayed_ports,) = network.receive(_PATIENCE)
+        (delayed_ports,) = network.receive(_TIMEOUT_SECONDS)
         yield delayed_ports
 
 

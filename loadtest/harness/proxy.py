@@ -20,8 +20,8 @@ HOST = "127.0.0.1"
 Side = Literal["client", "server"]
 """Who sent the bytes."""
 
-_CHUNK = 65536
-_MOST = 1024 * 1024
+_CHUNK_BYTES = 65536
+_MAX_BUFFER_BYTES = 1024 * 1024
 
 
 class _Flow:
@@ -74,7 +74,7 @@ class TcpProxy:
         self._failure: BaseException | None = None
         self._closed = False
         self._news = threading.Condition()
-        self._orders: queue.SimpleQueue[tuple[Callable[[], object], threading.Event]] = queue.SimpleQueue()
+        self._commands: queue.SimpleQueue[tuple[Callable[[], object], threading.Event]] = queue.SimpleQueue()
         self._bell, self._ear = socket.socketpair()
         self._listener = socket.create_server((HOST, 0), backlog=256)
         for waiting in (self._ear, self._listener):
@@ -239,9 +239,9 @@ class TcpProxy:
 
     # The thread
 
-    def _do(self, order: Callable[[], object]) -> None:
+    def _do(self, command: Callable[[], object]) -> None:
         done = threading.Event()
-        self._orders.put((order, done))
+        self._commands.put((command, done))
         with contextlib.suppress(OSError):
             self._bell.send(b"!")
         # The thread may end between two checks.
@@ -274,7 +274,7 @@ class TcpProxy:
             ready = self._interests(selector)
             events = {key.fd: mask for key, mask in selector.select(ready)}
         # Bytes that arrived together with a control command must not overtake it.
-        self._carry_out()
+        self._run_commands()
         if self._closed:
             return
         if self._listener.fileno() in events:
@@ -294,7 +294,7 @@ class TcpProxy:
         now = time.monotonic()
         for pair in self._pairs:
             for flow in pair.flows:
-                if not flow.ended and flow.size < _MOST:
+                if not flow.ended and flow.size < _MAX_BUFFER_BYTES:
                     interests[flow.source] = interests.get(flow.source, 0) | selectors.EVENT_READ
                 if pair.is_forgotten or flow.side in self._stalled or not flow.chunks:
                     continue
@@ -307,15 +307,15 @@ class TcpProxy:
             selector.register(waiting, mask)
         return timeout
 
-    def _carry_out(self) -> None:
+    def _run_commands(self) -> None:
         with contextlib.suppress(BlockingIOError):
             self._ear.recv(4096)
         while True:
             try:
-                order, done = self._orders.get_nowait()
+                command, done = self._commands.get_nowait()
             except queue.Empty:
                 return
-            order()
+            command()
             done.set()
 
     def _accept(self) -> None:
@@ -344,7 +344,7 @@ class TcpProxy:
 
     def _read(self, pair: _Pair, flow: _Flow) -> None:
         try:
-            data = flow.source.recv(_CHUNK)
+            data = flow.source.recv(_CHUNK_BYTES)
         except BlockingIOError:
             return
         except OSError:

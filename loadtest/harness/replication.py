@@ -20,7 +20,7 @@ from zzol_relay.embedded import DatabaseServer
 
 __all__ = ["ReplicatedDatabase"]
 
-_PATIENCE = 120
+_TIMEOUT_SECONDS = 120
 
 # Servers are killed, but never the machine, so the data need not reach the disk. Threads that wait do not spin.
 _QUICK = (
@@ -113,7 +113,7 @@ class ReplicatedDatabase:
             assert not error, f"the replica has stopped: {error}"
             return bool(self._run(self.replica, wait)["reached"])
 
-        wait_until(has_reached_it, _PATIENCE)
+        wait_until(has_reached_it, _TIMEOUT_SECONDS)
 
     def lag(self) -> None:
         """The replica has all that was committed before this call, and gets nothing that is committed after it."""
@@ -124,12 +124,12 @@ class ReplicatedDatabase:
     def fail_over(self) -> None:
         """Kill the primary, promote the replica and point the address to it. No replica is left."""
         self.primary.kill()
-        wait_until(lambda: self._status()["Slave_IO_Running"] != "Yes", _PATIENCE)
+        wait_until(lambda: self._status()["Slave_IO_Running"] != "Yes", _TIMEOUT_SECONDS)
         got = self._status()
         wait = f"SELECT MASTER_POS_WAIT('{got['Master_Log_File']}', {got['Read_Master_Log_Pos']}, 3) >= 0 AS reached"
         # It never comes this far if it got only a part of the last transaction.
         if not self._run(self.replica, wait)["reached"]:
-            wait_until(lambda: "has read all relay log" in self._status()["Slave_SQL_Running_State"], _PATIENCE)
+            wait_until(lambda: "has read all relay log" in self._status()["Slave_SQL_Running_State"], _TIMEOUT_SECONDS)
         self._promote()
         self._open()
 
@@ -170,7 +170,7 @@ class ReplicatedDatabase:
     def _new_server(self) -> DatabaseServer:
         server_id = f"server-id={next(self._server_ids)}"
         server = start_database(self.kind, server_id, *_QUICK, *_REPLICATION, *_OPTIONS[self.kind])
-        server.start_timeout = _PATIENCE
+        server.start_timeout = _TIMEOUT_SECONDS
         return server
 
     def _set_up(self, server: DatabaseServer) -> None:
@@ -197,7 +197,7 @@ class ReplicatedDatabase:
             f" MASTER_PASSWORD = '{self._password}', MASTER_CONNECT_RETRY = 1, MASTER_USE_GTID = slave_pos",
             "START REPLICA",
         )
-        wait_until(lambda: self._status()["Slave_IO_Running"] == "Yes", _PATIENCE)
+        wait_until(lambda: self._status()["Slave_IO_Running"] == "Yes", _TIMEOUT_SECONDS)
         if self._lossless:
             self._run(self.primary, "SET GLOBAL rpl_semi_sync_master_enabled = ON")
 

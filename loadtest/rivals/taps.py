@@ -9,16 +9,16 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from loadtest.bench.tap_players import Dialect
-from loadtest.bench.tap_table import (
+from loadtest.bench.tap_testbed import (
     FULL,
     QUICK_MS,
     SERVE,
     Figures,
     Plan,
     Program,
-    Table,
+    Testbed,
     highest_rate,
-    in_turns,
+    interleaved,
     median_curve,
     medians,
     ratio,
@@ -29,11 +29,11 @@ from zzol_relay.loadtest.charts import line_chart
 
 __all__ = ["TAPPED", "compare_taps", "plot"]
 
-_HIGHEST_MS = 100
-_LIGHT = 500
+_PLOT_MAX_MS = 100
+_LIGHT_RATE = 500
 """Taps per second that all servers can take."""
-_HEAVY = 4000
-_PLAN = dataclasses.replace(FULL, rates=(_LIGHT, 750, *FULL.rates), seconds=1.5)
+_HEAVY_RATE = 4000
+_PLAN = dataclasses.replace(FULL, rates=(_LIGHT_RATE, 750, *FULL.rates), seconds=1.5)
 _SOCKETIO = Dialect("/socket.io/?EIO=4&transport=websocket&room={channel}", "40", b"40{", '42%d["tap",%b]', b"2", b"3")
 _CHANNELS = Dialect("/", '{"join":"{channel}"}', b"joined", '{"id":%d,"tap":%b}', b"ping", b"pong")
 
@@ -72,16 +72,20 @@ def compare_taps(names: Collection[str], rounds: int = 5, plan: Plan = _PLAN) ->
         return {}
     figures: dict[str, Figures] = {name: {} for name in servers}
     with Services("mariadb") as services, contextlib.ExitStack() as stack:
-        tables = {}
+        testbeds = {}
         for name, server in servers.items():
-            its_plan = dataclasses.replace(plan, rate=_LIGHT) if server.only_light else plan
-            tables[name] = stack.enter_context(Table(services, server.program, its_plan)).start()
-        strong = {name: table for name, table in tables.items() if not servers[name].only_light}
-        in_turns(tables, Table.warm_up)
-        for prefix, rate, chosen in (("light.", _LIGHT, tables), ("", plan.rate, strong), ("heavy.", _HEAVY, strong)):
+            its_plan = dataclasses.replace(plan, rate=_LIGHT_RATE) if server.only_light else plan
+            testbeds[name] = stack.enter_context(Testbed(services, server.program, its_plan)).start()
+        strong = {name: testbed for name, testbed in testbeds.items() if not servers[name].only_light}
+        interleaved(testbeds, Testbed.warm_up)
+        for prefix, rate, chosen in (
+            ("light.", _LIGHT_RATE, testbeds),
+            ("", plan.rate, strong),
+            ("heavy.", _HEAVY_RATE, strong),
+        ):
             for name, found in _costs(chosen, rate, rounds).items():
                 figures[name] |= {prefix + key: value for key, value in found.items()}
-        ladders = in_turns(tables, Table.ladder, rounds)
+        ladders = interleaved(testbeds, Testbed.ladder, rounds)
     for name, found in figures.items():
         curve = median_curve(ladders[name])
         found["taps_per_s"] = highest_rate(curve, QUICK_MS)
@@ -92,18 +96,18 @@ def compare_taps(names: Collection[str], rounds: int = 5, plan: Plan = _PLAN) ->
     return figures
 
 
-def _costs(tables: Mapping[str, Table], rate: int, rounds: int) -> dict[str, Figures]:
+def _costs(testbeds: Mapping[str, Testbed], rate: int, rounds: int) -> dict[str, Figures]:
     """CPU time and latency at one rate. The hub's figures also say how it compares with each of the others."""
-    if not tables:
+    if not testbeds:
         return {}
-    turns = in_turns(tables, lambda table: table.cost(rate), rounds)
-    figures = {name: medians(each) for name, each in turns.items()}
-    if "hub" not in tables:
+    results = interleaved(testbeds, lambda testbed: testbed.cost(rate), rounds)
+    figures = {name: medians(each) for name, each in results.items()}
+    if "hub" not in testbeds:
         return figures
-    for rival in [name for name in tables if name != "hub"]:
+    for rival in [name for name in testbeds if name != "hub"]:
         in_key = rival.replace(".", "").replace("-", "_")
         for what, key in (("cpu", "cpu_us_per_tap"), ("p50", "p50_ms"), ("p99", "p99_ms")):
-            figures["hub"][f"{what}_percent_of_{in_key}"] = 100 * ratio(turns["hub"], turns[rival], key)
+            figures["hub"][f"{what}_percent_of_{in_key}"] = 100 * ratio(results["hub"], results[rival], key)
     return figures
 
 
@@ -118,7 +122,7 @@ def plot(figures: Mapping[str, Figures]) -> str:
     }
     return line_chart(
         {name: _up_to_the_edge(points) for name, points in lines.items()},
-        y_range=(0, _HIGHEST_MS),
+        y_range=(0, _PLOT_MAX_MS),
         text="#8a8178",
         grid="#8a817855",
         colors=[color for name in figures for color in TAPPED[name].colors],
@@ -133,9 +137,9 @@ def plot(figures: Mapping[str, Figures]) -> str:
 
 def _up_to_the_edge(points: list[tuple[float, float]]) -> list[tuple[float, float]]:
     """End the line where it finally leaves the plot."""
-    inside = max((index + 1 for index, (_, ms) in enumerate(points) if ms <= _HIGHEST_MS), default=0)
-    kept = [(rate, min(ms, _HIGHEST_MS)) for rate, ms in points[:inside]]
+    inside = max((index + 1 for index, (_, ms) in enumerate(points) if ms <= _PLOT_MAX_MS), default=0)
+    kept = [(rate, min(ms, _PLOT_MAX_MS)) for rate, ms in points[:inside]]
     if 0 < inside < len(points):
         (rate, ms), (next_rate, next_ms) = points[inside - 1 : inside + 1]
-        kept.append((rate + (next_rate - rate) * (_HIGHEST_MS - ms) / (next_ms - ms), _HIGHEST_MS))
+        kept.append((rate + (next_rate - rate) * (_PLOT_MAX_MS - ms) / (next_ms - ms), _PLOT_MAX_MS))
     return kept

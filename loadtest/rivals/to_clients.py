@@ -29,7 +29,7 @@ from zzol_relay.loadtest.tally import tally
 __all__ = ["SERVERS", "faults", "speed"]
 
 _CLIENTS, _ROOMS, _MESSAGES, _RATE = 50, 10, 1000, 100
-_PATIENCE = 30.0
+_TIMEOUT_SECONDS = 30.0
 
 
 def _socketio_server(pipe: Connection, number: int, database_url: str, redis_url: str, port: int = 0) -> None:
@@ -86,11 +86,11 @@ class _Stack(contextlib.ExitStack):
         self.server = self._running.enter_context(Processes())
         urls = sqlite_url(self.redis.directory), f"redis://127.0.0.1:{self.back.port}/0"
         self.server.start(1, SERVERS[self._name][0], *urls, self._port)
-        self.server.receive(_PATIENCE)
+        self.server.receive(_TIMEOUT_SECONDS)
 
     def logs(self, done: Callable[[Any], object]) -> list[Any]:
         """The logs of the clients, as soon as all are ``done`` or the timeout expires."""
-        deadline, process = time.monotonic() + _PATIENCE, self._clients.process
+        deadline, process = time.monotonic() + _TIMEOUT_SECONDS, self._clients.process
         while True:
             time.sleep(0.5)
             process.stdin.write(b"\n")
@@ -115,7 +115,7 @@ def _server_killed(stack: _Stack) -> None:
     stack.replace_server()
 
 
-def _redis_away(stack: _Stack) -> None:
+def _redis_outage(stack: _Stack) -> None:
     stack.back.refuse()
     stack.back.cut()
     time.sleep(5)
@@ -135,7 +135,7 @@ _FAULTS: dict[str, Callable[[_Stack], None]] = {
     "connections cut": _connections_cut,
     "server restarted": _Stack.replace_server,
     "server killed": _server_killed,
-    "Redis away for 5 s": _redis_away,
+    "Redis away for 5 s": _redis_outage,
     "Redis loses unread entries": _redis_emptied,
 }
 

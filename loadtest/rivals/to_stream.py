@@ -32,10 +32,10 @@ from zzol_relay.loadtest.tally import tally
 __all__ = ["faults", "speeds"]
 
 _CHANNELS = 100
-_TURNS = 5
-_CALMING = 1.5
+_ROUNDS = 5
+_IDLE_AFTER_SECONDS = 1.5
 """Seconds after an event until a publisher is idle."""
-_PATIENCE = 90.0
+_LOSS_TIMEOUT_SECONDS = 90.0
 """An event is lost if nothing has arrived for this many seconds. Longer than any lease or retry delay."""
 
 
@@ -95,7 +95,7 @@ class _Trial:
     def delays(self, numbers: range) -> list[float]:
         """Wait for these events. Returns the seconds from transaction to stream of those that came."""
         news = time.monotonic()
-        while not all(n in self.arrived for n in reversed(numbers)) and time.monotonic() - news < _PATIENCE:
+        while not all(n in self.arrived for n in reversed(numbers)) and time.monotonic() - news < _LOSS_TIMEOUT_SECONDS:
             self.check_publisher()
             time.sleep(0.2)
             if self.collect():
@@ -111,7 +111,7 @@ class _Trial:
         while not self.collect():
             self.check_publisher()
             self.write(2, per_second=10)
-            if time.monotonic() - self.began[0] > _PATIENCE:
+            if time.monotonic() - self.began[0] > _LOSS_TIMEOUT_SECONDS:
                 raise RuntimeError(f"nothing is published:\n{tail(self._log)}")
         self.delays(self.write(300, per_second=150))
 
@@ -148,12 +148,12 @@ def speeds(names: Sequence[str], poll_ms: int, backlog: int) -> dict[str, dict[s
         trials = {name: stack.enter_context(_trial(name, poll_ms, through_proxy=False)) for name in names}
         takes = {name: functools.partial(_latency, trial) for name, trial in trials.items()}
         figures = {
-            name: {figure: statistics.median(turn[figure] for turn in turns) for figure in turns[0]}
-            for name, turns in interleave(takes, rounds=_TURNS, warmup=0).items()
+            name: {figure: statistics.median(one[figure] for one in results) for figure in results[0]}
+            for name, results in interleave(takes, rounds=_ROUNDS, warmup=0).items()
         }
         publishers = {name: trial.publisher for name, trial in trials.items() if trial.publisher}
         for name, publisher in publishers.items():
-            time.sleep(_CALMING)
+            time.sleep(_IDLE_AFTER_SECONDS)
             figures[name]["idle_cpu_percent"] = psutil.Process(publisher.pid).cpu_percent(3.0)
             trials[name].stop(grace=20.0)
         for name in publishers:
@@ -210,7 +210,7 @@ def _reply_lost(trial: _Trial) -> None:
     trial.proxy.resume()
 
 
-def _redis_away(trial: _Trial) -> None:
+def _redis_outage(trial: _Trial) -> None:
     trial.proxy.refuse()
     trial.proxy.cut()
     time.sleep(5)
@@ -226,7 +226,7 @@ def _publisher_killed(trial: _Trial) -> None:
 
 _FAULTS: dict[str, Callable[[_Trial], None]] = {
     "reply of Redis lost": _reply_lost,
-    "Redis away for 5 s": _redis_away,
+    "Redis away for 5 s": _redis_outage,
     "publisher killed": _publisher_killed,
 }
 

@@ -12,7 +12,7 @@ from loadtest.schedules.clock import Clock
 
 _PINGS = 3
 """Redis accepts a connection in one loop iteration, and replies in the next."""
-_MOST_TURNS = 5000
+_MAX_ITERATIONS = 5000
 
 
 class _Selector(selectors.DefaultSelector):
@@ -22,11 +22,11 @@ class _Selector(selectors.DefaultSelector):
         super().__init__()
         self._ping = ping
         self._on_idle = on_idle
-        self.turns = 0
+        self.iterations = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        self.turns += 1
-        if self.turns > _MOST_TURNS:
+        self.iterations += 1
+        if self.iterations > _MAX_ITERATIONS:
             raise RuntimeError("the readers never come to rest")
         has_ready_tasks = timeout == 0
         if has_ready_tasks:
@@ -54,7 +54,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
     def run_until_idle(self, *work: Coroutine[Any, Any, object]) -> None:
         """Run until all tasks wait. Also starts ``work``, and raises its error if it fails by then."""
         tasks = [self.create_task(each) for each in work]
-        self._idle_selector.turns = 0
+        self._idle_selector.iterations = 0
         self.run_forever()
         for task in tasks:
             if task.done():

@@ -15,9 +15,9 @@ from loadtest.schedules.process import Subscriber
 from loadtest.schedules.servers import Entry
 from loadtest.schedules.steps import MAX_ATTEMPTS, Script
 
-_LATE_SEND = 60
+_LATE_SEND_SECONDS = 60
 _DEDUP_WINDOW = 600
-_SOON = 120
+_FOLLOW_UP_SECONDS = 120
 
 
 class Excuse(Enum):
@@ -164,22 +164,22 @@ class Excuses:
             return Excuse.GONE_BEFORE_SCAN
         if self._looks_cleaned_up(entry):
             return Excuse.LOOKS_CLEANED_UP
-        if entry.added_at > undone_at + _LATE_SEND and not self._is_soon_followed(entry):
+        if entry.added_at > undone_at + _LATE_SEND_SECONDS and not self._is_soon_followed(entry):
             return Excuse.SENT_LATE
         return Excuse.UNKNOWN_SERVER if self._is_of_unknown_server(entry) else None
 
     def _was_gone_before_scan(self, entry: Entry) -> bool:
         """What a worker has listed before the last setback may have been lost with it."""
         last_setback = max(self._ledger.setbacks, default=0.0)
-        was_looked_at = any(at > last_setback for at in entry.checked_at)
-        return (entry.was_lost or entry.is_trimmed) and not was_looked_at
+        was_scanned = any(at > last_setback for at in entry.checked_at)
+        return (entry.was_lost or entry.is_trimmed) and not was_scanned
 
     def _looks_cleaned_up(self, entry: Entry) -> bool:
         """Between the last setback and the first scan, a cleanup ran that would have deleted its row."""
         last_setback = max(self._ledger.setbacks, default=0.0)
-        first_look = min((at for at in entry.checked_at if at > last_setback), default=math.inf)
+        first_scan = min((at for at in entry.checked_at if at > last_setback), default=math.inf)
         expired_at = entry.added_at + self._end.schedule.retention_of_rows
-        was_passed = any(max(last_setback, expired_at) <= at <= first_look for at in self._ledger.cleanups)
+        was_passed = any(max(last_setback, expired_at) <= at <= first_scan for at in self._ledger.cleanups)
         return self._end.event_of(entry).lacks_counter and was_passed
 
     def _has_lost(self, entry: Entry) -> bool:
@@ -196,7 +196,9 @@ class Excuses:
         """Whether a new event has got the sequence of this entry."""
         channel = self._end.event_of(late).channel
         return any(
-            late.sequence is not None and entry.sequence == late.sequence and entry.added_at < late.added_at + _SOON
+            late.sequence is not None
+            and entry.sequence == late.sequence
+            and entry.added_at < late.added_at + _FOLLOW_UP_SECONDS
             for entry in self._end.history
             if late in entry.earlier and self._end.event_of(entry).channel == channel
         )

@@ -19,6 +19,7 @@ from loadtest.schedules.steps import (
     Kill,
     LoseReply,
     Record,
+    RecordMode,
     RedisFault,
     Restore,
     Role,
@@ -26,14 +27,13 @@ from loadtest.schedules.steps import (
     Run,
     Schedule,
     Script,
+    ScriptConfig,
     Start,
     Step,
     Stop,
     StopAll,
     Thaw,
     Wait,
-    Way,
-    Wish,
 )
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ class _Planner:
         shards = self._one_of({1: 2, 2: 1})
         ends_on = self._redis()
         for _ in range(self._one_of({0: 3, 1: 1, 2: 1})):
-            script = Script(self._chance.choice(get_args(Wish)), self._redis())
+            script = Script(self._chance.choice(get_args(ScriptConfig)), self._redis())
             steps.insert(self._chance.randint(0, len(steps)), script)
         return Schedule(
             steps=tuple(steps),
@@ -136,7 +136,7 @@ class _Planner:
         channel = channel or self._one_of(_CHANNELS)
         # Poison is a key in Redis. An older copy would bring it back for an event that has been sent since.
         may_poison = not (self._has_losses or self._has_moves or self._has_setbacks)
-        ways: dict[Way, float] = {
+        ways: dict[RecordMode, float] = {
             "plainly": 12,
             "in a savepoint": 1,
             "in a savepoint that it rolls back": 1,

@@ -20,8 +20,8 @@ from loadtest.schedules.servers import Servers
 from loadtest.schedules.steps import Role
 from loadtest.schedules.traps import FrozenJob
 from zzol_relay import BrokerError, InboundEvent, Relay, Settings, Stream
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections import connection
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.telemetry import EntriesMissed, LoopSucceeded
@@ -55,7 +55,7 @@ class Subscriber:
     def listen(self, stream: str, entries: Sequence[Any]) -> None:
         self.numbers += (int(entry.data) for entry in entries)
 
-    def note_loss(self, loss: object) -> None:
+    def record_loss(self, loss: object) -> None:
         if isinstance(loss, EntriesMissed):
             self.told_of_trimming_at.append(time.time())
 
@@ -110,7 +110,7 @@ class SteppedProcess:
             session.execute(text("INSERT INTO effect (number) VALUES (:number)"), {"number": event.data})
 
         self.subscriber = subscriber
-        self._subscription = self.relay.subscribe("room", subscriber.listen, on_loss=subscriber.note_loss)
+        self._subscription = self.relay.subscribe("room", subscriber.listen, on_loss=subscriber.record_loss)
         self._loop = SteppedLoop(self._servers.clock, self._servers.redises[0].client.ping)
         self._loop.run_until_idle(self._process.consumers.start(), self._subscription.start())
 
@@ -154,7 +154,7 @@ class SteppedProcess:
             self._loop.run_until_idle(self._process.consumers.stop(time.monotonic()))
         self.run("send")
         self.run("mark")
-        self._process._sign_off()
+        self._process._deregister()
         self.kill()
 
     def kill(self) -> None:
@@ -174,7 +174,7 @@ class SteppedProcess:
     def _send(self) -> None:
         # The second batch has the events that the first one has left to be repeated.
         for _ in range(2):
-            if self._after_commit._repeats or not self._after_commit._queue.empty():
+            if self._after_commit._retries or not self._after_commit._queue.empty():
                 self._after_commit._dispatch(self._after_commit._next_batch())
 
     def _mark(self) -> None:
@@ -223,15 +223,15 @@ def without_threads() -> Iterator[None]:
     """
     limits = vars(connection)["limits_of_relay"]
 
-    def impatient(timeout: float) -> str:
+    def short_lock_timeout(timeout: float) -> str:
         return f"{limits(timeout)}, innodb_lock_wait_timeout = 1"
 
-    async def run_here(threads: OwnThreads, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    async def run_here(threads: ThreadPool, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return work(*args, **kwargs)
 
     with (
-        mock.patch.multiple(connection, limits_of_relay=impatient, _TRIES=1),
-        mock.patch.object(OwnThreads, "run", run_here),
+        mock.patch.multiple(connection, limits_of_relay=short_lock_timeout, _MAX_ATTEMPTS=1),
+        mock.patch.object(ThreadPool, "run", run_here),
         mock.patch.object(poller, "ThreadPoolExecutor", _LateSender),
         mock.patch.object(CircuitBreaker, "_test_until_up"),
     ):

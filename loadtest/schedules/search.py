@@ -17,12 +17,12 @@ from loadtest.schedules.steps import MAX_ATTEMPTS, Record, Round, Schedule, Wait
 from loadtest.schedules.verdict import Finding, Verdict
 from loadtest.schedules.world import World
 
-_PAUSES = (0, 0, 1, 3, 3, 8, 8, 8, 8, 8, 8, 8, 8, 200, 0, 0, 3, 8, 2200, 0, 0, 3, 8, 8)
+_ROUND_DELAYS_SECONDS = (0, 0, 1, 3, 3, 8, 8, 8, 8, 8, 8, 8, 8, 200, 0, 0, 3, 8, 2200, 0, 0, 3, 8, 8)
 """Seconds before each round after the faults. The short ones let leases end and killed processes fall silent. The long
 ones pass the second lookup of the loss check, and the longest wait of a worker or a consumer."""
-_SECOND_LOOKUP = 200
-_BETWEEN_ATTEMPTS = 8
-_FOR_GOOD = ("marked, but not sent", "sent, but rolled back", "consumed twice", "twice in a subscription")
+_SECOND_LOOKUP_SECONDS = 200
+_RETRY_DELAY_SECONDS = 8
+_PERMANENT_FINDINGS = ("marked, but not sent", "sent, but rolled back", "consumed twice", "twice in a subscription")
 """Findings that no later round can heal."""
 
 
@@ -53,7 +53,7 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
             if outcome.findings:
                 return outcome
             # It must stay right, and new events must go on. An earlier one could have shown the relay what it missed.
-            world.play([Wait(_SECOND_LOOKUP), Record(min(world.processes), "room:A")])
+            world.play([Wait(_SECOND_LOOKUP_SECONDS), Record(min(world.processes), "room:A")])
             return _let_it_heal(world)
         except Exception as error:
             return Outcome(
@@ -65,12 +65,12 @@ def _let_it_heal(world: World) -> Outcome:
     """Let the processes work until all promises hold, or the time is over."""
     # The events of a channel use up their attempts one after the other.
     attempts = MAX_ATTEMPTS * sum(event.has_poison for event in world.ledger.events)
-    for pause in (*_PAUSES, *[_BETWEEN_ATTEMPTS] * attempts):
+    for pause in (*_ROUND_DELAYS_SECONDS, *[_RETRY_DELAY_SECONDS] * attempts):
         world.play([Wait(pause), Round()])
         end = end_of(world)
         found = Verdict(end).findings()
         findings = [each for each in found if each.excuse is None]
-        if not findings or any(each.kind in _FOR_GOOD for each in findings):
+        if not findings or any(each.kind in _PERMANENT_FINDINGS for each in findings):
             break
     return Outcome(findings, [each for each in found if each.excuse is not None], str(end))
 

@@ -47,11 +47,11 @@ end
 def _fastest_engine(url: str) -> Engine:
     """The relay's connections are made like this engine's. With TLS, each would load all certificates."""
     # Nobody could end another transaction while a step waits for its lock.
-    impatient = {"init_command": "SET innodb_lock_wait_timeout = 1"}
+    short_lock_timeout = {"init_command": "SET innodb_lock_wait_timeout = 1"}
     if importlib.util.find_spec("MySQLdb"):
         url = url.replace("pymysql", "mysqldb", 1)
-        return create_engine(url, pool_size=10, connect_args={"ssl_mode": "DISABLED", **impatient})
-    return create_engine(url, pool_size=10, connect_args={"ssl_disabled": True, **impatient})
+        return create_engine(url, pool_size=10, connect_args={"ssl_mode": "DISABLED", **short_lock_timeout})
+    return create_engine(url, pool_size=10, connect_args={"ssl_disabled": True, **short_lock_timeout})
 
 
 class Database:
@@ -189,7 +189,7 @@ class Redis:
         self.copy()
         self.come_up()
 
-    def look(self, keys: Sequence[str]) -> None:
+    def scan(self, keys: Sequence[str]) -> None:
         """Bring ``history`` up to date. Call it before anything can trim or lose a new entry."""
         for key in keys:
             present = {(id_, int(fields["data"])): fields for id_, fields in self.client.xrange(key)}
@@ -218,11 +218,11 @@ class Redis:
 
     def come_back_as_copy(self) -> None:
         self.client.eval(_COPY_KEYS, 0, self._number_of_copy, self._number)
-        self._go_back_to(self._history_of_copy)
+        self._revert_to(self._history_of_copy)
 
     def come_back_empty(self) -> None:
         self.client.flushdb()
-        self._go_back_to([])
+        self._revert_to([])
 
     def restart(self) -> None:
         """Each shard remembers the id of the server that it was last seen in."""
@@ -238,7 +238,7 @@ class Redis:
     def come_up(self) -> None:
         self.client.execute_command("ACL", "SETUSER", self._user, "on")
 
-    def _go_back_to(self, history: list[Entry]) -> None:
+    def _revert_to(self, history: list[Entry]) -> None:
         self.has_failed = True
         for entry in set(self.history) - set(history):
             entry.was_lost = True

@@ -14,8 +14,8 @@ MAX_ATTEMPTS = 4
 
 Role = Literal["worker", "app", "reader"]
 """All record events. A worker also polls. A reader has a consumer and a subscription."""
-Way = Literal["plainly", "in a savepoint", "in a savepoint that it rolls back", "for 5 s later", "with poison"]
-Wish = Literal["the defaults", "short retentions", "endless retentions"]
+RecordMode = Literal["plainly", "in a savepoint", "in a savepoint that it rolls back", "for 5 s later", "with poison"]
+ScriptConfig = Literal["the defaults", "short retentions", "endless retentions"]
 Ending = Literal["commits", "rolls back", "commits after the server has rolled back", "leaves the transaction open"]
 
 
@@ -26,7 +26,7 @@ class Record:
     process: str
     channel: str
     count: int = 1
-    way: Way = "plainly"
+    way: RecordMode = "plainly"
     ending: Ending = "commits"
 
     def __str__(self) -> str:
@@ -114,7 +114,7 @@ class Start:
 class Script:
     """Runs a short-lived process. Another one sends its heartbeat first, or there would be no effective settings."""
 
-    asks_for: Wish
+    asks_for: ScriptConfig
     redis: int = 0
 
     def __str__(self) -> str:

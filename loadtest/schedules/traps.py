@@ -20,7 +20,7 @@ from loadtest.schedules.clock import Clock
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.redis.connections import sync_client
 
-_HANGS_AFTER = 60.0
+_HANG_TIMEOUT_SECONDS = 60.0
 
 
 class Killed(SystemExit):
@@ -89,7 +89,7 @@ class FrozenJob(Trap):
         self._stops.put(failure)
 
     def _wait_until_it_stops(self) -> None:
-        failure = self._stops.get(timeout=_HANGS_AFTER)
+        failure = self._stops.get(timeout=_HANG_TIMEOUT_SECONDS)
         if failure is not None:
             raise failure
 
@@ -128,7 +128,7 @@ def request(clock: Clock) -> Iterator[bool]:
 def at_each_request(clock: Clock) -> Iterator[None]:
     """Let traps see the requests of all relays."""
     transact = Database._transact
-    talk = sync_client._talk
+    talk = sync_client._run_pipeline
 
     def ask_database(*args: Any, **kwargs: Any) -> Any:
         with request(clock) as loses_reply:
@@ -146,5 +146,8 @@ def at_each_request(clock: Clock) -> Iterator[None]:
             return [redis.ConnectionError("Connection closed by server.")] * len(replies)
         return replies
 
-    with mock.patch.object(Database, "_transact", ask_database), mock.patch.object(sync_client, "_talk", ask_redis):
+    with (
+        mock.patch.object(Database, "_transact", ask_database),
+        mock.patch.object(sync_client, "_run_pipeline", ask_redis),
+    ):
         yield

@@ -33,22 +33,22 @@ from loadtest.schedules.steps import (
     Run,
     Schedule,
     Script,
+    ScriptConfig,
     Start,
     Step,
     Stop,
     StopAll,
     Thaw,
     Wait,
-    Wish,
 )
 from zzol_relay import Event, Settings, Stream
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.redis.keys import ShardKeys, stream_keys
 
-_NEVER = 1e6
+_ENDLESS_TIMEOUT_SECONDS = 1e6
 """Seconds. A request that waits while the clock jumps must not time out."""
 _SCRIPT = "script"
-_WISHES: dict[Wish, tuple[dict[str, Any], dict[str, Any]]] = {
+_SCRIPT_CONFIGS: dict[ScriptConfig, tuple[dict[str, Any], dict[str, Any]]] = {
     "the defaults": ({}, {}),
     "short retentions": ({"retention": 1}, {"retention": 600}),
     "endless retentions": ({"retention": 0, "groups": True}, {"retention": 1e9, "on_dead_letter": "block"}),
@@ -94,7 +94,7 @@ class World:
             self._do(step)
             self._clock.tick()
             if not isinstance(step, Record | Commit | Wait | Kill | Backup | Failover):
-                self._look_at_streams()
+                self._scan_streams()
 
     def end_faults(self) -> None:
         """Only processes with the last Redis stay, in each role that is needed."""
@@ -146,10 +146,10 @@ class World:
                 self.servers.database.back_up()
                 self.ledger.back_up(self._clock.now())
             case Failover():
-                self._go_back(has_restarted=True)
+                self._lose_commits(has_restarted=True)
             case Restore():
                 self._stop_all()
-                self._go_back(has_restarted=False)
+                self._lose_commits(has_restarted=False)
 
     def _do_in_process(self, process: SteppedProcess, step: Record | Commit | Run | Freeze | LoseReply) -> None:
         match step:
@@ -165,14 +165,14 @@ class World:
                 with traps.setting(traps.LostReply(request)):
                     process.run(job)
 
-    def _look_at_streams(self) -> None:
+    def _scan_streams(self) -> None:
         for redis in self.servers.redises:
-            redis.look(self._keys)
+            redis.scan(self._keys)
 
-    def _note_check(self, redis: int, began: float) -> None:
+    def _record_check(self, redis: int, began: float) -> None:
         """A check counts for the entries that were there from its beginning to its end."""
         self.ledger.checks.append(began)
-        self._look_at_streams()
+        self._scan_streams()
         for entry in self.servers.redises[redis].history:
             if not entry.is_trimmed and entry.added_at < began:
                 entry.checked_at.append(began)
@@ -183,7 +183,7 @@ class World:
         retention = self.schedule.retention_of_rows
         settings = msgspec.structs.replace(self._settings(redis), **{"retention": retention, **self.schedule.settings})
         process = SteppedProcess(name, role, redis, self.servers, self._stream, settings)
-        process.on_check = functools.partial(self._note_check, redis)
+        process.on_check = functools.partial(self._record_check, redis)
         process.on_cleanup = self.ledger.cleanups.append
         self.processes[name] = process
         if role == "reader":
@@ -195,7 +195,7 @@ class World:
         if not awake:
             return
         awake[0].run("heartbeat")
-        of_stream, of_settings = _WISHES[step.asks_for]
+        of_stream, of_settings = _SCRIPT_CONFIGS[step.asks_for]
         stream = Stream(name="room", shards=self.schedule.shards, **of_stream)
         settings = msgspec.structs.replace(self._settings(step.redis), **of_settings)
         script = self.processes[_SCRIPT] = SteppedProcess(_SCRIPT, "app", step.redis, self.servers, stream, settings)
@@ -209,7 +209,7 @@ class World:
     def _settings(self, redis: int) -> Settings:
         return Settings(
             redis_url=self.servers.redises[redis].url,
-            redis_timeout=_NEVER,
+            redis_timeout=_ENDLESS_TIMEOUT_SECONDS,
             # The step "send" sends the events of a commit, and the commit does not wait for that.
             commit_wait=0,
             # So that a few events fill several batches, and a few failures make a dead letter.
@@ -308,7 +308,7 @@ class World:
         }
         faults[step.what]()
 
-    def _go_back(self, *, has_restarted: bool) -> None:
+    def _lose_commits(self, *, has_restarted: bool) -> None:
         for name in list(self._transactions):
             self._end_transaction(name, "rolls back")
         before = self.servers.database.statuses()

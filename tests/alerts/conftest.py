@@ -45,7 +45,7 @@ def start(prometheus, engine, make_relay, monkeypatch):
     With ``handler``, it runs the consumer ``ranking``.
     """
     migrate(engine)
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._PAUSE", 0.2)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_POLL_SECONDS", 0.2)
 
     def start(name="app", streams=STREAMS, handler=None, **options):
         quick = {"poller_delay": 0.3, "heartbeat_interval": 0.1, "consumer_lease": 10.0, "redis_timeout": 5.0}
@@ -81,7 +81,7 @@ def stop(prometheus):
 def runbook(request, prometheus, database_url, redis_server, run_child, monkeypatch):
     """The runbook of the alert that the test is named after. The test must fire the alert and run all commands."""
     # On a busy machine, "zzol-relay status" must not take a slow database for a dead one.
-    monkeypatch.setattr("zzol_relay.operations.deployment_state._TIMEOUT", 30.0)
+    monkeypatch.setattr("zzol_relay.operations.sampler._TIMEOUT_SECONDS", 30.0)
     alert = request.node.originalname.removeprefix("test_")
     runbook = Runbook(alert, {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}, run_child)
     failed = request.session.testsfailed

@@ -117,11 +117,11 @@ def test_ConsumerLostEntries(start, stop, prometheus, runbook, engine, redis_cli
 
 
 def test_StreamTrimmedByTime(start, stop, prometheus, runbook, engine, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL_SECONDS", 0.0)
     # Each new connection of a publisher writes its retention to the shard. A worker would open some at any time.
     start("app", CONSUMED, Handler(), worker=False)
     # A process of release 1.2 without groups does this with each new connection, also right after a correction.
-    monkeypatch.setattr("zzol_relay.app.agreements.set_trimming", lambda servers, trim_ms: set())
+    monkeypatch.setattr("zzol_relay.base.effective_settings.sync.set_trimming", lambda servers, trim_ms: set())
     wrong = start("wrong", [Stream(name="room")], worker=False)
     record(wrong, engine)
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})

@@ -9,9 +9,9 @@ from tests.support.rows import add_published
 from tests.support.streams import statuses, values
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Settings, Stream
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.deployment.sql.agreement import read_agreement
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.deployment.sql.instances import InstanceStore
+from zzol_relay.base.effective_settings.sql import read_effective_settings
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -35,7 +35,7 @@ def start(engine, make_relay):
 
 @pytest.fixture
 def stored(database):
-    return lambda: read_agreement(database, Settings()).stored
+    return lambda: read_effective_settings(database, Settings()).stored
 
 
 def pass_ten_minutes(engine):
@@ -117,7 +117,7 @@ def test_numbers_may_be_subclasses_of_float(engine, redis_server, stored, reques
     process = process_of(relay)
     process.beat()
     pass_ten_minutes(engine)
-    process.deployment.agreements.keep(with_redis=False)
+    process.deployment.settings_sync.sync(with_redis=False)
     assert stored() == {"retention": 2 * DAY, "streams.room.retention": 60, "streams.room.groups": False}
 
 
@@ -190,15 +190,15 @@ def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, ret
 @pytest.mark.extended
 def test_a_late_write_of_a_slow_process_does_not_bring_an_expired_retention_back(start, engine, redis_client):
     start(Stream(name="room", retention=0), heartbeat_interval=60).stop()
-    app = process_of(start(PLAIN, heartbeat_interval=60)).deployment.agreements
+    app = process_of(start(PLAIN, heartbeat_interval=60)).deployment.settings_sync
     expire_pending_values(engine)
-    app.keep(with_redis=True)
+    app.sync(with_redis=True)
     assert trimmed_after(redis_client) == "600000"
 
     # The slow process read the database before the retention expired.
     redis_client.hset(f"{KEY}:shard", "retention_ms", "0")
     start(name="worker")
-    app.keep(with_redis=True)
+    app.sync(with_redis=True)
 
     assert trimmed_after(redis_client) == "600000"
 

@@ -19,7 +19,7 @@ from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import execute
 from tests.support.waiting import PATIENCE, until, wait_until
 from zzol_relay import Stream
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.core.telemetry import ConsumerHandled
 
@@ -272,7 +272,7 @@ def test_the_first_snapshot_breaks_no_listener_that_is_running(
 
 @pytest.mark.extended
 async def test_cancelled_calls_take_no_further_threads_and_leave_the_queue():
-    threads = OwnThreads("test", 2)
+    threads = ThreadPool("test", 2)
     go_on = threading.Event()
     begun = []
 

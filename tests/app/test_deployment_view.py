@@ -238,7 +238,7 @@ async def test_the_number_changes_while_the_first_direct_event_is_queued(make, o
     def prepare_and_follow(*arguments):
         prepared = prepare(*arguments)
         # As the heartbeat's thread may do at this moment.
-        relay._process.deployment.shards.follow_notes()
+        relay._process.deployment.shards.follow_redis_cache()
         return prepared
 
     commands.prepare = prepare_and_follow
@@ -295,7 +295,7 @@ async def test_readers_are_told_if_a_process_has_guessed_the_wrong_number(
         await until(lambda: redis_client.time()[0] > ends / 1000 + 0.1)
         for _ in range(2):
             reader._process.deployment.refresh()
-            reader._process.deployment.write_notes()
+            reader._process.deployment.update_redis_cache()
         assert (redis_client.hget(note, "epoch") != epoch) == is_told
         await until(lambda: {loss.stream_key for loss in losses} == set(stream_keys("zzol", "room", 4) * is_told))
         assert list(json.loads(redis_client.hget(note, "guesses"))) == ["4"] * (not is_told)

@@ -129,7 +129,7 @@ def test_two_relays_on_the_same_tables(engine, make_relay, redis_client, facts):
 
 def test_scoped_sessions_of_many_threads(relay, engine, redis_client, monkeypatch):
     # On a busy machine Redis would count as slow, and then no commit waits.
-    monkeypatch.setattr("zzol_relay.outbox.after_commit._SLOW", 60.0)
+    monkeypatch.setattr("zzol_relay.outbox.after_commit._SLOW_REDIS_SECONDS", 60.0)
     sessions = scoped_session(sessionmaker(engine))
     together = threading.Barrier(5, timeout=PATIENCE)
 

@@ -6,8 +6,8 @@ from tests.app.test_agreements import OLD_ENTRIES, PLAIN, add_old_entries, publi
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, column, execute
 from zzol_relay import Settings, Stream
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.deployment.sql.agreement import read_agreement
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.effective_settings.sql import read_effective_settings
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -44,7 +44,7 @@ def heartbeat(relay):
 
 
 def stop(relay):
-    process_of(relay)._sign_off()
+    process_of(relay)._deregister()
 
 
 def restore_backup_from_before_the_raise(engine):
@@ -76,7 +76,7 @@ def test_a_raise_outlives_its_process_by_ten_minutes(start, wait, redis_client, 
 
 def test_pending_settings_hold_unless_a_process_sets_lower_ones(start, redis_client, database):
     def holding():
-        settings = read_agreement(database, Settings()).applied(Settings())
+        settings = read_effective_settings(database, Settings()).applied(Settings())
         return settings.retention / 86400, settings.on_dead_letter, trimmed_after(redis_client)
 
     stop(start(ENDLESS, retention="30d", on_dead_letter="block"))
@@ -92,7 +92,7 @@ def test_only_a_raise_without_gaps_adds_up(start, wait, database, retention, gap
         wait(310)
         stop(app)
         wait(gap)
-    assert read_agreement(database, Settings()).stored.get("streams.room.retention") == stored
+    assert read_effective_settings(database, Settings()).stored.get("streams.room.retention") == stored
 
 
 def test_a_stored_raise_is_not_renewed(start, wait, engine):

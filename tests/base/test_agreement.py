@@ -7,7 +7,13 @@ import msgspec
 import pytest
 
 from zzol_relay import Settings, Stream
-from zzol_relay.base.agreement import STORED_AFTER, Agreement, Claim, Trimming, named_by
+from zzol_relay.base.effective_settings.rules import (
+    STORE_AFTER_SECONDS,
+    EffectiveSettings,
+    ProcessSettings,
+    Trimming,
+    explicit_values,
+)
 
 HOUR = 3600.0
 DAY = 24 * HOUR
@@ -16,14 +22,14 @@ GROUPS = "streams.room.groups"
 
 
 def claims(*values, seconds=0.0):
-    return [Claim(f"process {number}", each, seconds) for number, each in enumerate(values)]
+    return [ProcessSettings(f"process {number}", each, seconds) for number, each in enumerate(values)]
 
 
 def test_a_value_is_named_even_if_it_is_the_default():
-    assert named_by(Settings.load({}), [Stream(name="room")]) == {GROUPS: False}
-    named = named_by(Settings(retention=DAY, on_dead_letter="skip"), [Stream(name="room", retention=600)])
+    assert explicit_values(Settings.load({}), [Stream(name="room")]) == {GROUPS: False}
+    named = explicit_values(Settings(retention=DAY, on_dead_letter="skip"), [Stream(name="room", retention=600)])
     assert named == {"retention": DAY, "on_dead_letter": "skip", RETENTION: 600, GROUPS: False}
-    assert named_by(Settings.load({"ZZOL_INBOX_RETENTION": "7d"}), []) == {"inbox_retention": 7 * DAY}
+    assert explicit_values(Settings.load({"ZZOL_INBOX_RETENTION": "7d"}), []) == {"inbox_retention": 7 * DAY}
 
 
 @pytest.mark.parametrize(
@@ -31,7 +37,7 @@ def test_a_value_is_named_even_if_it_is_the_default():
 )
 def test_a_copy_names_the_same(duplicate):
     settings, stream = Settings(audit_retention=DAY), Stream(name="room", shards=2)
-    assert named_by(duplicate(settings), [duplicate(stream)]) == {"audit_retention": DAY, GROUPS: False}
+    assert explicit_values(duplicate(settings), [duplicate(stream)]) == {"audit_retention": DAY, GROUPS: False}
     assert (duplicate(settings), duplicate(stream)) == (settings, stream)
 
 
@@ -49,8 +55,10 @@ def test_a_copy_names_the_same(duplicate):
 )
 def test_the_retention_of_a_process(own, running, stored, holds):
     settings = Settings() if own is None else Settings(retention=own)
-    agreement = Agreement(running=claims({"retention": running} if running else {}), stored={"retention": stored})
-    assert agreement.applied(settings).retention == holds
+    effective_settings = EffectiveSettings(
+        running=claims({"retention": running} if running else {}), stored={"retention": stored}
+    )
+    assert effective_settings.applied(settings).retention == holds
 
 
 @pytest.mark.parametrize(
@@ -70,25 +78,29 @@ def test_the_retention_of_a_process(own, running, stored, holds):
     ],
 )
 def test_the_trimming_of_a_stream(running, stored, trimming):
-    assert Agreement(running=claims(*running), stored=stored).trimming_of("room") == trimming
+    assert EffectiveSettings(running=claims(*running), stored=stored).trimming_of("room") == trimming
 
 
 def test_0_is_for_ever_only_in_a_stream():
     """``Settings(...)`` does not check numbers, and the cleanup takes 0 as it is."""
-    agreement = Agreement(running=claims({"audit_retention": 0}))
-    assert agreement.applied(Settings()).audit_retention == Settings().audit_retention
+    effective_settings = EffectiveSettings(running=claims({"audit_retention": 0}))
+    assert effective_settings.applied(Settings()).audit_retention == Settings().audit_retention
 
 
 def test_a_process_that_has_just_gone_can_only_protect_more():
     running = claims({GROUPS: False})
-    assert Agreement(running, missed=claims({RETENTION: 5})).trimming_of("room") == Trimming(600, False)
-    assert Agreement(running, missed=claims({RETENTION: 0, GROUPS: True})).trimming_of("room") == Trimming(0, True)
+    assert EffectiveSettings(running, missed=claims({RETENTION: 5})).trimming_of("room") == Trimming(600, False)
+    assert EffectiveSettings(running, missed=claims({RETENTION: 0, GROUPS: True})).trimming_of("room") == Trimming(
+        0, True
+    )
 
 
 def test_a_value_is_stored_when_its_process_is_old_and_nobody_asks_for_more():
-    old = claims({"retention": 2 * DAY, "on_dead_letter": "skip"}, seconds=STORED_AFTER)
-    young = claims({"retention": 30 * DAY, "audit_retention": DAY}, seconds=STORED_AFTER - 1)
-    assert Agreement(young).to_store() == {}
-    assert Agreement([*old, *young]).to_store() == {"on_dead_letter": "skip"}
-    assert Agreement(old, missed=young).to_store() == {"on_dead_letter": "skip"}
-    assert Agreement(old, stored={"retention": 30 * DAY, "on_dead_letter": "skip"}).to_store() == {"retention": 2 * DAY}
+    old = claims({"retention": 2 * DAY, "on_dead_letter": "skip"}, seconds=STORE_AFTER_SECONDS)
+    young = claims({"retention": 30 * DAY, "audit_retention": DAY}, seconds=STORE_AFTER_SECONDS - 1)
+    assert EffectiveSettings(young).to_store() == {}
+    assert EffectiveSettings([*old, *young]).to_store() == {"on_dead_letter": "skip"}
+    assert EffectiveSettings(old, missed=young).to_store() == {"on_dead_letter": "skip"}
+    assert EffectiveSettings(old, stored={"retention": 30 * DAY, "on_dead_letter": "skip"}).to_store() == {
+        "retention": 2 * DAY
+    }

@@ -8,16 +8,16 @@ import msgspec
 import pytest
 
 from zzol_relay import Settings, Stream
-from zzol_relay.base.settings_file import load_settings, read_file
-from zzol_relay.base.spellings import doubts
-from zzol_relay.base.spellings.values import moment
+from zzol_relay.base.config.parsing import ambiguous_numbers
+from zzol_relay.base.config.parsing.values import moment
+from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.hub import Limits
 from zzol_relay.server.config import load_config
 
 
 @pytest.fixture
 def said(caplog):
-    doubts._warn.cache_clear()
+    ambiguous_numbers._warn.cache_clear()
     return lambda: [(each.written, each.read_as, each.write) for each in caplog.records if hasattr(each, "read_as")]
 
 

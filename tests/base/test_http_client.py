@@ -153,7 +153,7 @@ BROKEN = {
 
 @pytest.mark.parametrize("name", BROKEN)
 async def test_the_status_counts_whatever_follows_it(raw, name, monkeypatch):
-    monkeypatch.setattr("zzol_relay.base.http_client._BODY_WAIT", 0.01)
+    monkeypatch.setattr("zzol_relay.base.http_client._BODY_TIMEOUT_SECONDS", 0.01)
     answer, status = BROKEN[name]
     endpoint = await raw(answer, b"HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n")
     assert [(await endpoint.notify(b"1", {})).status for _ in range(3)] == [status, 500, status]

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zzol_relay.base.retry_policy import backoff, batch_limit, rest_after
+from zzol_relay.base.retry_policy import backoff, batch_limit, throttle_delay
 
 
 @given(st.integers(1, 5000), st.floats(0, 1, exclude_max=True))
@@ -16,9 +16,9 @@ def test_backoff_grows_within_its_bounds(failures, jitter):
 
 
 def test_the_pause_is_proportional_to_the_work_and_bounded():
-    assert rest_after(0.1, 0.25, longest=20.0) == pytest.approx(0.3)
-    assert rest_after(0.1, 1.0, longest=20.0) == 0.0
-    assert rest_after(60.0, 0.01, longest=20.0) == 20.0
+    assert throttle_delay(0.1, 0.25, max_delay=20.0) == pytest.approx(0.3)
+    assert throttle_delay(0.1, 1.0, max_delay=20.0) == 0.0
+    assert throttle_delay(60.0, 0.01, max_delay=20.0) == 20.0
 
 
 @given(st.integers(0, 30), st.integers(1, 5000), st.integers(1, 30))

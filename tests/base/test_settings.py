@@ -2,9 +2,9 @@
 
 import pytest
 
+from zzol_relay.base.config.settings import Settings, Stream, origins
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_url
-from zzol_relay.base.settings import Settings, Stream, origins
 
 
 def test_environment_overrides_defaults_and_arguments_override_both():

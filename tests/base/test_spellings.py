@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from tests.support.cli import run_cli
 from zzol_relay import ConfigurationError, Settings, Stream
+from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.redis.connections.async_client import Connector
 from zzol_relay.base.reporting.masking import mask_value
-from zzol_relay.base.settings_file import load_settings, read_file
 from zzol_relay.dashboard import Access
 from zzol_relay.operations.formatting import parse_time
 from zzol_relay.server.config import api_keys, load_config, tokens_of

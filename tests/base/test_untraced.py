@@ -94,7 +94,7 @@ from zzol_relay import DeadLetterFilter, Relay, Stream
 from zzol_relay.base.telemetry import ConsumerDeadLettered, LoopSucceeded
 from zzol_relay.consumers import runner
 
-runner._REPLAY_INTERVAL = 0.1
+runner._REPLAY_POLL_SECONDS = 0.1
 engine = create_engine(os.environ["DATABASE_URL"])
 options = {"redis_url": os.environ["REDIS_URL"], "heartbeat_interval": 0.5, "max_attempts": 1}
 consumers = []
@@ -142,7 +142,7 @@ settings.configure(
     ZZOL_RELAY={"streams": {"room": {"groups": True}}, **options},
 )
 django.setup()
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.django.consumers import consumer, declared
 from zzol_relay.django.relays import new_relay
 
@@ -218,7 +218,7 @@ def test_an_instrumentation_that_ignores_suppression(tracer, run_child, sqlite_u
     program = """
 import sys
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 
 engine = sqlalchemy.create_engine(sys.argv[1])
 Database(engine, Settings()).now()

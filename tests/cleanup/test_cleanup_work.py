@@ -92,7 +92,7 @@ def test_each_stream_has_its_own_keep_in_each_table(engine, database, make_worke
 @ON_SERVERS
 @ON_ONE_DATABASE
 def test_a_keep_that_is_declared_during_a_cleanup_counts(engine, database, make_worker, monkeypatch):
-    monkeypatch.setattr("zzol_relay.cleanup.sql.sweep._FRESH", -1.0)
+    monkeypatch.setattr("zzol_relay.cleanup.sql.sweep._CUTOFF_REFRESH_SECONDS", -1.0)
     add_published(engine, "chat", 6, hours=48)
     worker = make_worker(cleanup_batch=2)
     batches = CleanupStore(worker._process.database, worker.settings).sweep_outbox(lambda stream, shards: [])

@@ -59,8 +59,8 @@ def test_the_other_tables_are_cleaned_and_the_first_error_is_raised(engine, work
 
 @pytest.mark.usefixtures("old_rows")
 def test_a_row_that_stays_locked_holds_up_only_its_table(engine, make_worker, monkeypatch):
-    monkeypatch.setattr("zzol_relay.base.database.connections.connection._TRIES", 1)
-    monkeypatch.setattr("zzol_relay.base.database.connections.limits._LOCK_WAIT", 1)
+    monkeypatch.setattr("zzol_relay.base.database.connections.connection._MAX_ATTEMPTS", 1)
+    monkeypatch.setattr("zzol_relay.base.database.connections.limits._MAX_LOCK_WAIT_SECONDS", 1)
     worker = make_worker()
     with engine.begin() as other:
         other.execute(text("SELECT * FROM zzol_outbox_event FOR UPDATE"))
@@ -75,7 +75,7 @@ def test_what_protects_the_events_of_a_failed_outbox_stays(engine, database, wor
     add_published(engine, "room", 1, hours=100 * 24)
     handled = "SELECT 'mail', event_id, channel, 'applied', due_at FROM zzol_outbox_event"
     execute(engine, f"INSERT INTO zzol_inbox_event (consumer, event_id, channel, outcome, processed_at) {handled}")
-    GroupStore(database, "room").note_start("late", KEY, "5-0")
+    GroupStore(database, "room").record_start("late", KEY, "5-0")
     execute(engine, "UPDATE zzol_inbox_checkpoint SET updated_at = updated_at - INTERVAL 91 DAY")
     for table in OF_CONSUMERS:
         add(engine, table, 1, OLD, ("other",))

@@ -128,7 +128,7 @@ def test_the_start_of_a_consumer_is_no_inactive_channel(shop, effects, engine): 
 
 @pytest.mark.extended
 def test_the_start_of_a_consumer_goes_when_no_earlier_event_can_come(engine, database, worker):
-    GroupStore(database, "room").note_start("removed", KEY, "5-0")
+    GroupStore(database, "room").record_start("removed", KEY, "5-0")
     execute(engine, "UPDATE zzol_inbox_checkpoint SET updated_at = updated_at - INTERVAL 91 DAY")
     assert worker.cleanup() == 1
 

@@ -14,9 +14,9 @@ from tests.operations.test_diagnosis import WELL, instance
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, NotInstalledError, create_user
 from tests.support.outbox import execute, record
 from zzol_relay import Settings, Stream, migrate
-from zzol_relay.base.agreement import named_by
-from zzol_relay.base.requirements.server_requirements import judge_database
-from zzol_relay.operations.cautions import missing_worker, short_memory
+from zzol_relay.base.effective_settings.rules import explicit_values
+from zzol_relay.base.requirements.server_requirements import evaluate_database
+from zzol_relay.operations.cautions import missing_worker, retention_mismatch
 from zzol_relay.operations.redis.diagnostics import RedisState, StreamLength
 
 DAY = 86400.0
@@ -92,14 +92,14 @@ def fill(engine):
         ({"semi_sync": "master", "wait_point": "AFTER_COMMIT"}, ["replication"]),
         ({"semi_sync": "master", "wait_point": "AFTER_SYNC"}, []),
         ({"semi_sync": "source", "wait_point": "AFTER_SYNC", "semi_sync_gave_up": True}, ["replication"]),
-        ({"most_connections": 151, "max_connections": 151}, ["connections"]),
-        ({"most_connections": 151, "max_connections": 500}, []),
+        ({"peak_connections": 151, "max_connections": 151}, ["connections"]),
+        ({"peak_connections": 151, "max_connections": 500}, []),
     ],
     ids=str,
 )
 def test_what_the_server_says_is_judged(changes, expected):
     risks = dataclasses.replace(DATABASE.risks, database="relay", **changes)
-    report = judge_database(dataclasses.replace(DATABASE, risks=risks), max_payload_bytes=1)
+    report = evaluate_database(dataclasses.replace(DATABASE, risks=risks), max_payload_bytes=1)
     assert [each.name for each in report if each.verdict != "ok"] == expected
 
 
@@ -153,7 +153,7 @@ def test_only_running_processes_count(instances, warns):
 def test_the_retention_of_a_stream_is_compared_with_the_deployments(
     retention, given, keep, is_recorded, is_consumed, harm
 ):
-    named = named_by(Settings(**given), [Stream(name="room", retention=retention)])
+    named = explicit_values(Settings(**given), [Stream(name="room", retention=retention)])
     consumers = {"mail": {"stream": "room"}} if is_consumed else {}
     sample = dataclasses.replace(
         WELL,
@@ -161,5 +161,5 @@ def test_the_retention_of_a_stream_is_compared_with_the_deployments(
         keeps={"room": keep},
         redis=RedisState("7.0", 1, 0, "noeviction", (StreamLength("zzol:{room:0}", 9, "9-0", ()),)),
     )
-    lines = short_memory(sample, Settings(), lambda keys: is_recorded)
+    lines = retention_mismatch(sample, Settings(), lambda keys: is_recorded)
     assert [harm in each.found for each in lines] == ([] if harm is None else [True])

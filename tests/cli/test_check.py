@@ -200,7 +200,11 @@ def test_a_search_that_is_not_allowed_is_not_called_ok(sqlite, redis_server, red
 @pytest.mark.parametrize(
     ("reader", "method", "lines"),
     [
-        (Inspector, "look", {"formats", "old shards", "stream keys", "shared streams", "settings", "waiting events"}),
+        (
+            Inspector,
+            "read_state",
+            {"formats", "old shards", "stream keys", "shared streams", "settings", "waiting events"},
+        ),
         (Neighbours, "find", {"shared streams"}),
     ],
 )
@@ -219,14 +223,14 @@ def test_a_server_that_fails_during_the_check_leaves_no_line_out(
 @pytest.mark.extended
 def test_a_patient_setting_makes_check_and_status_patient(sqlite, redis_server, monkeypatch):
     patient = {"ZZOL_REDIS_TIMEOUT": "600"}
-    look = Inspector.look
+    look = Inspector.read_state
 
     def slowly(*args, **options):
         time.sleep(0.2)
         return look(*args, **options)
 
-    monkeypatch.setattr(Inspector, "look", slowly)
-    monkeypatch.setattr("zzol_relay.operations.deployment_state._TIMEOUT", 0.05)
+    monkeypatch.setattr(Inspector, "read_state", slowly)
+    monkeypatch.setattr("zzol_relay.operations.sampler._TIMEOUT_SECONDS", 0.05)
     answer = check(sqlite, redis_server.url, **patient)
     assert unchecked(answer) == set(), answer.out
     status = run_cli("status", "--health", ZZOL_DATABASE_URL=sqlite, ZZOL_REDIS_URL=redis_server.url, **patient)

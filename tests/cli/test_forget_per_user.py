@@ -5,9 +5,9 @@ import pytest
 from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from zzol_relay import Settings, Stream
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditStore
-from zzol_relay.base.deployment.sql.agreement import AgreementStore
+from zzol_relay.base.effective_settings.sql import SettingsStore
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 def test_an_operator_ends_the_warning_about_a_removed_rule(make_relay, engine, database, database_url):
     def with_hub(name, per_user):
         relay = make_relay(engine, [Stream(name="room")], name=name)
-        process_of(relay).deployment.agreements.add_hub(object(), {"room": per_user})
+        process_of(relay).deployment.settings_sync.add_hub(object(), {"room": per_user})
         process_of(relay).scheduler.stop(60)
         relay.beat()
         return relay
@@ -26,7 +26,7 @@ def test_an_operator_ends_the_warning_about_a_removed_rule(make_relay, engine, d
     def advice():
         return [each.advice for each in new.diagnose() if each.name == "setting:streams.room.per_user"]
 
-    store = AgreementStore(database, Settings())
+    store = SettingsStore(database, Settings())
     others = {"streams.chat.per_user": "drafts", "on_dead_letter": "block"}
     store.store(store.read(), {"streams.room.per_user": "hands", **others})
     old = with_hub("old-hub", "hands")
@@ -39,7 +39,7 @@ def test_an_operator_ends_the_warning_about_a_removed_rule(make_relay, engine, d
     assert "zzol-relay forget-per-user room" in advice()[0]
     assert forget().code == 0
     assert advice() == []
-    assert store.read().agreement.stored == others
+    assert store.read().effective_settings.stored == others
 
     assert forget().code == 1
     (entry,) = AuditStore(database).page()

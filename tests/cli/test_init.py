@@ -18,8 +18,8 @@ from sqlalchemy import make_url
 from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.processes import ROOT
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.settings_file import read_file
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.config.settings_file import read_file
 from zzol_relay.cli.init import new_files
 from zzol_relay.cli.init.new_files import File, Folder, create
 from zzol_relay.server.config import api_keys, client_tokens, load_config

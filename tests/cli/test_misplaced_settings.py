@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from tests.support.cli import run_cli
-from zzol_relay.base.settings_file import misplaced
+from zzol_relay.base.config.settings_file import misplaced
 from zzol_relay.hub import Backend
 from zzol_relay.server.config import ServedStream, ServerLimits
 from zzol_relay.server.webhooks import ServedWebhook

@@ -6,8 +6,8 @@ import pytest
 from tests.support.cli import run_cli
 from tests.support.ports import NOBODY
 from zzol_relay import ConfigurationError, Settings
-from zzol_relay.base.settings_file import load_settings, read_file
-from zzol_relay.base.spellings import placeholders
+from zzol_relay.base.config.parsing import placeholders
+from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.dashboard.auth import Access
 from zzol_relay.hub import Backend, Tokens

@@ -8,8 +8,8 @@ from tests.support.cli import run_cli
 from tests.support.settings_page import PATH, markdown
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Settings, Stream
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.deployment.sql.agreement import AgreementStore
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.effective_settings.sql import SettingsStore
 
 
 def test_docs_settings_md_is_up_to_date():
@@ -49,16 +49,16 @@ def shown_rows(*arguments, **env):
 
 
 def test_what_holds_in_the_deployment_is_added(cli_env, monkeypatch):
-    monkeypatch.setattr("zzol_relay.cli.deployment_settings.PATIENCE", 60)
+    monkeypatch.setattr("zzol_relay.cli.deployment_settings.TIMEOUT_SECONDS", 60)
     assert run_cli("migrate", **cli_env).code == 0
     streams = [Stream(name="room", shards=2, groups=True, durable=True, keep="2d")]
     settings = Settings.load(cli_env, retention="30d")
     with Relay(settings.database_url, streams, settings=settings) as relay:
-        store = AgreementStore(process_of(relay).database, settings)
+        store = SettingsStore(process_of(relay).database, settings)
         stored = {"on_dead_letter": "block", "streams.room.retention": 3600.0, "streams.room.per_user": "hands"}
         assert store.store(store.read(), stored)
-        wait_until(lambda: store.read().agreement.running)
-        running = f"process {store.read().agreement.running[0].process}"
+        wait_until(lambda: store.read().effective_settings.running)
+        running = f"process {store.read().effective_settings.running[0].process}"
         rows = shown_rows(**cli_env)
         plain = run_cli("settings", "--json", **cli_env).json
         everything = run_cli("settings", "--json", "--all", **cli_env).json
@@ -90,7 +90,7 @@ def test_it_needs_no_database(case, tmp_path, monkeypatch):
         file.touch()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         is_silent = case == "does not answer"
-        monkeypatch.setattr("zzol_relay.cli.deployment_settings.PATIENCE", 0.05 if is_silent else 60)
+        monkeypatch.setattr("zzol_relay.cli.deployment_settings.TIMEOUT_SECONDS", 0.05 if is_silent else 60)
         if is_silent:
             url = f"mysql://u:s3cret@127.0.0.1:{silent.getsockname()[1]}/game"
         answer = run_cli("settings", ZZOL_DATABASE_URL=url)

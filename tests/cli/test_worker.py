@@ -62,7 +62,7 @@ def test_missing_tables_end_it(cli_env):
 def test_it_ends_even_if_the_database_hangs(signals, code, sqlite_engine, cli_env, run_child):
     hurry = """
     from zzol_relay.cli import program
-    program.worker.__globals__["_STOP_WITHIN"] = 2.0
+    program.worker.__globals__["_STOP_TIMEOUT_SECONDS"] = 2.0
     """
     child = run_child(hurry + WORKER if signals == 1 else WORKER, "worker", **cli_env)
     wait_for_text(child, "relay started")

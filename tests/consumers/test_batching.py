@@ -12,7 +12,7 @@ from tests.support.consumers import ORDERS, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import PATIENCE, wait_until
 from zzol_relay import ConfigurationError, Relay
-from zzol_relay.consumers import pages
+from zzol_relay.consumers.scheduling import batching
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -27,10 +27,10 @@ def test_only_linger_makes_a_busy_consumer_wait(
     async def sleep(seconds):
         waits.append(seconds)
 
-    monkeypatch.setattr(pages, "time", SimpleNamespace(monotonic=lambda: sum(waits)))
-    monkeypatch.setattr(pages, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
+    monkeypatch.setattr(batching, "time", SimpleNamespace(monotonic=lambda: sum(waits)))
+    monkeypatch.setattr(batching, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
     for module in ("execution", "handler_calls"):
-        monkeypatch.setattr(f"zzol_relay.consumers.{module}.time", pages.time)
+        monkeypatch.setattr(f"zzol_relay.consumers.{module}.time", batching.time)
     for number in range(60):
         add_numbers(redis_client, f"C{number}", [1])
     start_consumer(declare=declare)
@@ -90,7 +90,7 @@ def test_no_handler_sees_the_connection_info_of_another(place, start_consumer, r
 def test_instrumentation_in_connection_info_does_not_prevent_batching(
     use, start_consumer, redis_client, engine, make_engine, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 60.0)
     own = make_engine(engine.url)
     if use == "timestamp":
         events.listen(own, "before_cursor_execute", lambda connection, *_: connection.info.update(began=object()))

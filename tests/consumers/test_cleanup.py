@@ -21,7 +21,7 @@ from tests.support.patience import patient_settings
 from tests.support.redis_kinds import ON_EACH
 from tests.support.waiting import PATIENCE, wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Stream
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.consumers.redis.group import Group, Trimmed
 from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled, LoopSucceeded
 from zzol_relay.embedded import RedisServer
@@ -125,7 +125,7 @@ async def test_trimmed_entries_can_be_told_from_lost_ones(exact, group, redis_se
 
 @pytest.fixture
 def runner_trims(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL_SECONDS", 0.0)
 
 
 def consume(make_relay: Any, engine: Engine, **options: Any) -> Relay:
@@ -187,7 +187,7 @@ def test_a_stream_that_is_trimmed_by_time_causes_a_warning(
         make_relay(engine, [Stream(name="orders", retention=60)], worker=False).stop()
         assert told() == "ok: keeps the events that consumers still have to read"
         # A process of release 1.2 writes its own retention, and this one takes some time to set it back.
-        with process_of(relay).deployment.agreements._lock, redis.Redis.from_url(redis_server.url) as client:
+        with process_of(relay).deployment.settings_sync._lock, redis.Redis.from_url(redis_server.url) as client:
             client.hset(f"{KEY}:shard", "retention_ms", 60_000)
             wait_until(lambda: "without groups=True" in caplog.text)
             assert told() == f"warn: trimmed by time, but consumers read them: {KEY}"
@@ -242,7 +242,7 @@ def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
     sqlite_engine, make_relay, facts, monkeypatch, request
 ):
     """A handler that waits for the database must not cause a restart of every process."""
-    monkeypatch.setattr("zzol_relay.consumers.consumers._ROUND", 1.2)
+    monkeypatch.setattr("zzol_relay.consumers.consumers._IDLE_LIVENESS_SECONDS", 1.2)
     go_on = threading.Event()
     go_on.set()
 

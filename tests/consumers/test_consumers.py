@@ -328,7 +328,7 @@ def test_names_of_dead_processes_are_removed_after_their_entries_were_taken_over
     start_consumer, redis_client, effects, monkeypatch
 ):
     """XGROUP DELCONSUMER would drop entries that are still pending."""
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.2)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL_SECONDS", 0.2)
     redis_client.xgroup_create(KEY, "billing", "0", mkstream=True)
     ids = add_numbers(redis_client, "A", range(1, 6))
     read: Any = redis_client.xreadgroup("billing", "dead", {KEY: ">"}, count=3)

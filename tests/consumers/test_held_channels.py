@@ -57,7 +57,7 @@ def test_other_channels_go_on_and_the_wait_costs_no_attempt(
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_status_says_how_to_find_the_transaction(engine, vanished, start_consumer, redis_client, effects, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.stalls._NOTABLE", 0.3)
+    monkeypatch.setattr("zzol_relay.consumers.monitoring.stalls._REPORT_AFTER_SECONDS", 0.3)
     hold(vanished, "A", "B")
     for channel in "AB":
         add_numbers(redis_client, channel, [1])

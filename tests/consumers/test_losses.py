@@ -36,8 +36,8 @@ BRIEF = Stream(name="orders", groups=True, retention=0.001)
 
 @pytest.fixture
 def quick(start_consumer, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.0)
-    monkeypatch.setattr("zzol_relay.consumers.redis.group._BLOCK", 0.05)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("zzol_relay.consumers.redis.group._BLOCK_SECONDS", 0.05)
 
 
 class Shop:

@@ -82,7 +82,7 @@ def test_what_was_left_in_redis_is_handled_once_and_in_order(engine, start_consu
 
 
 def test_a_slow_channel_takes_turns_with_the_others(start_consumer, redis_client, effects, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 0.005, raising=False)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 0.005, raising=False)
 
     def handler(session, event):
         time.sleep(0.01)

@@ -26,29 +26,29 @@ from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DA
 from tests.support.outbox import column, execute
 from tests.support.waiting import PATIENCE, wait_until
 from zzol_relay import InboundEvent, RetryLater, Stream
-from zzol_relay.consumers import pages
-from zzol_relay.consumers.bookmark import Bookmark
-from zzol_relay.consumers.lanes import Lanes
-from zzol_relay.consumers.pages import Linger, PageSize, Taken
+from zzol_relay.consumers.data_loss.bookmark import Bookmark
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
-from zzol_relay.consumers.transaction import Transaction
+from zzol_relay.consumers.scheduling import batching
+from zzol_relay.consumers.scheduling.batching import BatchSize, Linger, TakenBatch
+from zzol_relay.consumers.scheduling.lanes import Lanes
+from zzol_relay.consumers.sql.inbox import Inbox, InboxState
+from zzol_relay.consumers.transactions.transaction import Transaction
 from zzol_relay.core.telemetry import ConsumerFailed
 
 
 def grown(size=None):
-    size = size or PageSize(50, shares=True)
+    size = size or BatchSize(50, shares=True)
     for _ in range(5):
-        size.after_page(size.lanes, 0.001, 0.0001, is_cut_short=False)
+        size.after_batch(size.lanes, 0.001, 0.0001, is_cut_short=False)
     return size
 
 
 @pytest.mark.extended
 def test_a_page_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
-    size, sizes = PageSize(50, shares=True), []
+    size, sizes = BatchSize(50, shares=True), []
     for _ in range(6):
         sizes.append(size.lanes)
-        size.after_page(1, 0.001, 0.0001, is_cut_short=False)
+        size.after_batch(1, 0.001, 0.0001, is_cut_short=False)
     assert sizes == [1, 2, 4, 8, 16, 16]
 
 
@@ -59,28 +59,28 @@ def test_a_page_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
 )
 def test_a_page_shrinks_to_what_has_fitted(lanes, seconds, per_handler, is_cut_short, expected, after_a_burst):
     size = grown()
-    size.after_page(lanes, seconds, per_handler, is_cut_short=is_cut_short)
+    size.after_batch(lanes, seconds, per_handler, is_cut_short=is_cut_short)
     assert size.lanes == expected
 
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The time of ``pages``. ``slept`` has its pauses, which take no time."""
+    """The time of ``batching``. ``slept`` has its pauses, which take no time."""
     clock = SimpleNamespace(now=100.0, slept=[])
 
     async def sleep(seconds):
         clock.slept.append(round(seconds, 6))
         clock.now += seconds
 
-    monkeypatch.setattr(pages, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(pages, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
+    monkeypatch.setattr(batching, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(batching, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
     return clock
 
 
 @pytest.mark.extended
 async def test_only_an_entry_soon_after_another_waits(clock):
     size = grown()
-    size.after_page(80, 0.001, 0.0001, is_cut_short=False)
+    size.after_batch(80, 0.001, 0.0001, is_cut_short=False)
     linger = Linger(0.025, size)
 
     async def read_after(seconds):
@@ -96,12 +96,12 @@ async def test_only_an_entry_soon_after_another_waits(clock):
 @pytest.mark.extended
 @pytest.mark.product_defaults
 def test_pages_grow_only_while_the_load_is_heavy(clock):
-    size = PageSize(50, shares=True)
+    size = BatchSize(50, shares=True)
 
     def lanes_after(seconds, *, rate):
         for _ in range(seconds * rate):
             clock.now += 1 / rate
-            size.after_page(1, 0.001, 0.0001, is_cut_short=False)
+            size.after_batch(1, 0.001, 0.0001, is_cut_short=False)
         return size.lanes
 
     assert [lanes_after(60, rate=19), lanes_after(1, rate=50), lanes_after(60, rate=50)] == [1, 1, 16]
@@ -140,11 +140,11 @@ def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
     lanes = Lanes(capacity=100, depth=10, batch=10)
     for number, name in enumerate("ABCDE", 1):
         lanes.add(name, Received(KEY, f"{number}-0", None))
-    taken = Taken(lanes, lanes.take_page(4, most=10))
+    taken = TakenBatch(lanes, lanes.take_batch(4, max_entries=10))
     taken.begin_next()
     assert [one.id for one in lanes.idle_entries(KEY)] == ["3-0", "4-0", "5-0"]
     taken.put_back()
-    assert [batch.lane for batch in lanes.take_page(16, most=10)] == ["C", "D", "E"]
+    assert [batch.lane for batch in lanes.take_batch(16, max_entries=10)] == ["C", "D", "E"]
 
 
 @pytest.mark.extended
@@ -152,14 +152,14 @@ def test_lanes_that_are_put_back_do_not_overtake_a_retry():
     lanes = Lanes(capacity=100, depth=10, batch=10)
     for number, name in enumerate(["A", "retry", "B", "C"], 1):
         lanes.add(name, Received(KEY, f"{number}-0", None, deliveries=2 if name == "retry" else 1))
-    Taken(lanes, lanes.take_page(3, most=10)).put_back()
+    TakenBatch(lanes, lanes.take_batch(3, max_entries=10)).put_back()
     assert [lanes.take().lane for _ in range(3)] == ["retry", "B", "C"]
 
 
 @pytest.mark.extended
 def test_batches_grow_again_right_after_a_slow_handler(after_a_burst):
     size = grown()
-    size.after_page(1, 0.5, 0.5, is_cut_short=False)
+    size.after_batch(1, 0.5, 0.5, is_cut_short=False)
     assert size.lanes == 1
     assert grown(size).lanes == 16
 
@@ -181,10 +181,14 @@ def batches(monkeypatch, relay_tables):
         lock(transaction, page)
 
     monkeypatch.setattr(Transaction, "lock", note)
-    for name in ("pages.SLOW", "pages.SHARED_TIME", "execution.SHARED_TIME"):
+    for name in (
+        "scheduling.batching.SLOW_HANDLER_SECONDS",
+        "scheduling.batching.BATCH_BUDGET_SECONDS",
+        "execution.BATCH_BUDGET_SECONDS",
+    ):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 60.0)
-    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 60.0)
-    monkeypatch.setattr("zzol_relay.consumers.lanes.SLOW", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.lanes.SLOW_HANDLER_SECONDS", 60.0)
     return found
 
 
@@ -221,7 +225,9 @@ def test_handlers_that_cannot_share_get_pages_of_one(locked, handle_all, effects
 @ON_ONE_DATABASE
 def test_a_slow_upcast_counts_as_a_slow_handler(locked, handle_all, effects, monkeypatch):
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr("zzol_relay.consumers.transaction.time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(
+        "zzol_relay.consumers.transactions.transaction.time", SimpleNamespace(monotonic=lambda: clock.now)
+    )
 
     def upcast(event):
         clock.now += 100
@@ -251,12 +257,14 @@ def test_an_engine_may_translate_the_schema(locked, handle_all, engine, make_eng
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_last_outcome_of_an_event_in_two_lanes_is_stored(relay_tables, engine):
-    statements, books = Inbox(TABLES, "billing"), OpenBooks()
+    statements, books = Inbox(TABLES, "billing"), InboxState()
     event_id = uuid.uuid4()
     with engine.begin() as connection:
         statements.open(connection, books, ["orders:A", "orders:B"], [event_id])
         for lane, outcome in (("orders:B", "stale"), ("orders:A", "applied")):
-            books.lanes[lane].note(InboundEvent(channel=lane, type="paid", event_id=event_id, entry_id="1-0"), outcome)
+            books.lanes[lane].record(
+                InboundEvent(channel=lane, type="paid", event_id=event_id, entry_id="1-0"), outcome
+            )
         statements.close(connection, books)
     assert inbox(engine) == {"applied": 1}
 
@@ -327,7 +335,7 @@ def test_with_linger_a_consumer_that_keeps_up_shares_transactions(
         gathers.set()
         await asyncio.to_thread(may_read.wait, PATIENCE)
 
-    monkeypatch.setattr(pages, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
+    monkeypatch.setattr(batching, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
     own, statements = make_engine(engine.url), []
     events.listen(own, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
     handle_all("ABC", on=own, declare={"linger": 0.025})
@@ -381,7 +389,7 @@ def test_a_page_does_not_push_other_commits_out_of_the_proof(locked, handle_all,
 
     def note(bookmark, lanes):
         committed(bookmark, lanes)
-        sizes.append(len(bookmark.proof.committed))
+        sizes.append(len(bookmark.watermark.committed))
 
     monkeypatch.setattr(Bookmark, "committed", note)
     handle_all("ABCDEFGHIJKLMNO")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zzol_relay.consumers.sequence_check import Decision, decide, has_gap, next_checkpoint
+from zzol_relay.consumers.transactions.sequence_check import Decision, decide, has_gap, next_checkpoint
 
 
 @pytest.mark.parametrize(

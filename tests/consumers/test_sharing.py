@@ -16,7 +16,7 @@ from tests.support.outbox import column, execute
 from tests.support.sharing import Run, by_channel, make_steps, send
 from tests.support.waiting import until, wait_until
 from zzol_relay import RejectedError, RetryLater, Stream
-from zzol_relay.consumers.lanes import Lanes
+from zzol_relay.consumers.scheduling.lanes import Lanes
 
 pytestmark = [pytest.mark.usefixtures("relay_tables", "after_a_burst"), ON_ONE_DATABASE]
 
@@ -38,7 +38,7 @@ class Row(Base):
 def _rows_and_long_time_slices(engine, monkeypatch):
     columns = "channel CHAR(1), number INT, kind VARCHAR(20), label VARCHAR(200)"
     execute(engine, f"CREATE TABLE shared_row (id INT PRIMARY KEY AUTO_INCREMENT, {columns})")
-    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 60.0)
 
 
 def class_with_flush_listeners():

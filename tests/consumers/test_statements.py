@@ -16,7 +16,7 @@ from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import InboundEvent
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
+from zzol_relay.consumers.sql.inbox import Inbox, InboxState
 from zzol_relay.consumers.sql.savepoints import send_to_driver
 from zzol_relay.core.telemetry import ConsumerFailed
 
@@ -40,11 +40,11 @@ def test_the_inbox_needs_four_statements_for_a_page_of_any_size(engine):
         ]
         with engine.begin() as connection:
             before = statements_so_far(connection)
-            books = OpenBooks()
+            books = InboxState()
             statements.open(connection, books, lanes, [each.event_id for each in events])
             assert books.lanes["orders:A"].last == numbers[0] - 1
             for each in events:
-                books.lanes[each.channel].note(each, "applied")
+                books.lanes[each.channel].record(each, "applied")
             for place, lane in enumerate(lanes):
                 books.lanes[lane].last = numbers[-1] + place
             statements.close(connection, books)
@@ -54,12 +54,12 @@ def test_the_inbox_needs_four_statements_for_a_page_of_any_size(engine):
 
 
 def test_an_event_is_noted_with_the_time_at_which_its_transaction_ends(engine):
-    statements, books = Inbox(Tables("zzol_", None), "billing"), OpenBooks()
+    statements, books = Inbox(Tables("zzol_", None), "billing"), InboxState()
     paid = InboundEvent(channel="orders:A", type="paid", event_id=uuid.uuid4(), entry_id="1-0")
     with engine.begin() as connection:
         statements.open(connection, books, ["orders:A"], [paid.event_id])
         connection.execute(text("DO SLEEP(0.05)"))
-        books.lanes["orders:A"].note(paid, "applied")
+        books.lanes["orders:A"].record(paid, "applied")
         statements.close(connection, books)
     (noted,) = column(engine, "SELECT processed_at FROM zzol_inbox_event")
     (now,) = column(engine, "SELECT UTC_TIMESTAMP(6)")

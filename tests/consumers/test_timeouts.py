@@ -47,7 +47,7 @@ async def async_engine(request, engine):
 def declare(engine, async_engine, make_relay, effects, monkeypatch):
     """``declare(hang)``: a relay whose handler calls ``hang`` for the event 2. Another transaction holds a row."""
     monkeypatch.setattr(timeouts, "_CANCEL_AGAIN_SECONDS", 0.2)
-    for name in ("runner._REPLAY_INTERVAL", "failure_policy._RETRY_STOPPED"):
+    for name in ("runner._REPLAY_POLL_SECONDS", "failures.failure_policy._BLOCKED_RETRY_SECONDS"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
     hanging = set()
     expire = timeouts.HandlerTimeout._expire

@@ -15,9 +15,9 @@ from tests.support.waiting import until
 from zzol_relay import Settings
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.lanes import Lanes
-from zzol_relay.consumers.pages import Linger, PageSize
 from zzol_relay.consumers.redis.group import Group, Received
+from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
+from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import Shard, ShardReader
 from zzol_relay.core.telemetry import ConsumerBehind
 from zzol_relay.embedded import RedisServer
@@ -47,7 +47,7 @@ class RecordedLanes(Lanes):
 @pytest.fixture
 def settings(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Settings:
     """A turn ends only when a test deletes it."""
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._PAUSE", 0.1)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_POLL_SECONDS", 0.1)
     return patient_settings(redis_url=redis_server.url, consumer_lease=60.0, consumer_idle=0.5)
 
 
@@ -96,7 +96,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
         await asyncio.sleep(0.01)
 
     bookmark = mock.AsyncMock(is_suspect=False)
-    linger = Linger(0.0, PageSize(1, shares=False))
+    linger = Linger(0.0, BatchSize(1, shares=False))
     context = ConsumerContext(consumer, settings, facts, lanes)
     flow = mock.Mock(wait_until_free=room, is_paused=lambda: False)
     shard = ShardReader(context, Shard(0, ours, bookmark, None), "us", linger, flow)

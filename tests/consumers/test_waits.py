@@ -203,7 +203,7 @@ async def test_an_async_handler_waits_with_the_cause_as_its_reason(engine, make_
 def test_twenty_restarts_cost_no_attempt(how, engine, start_consumer, redis_client, effects, monkeypatch):
     if how == "killed":
         # A process that is killed while it waits hands nothing over.
-        monkeypatch.setattr("zzol_relay.consumers.lanes.Lanes.idle_entries", lambda *_: [], raising=False)
+        monkeypatch.setattr("zzol_relay.consumers.scheduling.lanes.Lanes.idle_entries", lambda *_: [], raising=False)
     mailer = Mailer()
     add_numbers(redis_client, "A", [1, 2, 3])
     for restarts in range(1, 21):
@@ -258,7 +258,7 @@ def test_a_handover_costs_no_attempt_for_events_behind_the_running_one(
         may_end.wait(60)
 
     # The running handler is the last of its transaction. Tokens sort by age, so the second process gets the shard.
-    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 0.0)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 0.0)
     add_numbers(redis_client, "A", [1, 2, 3])
     start_consumer(slow, max_attempts=1)
     assert runs.wait(60)

@@ -8,7 +8,7 @@ import pytest
 
 from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.consumers.webhooks.requests import WebhookError
-from zzol_relay.consumers.webhooks.sender import Blame, Stake, WebhookSender
+from zzol_relay.consumers.webhooks.sender import Cause, Penalty, WebhookSender
 
 
 class Replicas:
@@ -23,7 +23,7 @@ class Replicas:
             status = 422
         return None if status == 200 else WebhookError("failed", reached=True, status=status)
 
-    def keep_quiet(self, seconds):
+    def back_off(self, seconds):
         pass
 
 
@@ -31,12 +31,12 @@ async def outcome(sender, number, data, *, is_input):
     id_ = str(uuid.UUID(int=number)).encode()
     fields = {"specversion": b"1.0", "id": id_, "type": b"a", "source": b"a", "time": b"2030-01-01T00:00:00Z"}
     event = decode_event("orders", "1-0", fields | {"data": data}, 1)
-    stakes = [Stake.INPUT if is_input else Stake.ATTEMPT] * 9 + [Stake.LAST_ATTEMPT]
+    stakes = [Penalty.INPUT if is_input else Penalty.ATTEMPT] * 9 + [Penalty.LAST_ATTEMPT]
     for _ in range(1000):
         failure = await sender.send([event], stakes[0])
         if failure is None:
             return "accepted"
-        if failure.blame is Blame.EVENTS and stakes.pop(0).is_dead_letter(failure.error):
+        if failure.cause is Cause.EVENTS and stakes.pop(0).is_dead_letter(failure.error):
             return "dead"
     return "stuck"
 

@@ -59,7 +59,7 @@ def test_wrong_passwords_do_not_lock_anybody_out(visit):
 @pytest.fixture
 def slow_limiter(monkeypatch: pytest.MonkeyPatch) -> None:
     """Allow three passwords per client, and then none for minutes."""
-    monkeypatch.setattr(auth, "LoginLimiter", lambda: LoginLimiter(burst=3, pause=100.0, longest=0.0))
+    monkeypatch.setattr(auth, "LoginLimiter", lambda: LoginLimiter(burst=3, interval=100.0, max_wait=0.0))
 
 
 @pytest.mark.usefixtures("slow_limiter")

@@ -138,8 +138,8 @@ def test_events_are_found(producer, engine, admin):
 
 
 def test_a_slow_search_for_a_correlation_id_continues_where_it_stopped(producer, engine, admin, monkeypatch):
-    monkeypatch.setattr("zzol_relay.dashboard.events._SEARCH_TIME", 0.0)
-    monkeypatch.setattr("zzol_relay.operations.sql.find_events.PIECE", 2)
+    monkeypatch.setattr("zzol_relay.dashboard.events._SEARCH_SECONDS", 0.0)
+    monkeypatch.setattr("zzol_relay.operations.sql.find_events.SCAN_BATCH_ROWS", 2)
     (oldest,) = record(producer, engine, "A", 1, correlation_id="c")
     record(producer, engine, "B", 3)
     page = admin.get("/find?q=c").text

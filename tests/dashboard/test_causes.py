@@ -11,7 +11,7 @@ from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import TABLES, add_consumer_dead_letter, column, make_dead, record
 from tests.support.waiting import wait_until
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
+from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -48,7 +48,7 @@ def test_the_last_row_counts_all_that_the_groups_leave_out(engine, admin, monkey
     for number, error in enumerate("abcdefghijkl", 1):
         add_consumer_dead_letter(engine, number, last_error=error, consumer="mail" if number > 3 else "billing")
     assert "4 with other errors" in words(admin.get(LIST))
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._GROUPED", 9)
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_GROUPED_ROWS", 9)
     page = words(admin.get(LIST))
     assert "4 not shown above: 1 with other errors, and 3 not checked" in page
     assert "billing (3), mail (9)" in page
@@ -103,10 +103,12 @@ def test_hidden_payloads_are_neither_shown_nor_searched(producer, engine, option
     assert f"hidden or not in the database: {3 - len(visible)}." in page
 
 
-@pytest.mark.parametrize(("limit", "value"), [("failure_lists._SCANNED", 3), ("payloads._MAX_SEARCHED_BYTES", 30)])
+@pytest.mark.parametrize(
+    ("limit", "value"), [("failure_lists._MAX_SCANNED_ROWS", 3), ("payloads._MAX_SEARCHED_BYTES", 30)]
+)
 def test_a_search_says_where_it_stopped_and_continues_there(engine, admin, monkeypatch, limit, value):
     monkeypatch.setattr(f"zzol_relay.dashboard.{limit}", value)
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._PAGE", 2)
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._PAGE_SIZE", 2)
     for number in range(1, 6):
         add(engine, number, b'"x"')
     first = admin.post(LIST, {"payload": "x"})
@@ -124,7 +126,7 @@ def test_the_outbox_and_the_retries_are_searched_too(producer, engine, admin):
         error = ErrorReport("Interrupted: outage" if number == 10 else "no")
         attempts.append(FailedAttempt(each.event_id.bytes, "key", "room:A", number + 1, "t", error, retry_in=60))
     with engine.begin() as connection:
-        note_attempts(connection, TABLES, "mail", attempts)
+        record_attempts(connection, TABLES, "mail", attempts)
     make_dead(engine)
     for path in ("/retries", "/dead-letters"):
         page = admin.post(path, {"payload": "1"})
@@ -146,7 +148,7 @@ def test_find_knows_the_entry_id_of_a_dead_letter(engine, admin):
 
 @pytest.mark.parametrize("counts_all", [False, True])
 def test_an_action_takes_only_what_the_preview_has_counted(engine, admin, monkeypatch, counts_all):
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._COUNTED_KEYLESS", 2)
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_COUNTED_KEYLESS_ROWS", 2)
     for number, key in enumerate("ABC", 1):
         add_consumer_dead_letter(engine, number, channel=f"room:{key}", last_error=f"no wallet in game {key}")
     preview = admin.post(f"{LIST}/preview", {**fields(admin.get(LIST), '/preview"'), "do": "replay-matching"})

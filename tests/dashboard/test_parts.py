@@ -75,21 +75,21 @@ def test_a_form_without_an_origin_is_accepted_from_scripts_only():
 
 def test_too_many_passwords_have_to_wait_and_nobody_is_locked_out():
     now = [0.0]
-    limiter = LoginLimiter(burst=3, pause=2.0, longest=4.0, clock=lambda: now[0])
-    assert [limiter.book_attempt("a") for _ in range(7)] == [0.0, 0.0, 0.0, 2.0, 4.0, None, None]
-    assert limiter.book_attempt("b") == 0.0, "somebody else"
+    limiter = LoginLimiter(burst=3, interval=2.0, max_wait=4.0, clock=lambda: now[0])
+    assert [limiter.reserve_attempt("a") for _ in range(7)] == [0.0, 0.0, 0.0, 2.0, 4.0, None, None]
+    assert limiter.reserve_attempt("b") == 0.0, "somebody else"
     now[0] = 2.0
-    assert limiter.book_attempt("a") == 4.0, "refused attempts do not count"
+    assert limiter.reserve_attempt("a") == 4.0, "refused attempts do not count"
     now[0] = 60.0
-    assert [limiter.book_attempt("a") for _ in range(4)] == [0.0, 0.0, 0.0, 2.0]
+    assert [limiter.reserve_attempt("a") for _ in range(4)] == [0.0, 0.0, 0.0, 2.0]
 
 
 def test_the_limiter_remembers_10_000_addresses():
     limiter = LoginLimiter(burst=1, clock=lambda: 0.0)
-    assert [limiter.book_attempt("a"), limiter.book_attempt("a")] == [0.0, 1.0]
+    assert [limiter.reserve_attempt("a"), limiter.reserve_attempt("a")] == [0.0, 1.0]
     for number in range(10_000):
-        limiter.book_attempt(str(number))
-    assert limiter.book_attempt("a") == 0.0
+        limiter.reserve_attempt(str(number))
+    assert limiter.reserve_attempt("a") == 0.0
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_a_filter_keeps_what_was_typed():
 
 async def test_all_viewers_share_one_sample_and_without_viewers_none_is_taken():
     look = mock.Mock(side_effect=lambda: SimpleNamespace(took=0.0))
-    live = Live(look, interval=0.01, most=2)
+    live = Live(look, interval=0.01, max_viewers=2)
     one, two = live.watch(), live.watch()
     first = await anext(one)
     assert await anext(two) is first

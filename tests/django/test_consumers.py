@@ -32,9 +32,14 @@ ALL = [str(number) for number in range(1, 6)]
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    for name in ("runner._PAUSE", "runner._REPLAY_INTERVAL", "failure_policy._RETRY_STOPPED", "shard_reader._PAUSE"):
+    for name in (
+        "runner._POLL_SECONDS",
+        "runner._REPLAY_POLL_SECONDS",
+        "failures.failure_policy._BLOCKED_RETRY_SECONDS",
+        "shard_reader._MAX_POLL_SECONDS",
+    ):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
-    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 60.0)
     yield
     declared.clear()
 

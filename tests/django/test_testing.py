@@ -39,9 +39,9 @@ from moves import move
 from rooms import open_room
 from tests.support.waiting import wait_until
 from zzol_relay import RecordingError, UnknownStreamError
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.agreement import Agreement
-from zzol_relay.base.deployment.sql.agreement import read_agreement
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.effective_settings.rules import EffectiveSettings
+from zzol_relay.base.effective_settings.sql import read_effective_settings
 from zzol_relay.django import apublish, get_relay, publish, record, record_at_commit
 from zzol_relay.django.testing import recorded_events
 from zzol_relay.testing import run_relay_once, stream_entries
@@ -118,13 +118,13 @@ class InATransaction(TestCase):
 
 class WithOtherSettings(TestCase):
     @override_settings(ZZOL_RELAY=settings.ZZOL_RELAY | {"retention": "30d", "heartbeat_interval": 0.1})
-    @mock.patch("zzol_relay.base.agreement.STORED_AFTER", 0)
+    @mock.patch("zzol_relay.base.effective_settings.rules.STORE_AFTER_SECONDS", 0)
     def test_no_value_is_inherited(self):
         relay = get_relay()
         database = process_of(relay).database
-        assert read_agreement(database, relay.settings) == Agreement([], [], {})
+        assert read_effective_settings(database, relay.settings) == EffectiveSettings([], [], {})
         relay.start()
-        wait_until(lambda: "retention" in read_agreement(database, relay.settings).stored)
+        wait_until(lambda: "retention" in read_effective_settings(database, relay.settings).stored)
 
     test_again = test_no_value_is_inherited
 

@@ -13,7 +13,7 @@ import pytest
 import typer
 import yaml
 
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.cli.program import app
 
 pytestmark = pytest.mark.docs

@@ -15,7 +15,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InboundEvent, Relay, Stream, UnknownStreamError
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.flask import FlaskRelay
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]

@@ -22,7 +22,7 @@ async def site():
 @pytest.fixture
 def start(site, serve, monkeypatch):
     """A hub that asks the site about ``room``."""
-    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 30)
 
     async def start(*calls, **options):
         backend = Backend(secret="the-secret-of-the-tests", timeout=20, **{name: site.url(name) for name in calls})

@@ -9,7 +9,7 @@ from zzol_relay.hub import Client, Limits, Member
 from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.rooms.publication import publication_of
 from zzol_relay.hub.rooms.stream_room import StreamRoom
-from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.scheduler import FairScheduler
 from zzol_relay.hub.wire.protocol import JSON
 
 CROWD = 500
@@ -29,21 +29,23 @@ class Stage:
     """Rooms and clients that share their turns, as in a hub."""
 
     def __init__(self, **limits):
-        self.turns = Turns()
+        self.scheduler = FairScheduler()
         self.limits = Limits(**limits)
 
     def clients(self, count):
-        return [Client(str(number), Recorder(), JSON, self.limits, self.turns) for number in range(count)]
+        return [Client(str(number), Recorder(), JSON, self.limits, self.scheduler) for number in range(count)]
 
     def room(self, name, clients):
-        room = StreamRoom(f"room:{name}", SimpleNamespace(turns=self.turns), None, SimpleNamespace(limits=self.limits))
+        room = StreamRoom(
+            f"room:{name}", SimpleNamespace(scheduler=self.scheduler), None, SimpleNamespace(limits=self.limits)
+        )
         for client in clients:
             room.add(Member(client, room.channel, None, None, False, lambda member: None))
         return room
 
     @property
     def steps(self):
-        return sum(map(len, self.turns._queues.values()))
+        return sum(map(len, self.scheduler._queues.values()))
 
     async def finish(self):
         for _ in range(1000):
@@ -124,7 +126,7 @@ async def test_the_answer_to_an_input_does_not_wait_for_the_turn_in_a_big_room()
     crowd = stage.clients(CROWD)
     send(stage.room("big", crowd), 1)
     crowd[-1].acknowledge({"id": 1, "publish": {}})
-    stage.turns._run_shortly()
+    stage.scheduler._run_shortly()
     assert [next(iter(json.loads(each))) for each in crowd[-1].connection.messages] == ["push", "id"]
 
 

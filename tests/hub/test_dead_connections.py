@@ -21,7 +21,7 @@ UNCONFIRMED = "zzol:{hubs}:unconfirmed"
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
     monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
@@ -138,7 +138,7 @@ async def test_a_subscription_that_has_ended_is_not_made_up_for(backend, redis_c
 
 @pytest.mark.extended
 async def test_a_subscription_that_takes_too_long_is_made_when_that_is_possible(backend, monkeypatch):
-    monkeypatch.setattr(directives, "_OWN_WAIT", 0.1)
+    monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 0.1)
     failing = [True]
 
     def subscribe(member):
@@ -211,8 +211,8 @@ async def test_a_removed_note_refuses_nobody_while_its_announcement_is_late(back
     await served.hub.unsubscribe("log:A", "ann")
     await until(lambda: notes.of_user("ann"))
     # From here on, the hub learns of no change in Redis.
-    monkeypatch.setattr(notes, "heard", mock.Mock())
-    monkeypatch.setattr(served.hub._directives, "_make_up", mock.Mock())
+    monkeypatch.setattr(notes, "received", mock.Mock())
+    monkeypatch.setattr(served.hub._directives, "_redeliver", mock.Mock())
     monkeypatch.setattr(notes, "_compare", mock.AsyncMock())
     on_purpose = await player(served, allow=["log"])
     assert "epoch" in await on_purpose.ask("subscribe", channel="log:A")

@@ -116,7 +116,9 @@ async def test_refused_handshakes_do_not_wait_for_a_turn(serve, monkeypatch):
     server = await serve()
     server.hub.draining = True
     waited, lost = [], []
-    monkeypatch.setattr("zzol_relay.hub.turns.Turns.call_or_run", lambda turns, channel, step: waited.append(step()))
+    monkeypatch.setattr(
+        "zzol_relay.hub.scheduler.FairScheduler.call_or_run", lambda turns, channel, step: waited.append(step())
+    )
     original = ServerConnection.connection_lost
     monkeypatch.setattr(ServerConnection, "connection_lost", lambda *arguments: lost.append(original(*arguments)))
     with pytest.raises(InvalidStatus):

@@ -19,7 +19,7 @@ NEWS = "zzol:{hubs}:news"
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
     monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
@@ -71,7 +71,7 @@ async def test_a_guest_that_is_removed_by_its_client_id_cannot_name_the_channel_
 
 
 async def test_a_directive_that_waits_for_a_full_room_ends_at_its_time(backend, monkeypatch):
-    monkeypatch.setattr(directives, "_OWN_WAIT", 0)
+    monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 0)
     served = await backend.serve(room_connections=1, command_timeout=SHORT)
     owner = await player(served, channels=["log:A"])
     guest = await player(served, "guest")
@@ -80,7 +80,7 @@ async def test_a_directive_that_waits_for_a_full_room_ends_at_its_time(backend, 
     await until(lambda: time.time() > ends)
     backend.record("log:A", "secret")
     await owner.cut()
-    await until(lambda: not served.hub._directives._lines)
+    await until(lambda: not served.hub._directives._queues)
     assert "guest" not in [member.user for member in served.hub.members("log:A")]
     assert guest.got == {}
 

@@ -29,14 +29,14 @@ START = {"recover": True}
 @pytest.fixture(autouse=True)
 def _quick_checks(monkeypatch):
     monkeypatch.setattr(hub, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(durable_streams, "LIVE_GRACE", 0.05)
+    monkeypatch.setattr(durable_streams, "LIVE_GRACE_SECONDS", 0.05)
 
 
 @pytest.fixture(autouse=True)
 def _patient_hubs(monkeypatch):
     """They do not go on without a server that is only slow."""
-    monkeypatch.setattr(durable_streams, "_FIRST_ANSWER", 10)
-    monkeypatch.setattr("zzol_relay.hub.rooms.rooms._OPENING", 8)
+    monkeypatch.setattr(durable_streams, "_STARTUP_TIMEOUT_SECONDS", 10)
+    monkeypatch.setattr("zzol_relay.hub.rooms.rooms._SHARD_OPEN_TIMEOUT_SECONDS", 8)
 
 
 @pytest.fixture
@@ -307,7 +307,7 @@ async def test_a_loss_in_redis_is_invisible(backend, redis_client):
 
 @pytest.mark.extended
 async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend, redis_server, monkeypatch):
-    monkeypatch.setattr("zzol_relay.hub.rooms.rooms._OPENING", 0.2)
+    monkeypatch.setattr("zzol_relay.hub.rooms.rooms._SHARD_OPEN_TIMEOUT_SECONDS", 0.2)
     redis_server.kill()
     ann = await (await backend.serve(settings={"reconnect_delay_max": 0.1})).peer("A")
     backend.record("a", send=False)

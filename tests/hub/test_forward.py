@@ -119,7 +119,7 @@ async def test_an_answer_waits_for_its_publication_but_not_for_long(serve, playe
     await until(lambda: wire.messages)
     assert wire.take() == [{"id": 1, "publish": {}}]
 
-    monkeypatch.setattr("zzol_relay.hub.turns._SHORTLY", 600)
+    monkeypatch.setattr("zzol_relay.hub.scheduler._SHORT_DELAY_SECONDS", 600)
     send(wire, tap(2, "B"))
     await until(lambda: server.hub.clients[0]._queued)
     connect.writes.clear()
@@ -152,10 +152,10 @@ async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_turn(ser
 
 async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, monkeypatch):
     """One after the other, so that they can share nothing."""
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._GATHER", 0)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 0)
     # The timers and loops that the whole hub shares would count more the longer this takes.
-    monkeypatch.setattr("zzol_relay.hub.overload.watch._PERIOD", 600)
-    monkeypatch.setattr("zzol_relay.hub.turns._SHORTLY", 600)
+    monkeypatch.setattr("zzol_relay.hub.overload.watch._PERIOD_SECONDS", 600)
+    monkeypatch.setattr("zzol_relay.hub.scheduler._SHORT_DELAY_SECONDS", 600)
     server = await serve(publish=Forward(), messages_per_second=1000)
     (wire,) = await players(server, 1, "A")
     await end_tasks(server.hub._tasks)
@@ -184,8 +184,8 @@ async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, m
 async def test_several_pipelines_are_under_way_and_keep_the_order(
     serve, players, pipelines, redis_server, redis_client, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALLED", 600)
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._GATHER", 0)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALL_SECONDS", 600)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 0)
     server = await serve(publish=Forward())
     (wire,) = await players(server, 1, "A")
     redis_server.pause()
@@ -201,7 +201,7 @@ async def test_several_pipelines_are_under_way_and_keep_the_order(
 async def test_a_busy_hub_gathers_inputs_and_holds_up_no_other_event(serve, players, pipelines, monkeypatch):
     server = await serve(publish=Forward())
     (wire,) = await players(server, 1, "A")
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._GATHER", 600)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 600)
     monkeypatch.setattr("zzol_relay.direct.loop_load.LoopLoad.is_busy", lambda load, now: True)
     for number in range(5):
         send(wire, tap(number))
@@ -318,8 +318,8 @@ async def test_an_input_outlives_its_client(serve, players, redis_client):
 @pytest.mark.parametrize("first", ["redis_timeout", "command_timeout"])
 async def test_errors_say_whether_a_retry_is_safe(first, serve, players, redis_server, redis_client, monkeypatch):
     """The first input is sent to a Redis that hangs, the second is not."""
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALLED", 0.001)
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._GATHER", 0)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALL_SECONDS", 0.001)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 0)
     server = await serve(publish=Forward(), command_timeout=SHORT if first == "command_timeout" else 60)
     (wire,) = await players(server, 1, "A")
     pipeline = server.relay._process.realtime.direct._pipelines[""]

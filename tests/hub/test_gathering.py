@@ -45,7 +45,7 @@ def test_a_short_burst_is_no_load_and_the_first_input_after_a_lull_does_not_wait
 
 async def test_a_quiet_hub_sends_each_input_at_once(serve, players, pipelines, monkeypatch):
     monkeypatch.setattr(LoopLoad, "work_clock", lambda self: 0.0)
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._GATHER", 600)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 600)
     server = await serve(publish=Forward())
     (wire,) = await players(server, 1, "A")
     for number in range(3):
@@ -58,7 +58,7 @@ async def test_a_quiet_hub_sends_each_input_at_once(serve, players, pipelines, m
 async def test_a_flood_of_inputs_goes_to_redis_before_its_turn_has_ended(
     serve, players, pipelines, redis_client, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALLED", 600)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALL_SECONDS", 600)
     server = await serve(publish=Forward())
     wires = await players(server, 45, "A")
     for number in range(450):
@@ -73,8 +73,8 @@ async def test_redis_counts_as_stalled_only_for_the_time_in_which_the_loop_has_w
     work_clock, sent, serve, players, pipelines, redis_server, monkeypatch
 ):
     monkeypatch.setattr(LoopLoad, "work_clock", staticmethod(work_clock))
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._GATHER", 0)
-    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALLED", 0.3)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 0)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALL_SECONDS", 0.3)
     server = await serve(publish=Forward())
     (wire,) = await players(server, 1, "A")
     redis_server.pause()

@@ -9,7 +9,7 @@ from tests.support.hub import add, key
 from tests.support.patience import SHORT, patient_settings
 from zzol_relay import BrokerUnavailableError, Entry
 from zzol_relay.hub.redis.history import HistoryReader
-from zzol_relay.hub.redis.quiet_channels import quiet_until, read_note, write_notes
+from zzol_relay.hub.redis.quiet_channels import quiet_until, read_marker, write_markers
 
 
 async def test_entries_that_are_trimmed_during_a_read_are_noticed(redis_server, redis_client):
@@ -65,8 +65,8 @@ async def test_the_history_of_an_empty_shard(redis_server):
 
 def test_notes_of_a_quiet_channel_are_joined_only_if_they_overlap(redis_client):
     def after_noting(since, until, epoch="e"):
-        redis_client.execute_command(*next(write_notes(key("A"), epoch, {"A": f"{since}-0"}, f"{until}-0")))
-        note = redis_client.execute_command(*read_note(key("A"), "A")).encode()
+        redis_client.execute_command(*next(write_markers(key("A"), epoch, {"A": f"{since}-0"}, f"{until}-0")))
+        note = redis_client.execute_command(*read_marker(key("A"), "A")).encode()
         return [int(quiet_until(note, "e", f"{at}-0")[:-2]) for at in (1, 9, 25, 40)]
 
     assert after_noting(9, 20) == [1, 20, 25, 40]

@@ -45,7 +45,7 @@ async def connect(served, token):
 
 
 async def test_a_new_key_works_at_once_and_a_removed_one_stops(site, serve, monkeypatch):
-    monkeypatch.setattr(jwks, "PAUSE", 0)
+    monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0)
     served = await serve(tokens=Tokens({"own": SECRET}, jwks_url=site.url("keys")))
     peer = await served.open()
     assert "client" in await peer.ask("connect", token=signed("old"))
@@ -64,7 +64,7 @@ async def test_a_new_key_works_at_once_and_a_removed_one_stops(site, serve, monk
 
 
 async def test_unknown_ids_share_one_fetch_and_then_must_wait(site, serve, monkeypatch):
-    monkeypatch.setattr(jwks, "PAUSE", 3600)
+    monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 3600)
     released = site.hold("keys", site.answers["keys"])
     served = await serve(tokens=Tokens({}, jwks_url=site.url("keys")))
     early = asyncio.gather(*(connect(served, signed("old", kid)) for kid in ("old", "a", "b")))
@@ -76,8 +76,8 @@ async def test_unknown_ids_share_one_fetch_and_then_must_wait(site, serve, monke
 
 
 async def test_known_keys_outlast_an_outage_and_are_replaced_after_it(site, serve, monkeypatch):
-    monkeypatch.setattr(jwks, "PAUSE", 0.01)
-    monkeypatch.setattr(jwks, "REFRESH", 0.01)
+    monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(jwks, "REFRESH_SECONDS", 0.01)
     tokens = Tokens({}, jwks_url=site.url("keys"))
     served = await serve(tokens=tokens)
     assert await connect(served, signed("old")) == "in"
@@ -101,7 +101,7 @@ async def test_known_keys_outlast_an_outage_and_are_replaced_after_it(site, serv
 
 
 async def test_only_public_keys_for_signatures_count(site, serve, monkeypatch):
-    monkeypatch.setattr(jwks, "PAUSE", 0)
+    monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0)
     secret = {"kty": "oct", "kid": "secret", "k": base64.urlsafe_b64encode(SECRET).decode()}
     junk = [None, {}, {"kty": ["RSA"]}, {"kty": "RSA", "n": 1, "e": "AQAB"}, {"kty": "EC", "crv": "P-256", "x": ""}]
     site.answers["keys"] = {
@@ -122,7 +122,7 @@ async def test_only_public_keys_for_signatures_count(site, serve, monkeypatch):
 
 
 async def test_a_new_key_under_the_same_id_costs_one_fetch(site, serve, monkeypatch):
-    monkeypatch.setattr(jwks, "PAUSE", 0)
+    monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0)
     served = await serve(tokens=Tokens({}, jwks_url=site.url("keys")))
     assert await connect(served, signed("old")) == "in"
     replacement = ec.generate_private_key(ec.SECP256R1())
@@ -132,7 +132,7 @@ async def test_a_new_key_under_the_same_id_costs_one_fetch(site, serve, monkeypa
     assert len(site.seen) == 2
     assert await connect(served, signed("old", exp=time.time() - 60)) == (109, True)
     assert await connect(served, signed("old")) == 3500
-    monkeypatch.setattr(jwks, "PAUSE", 3600)
+    monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 3600)
     assert [await connect(served, signed("old")) for _ in range(5)] == [(100, True)] * 5
     assert len(site.seen) == 3
 
@@ -140,7 +140,7 @@ async def test_a_new_key_under_the_same_id_costs_one_fetch(site, serve, monkeypa
 async def accepts(site, key, token):
     site.answers["keys"] = {"keys": [key]}
     tokens = Tokens({}, jwks_url=site.url("keys"))
-    await tokens._key_set.look_again()
+    await tokens._key_set.refetch()
     try:
         return tokens.check(token).user == "ann"
     except TokenError:

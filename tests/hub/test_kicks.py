@@ -20,7 +20,7 @@ BLOCKS = "zzol:{hubs}:blocks"
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
     monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(directives, "_OWN_WAIT", 30)
+    monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
@@ -134,7 +134,7 @@ async def test_a_block_stops_a_client_that_is_entering(backend):
 
 
 async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypatch):
-    monkeypatch.setattr(user_table, "_PAGE", 2)
+    monkeypatch.setattr(user_table, "_RECORDS_PER_PAGE", 2)
     first, users = await backend.serve(), ["ann", "a b", "tab\t", "방", "eve"]
     for user in users:
         await first.hub.block(user)
@@ -155,7 +155,7 @@ async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypa
 
 async def test_a_hub_that_has_missed_the_directive_makes_up_for_it(backend, monkeypatch):
     here = await backend.serve()
-    monkeypatch.setattr(directives.Directives, "heard", lambda self, directives: None)
+    monkeypatch.setattr(directives.Directives, "received", lambda self, directives: None)
     deaf = await backend.serve()
     ann = await player(deaf, channels=["room:A"])
     await here.hub.block("ann")

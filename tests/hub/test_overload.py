@@ -47,7 +47,7 @@ async def test_refused_inputs_have_no_effect_and_all_else_goes_on(serve, redis_c
 
 @pytest.mark.parametrize("adapter", ["websockets", "asgi"])
 async def test_connections_are_refused_while_many_clients_are(serve, adapter, monkeypatch):
-    monkeypatch.setattr("zzol_relay.hub.overload.watch._PERIOD", 600)
+    monkeypatch.setattr("zzol_relay.hub.overload.watch._PERIOD_SECONDS", 600)
     server = await serve(adapter, max_delay=0.25)
     gate = server.hub._overload._gate
     for _ in range(5):
@@ -90,7 +90,7 @@ async def test_the_hub_knows_when_its_reader_is_behind(serve, redis_client):
 
 async def test_serve_lets_a_crowd_in_over_several_turns_and_refuses_the_rest(serve, monkeypatch):
     monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 4)
-    monkeypatch.setattr("zzol_relay.server.handshakes._REFUSALS_PER_TURN", 10)
+    monkeypatch.setattr("zzol_relay.server.handshakes._MAX_REFUSALS_PER_ITERATION", 10)
     server, loop = await serve(), asyncio.get_running_loop()
     listener = Listener(None, server.hub, http_timeout=600, local_pages=False)
     with contextlib.ExitStack() as stack:
@@ -124,7 +124,7 @@ async def test_the_handshakes_of_serve_leave_no_garbage(serve, monkeypatch, requ
     listener = Listener(None, server.hub, http_timeout=600, local_pages=False)
     if how == "too many wait":
         monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 0)
-        monkeypatch.setattr("zzol_relay.server.handshakes.PER_TURN", 0)
+        monkeypatch.setattr("zzol_relay.server.handshakes.MAX_PER_ITERATION", 0)
     server.hub.draining = how == "draining"
     request.addfinalizer(lambda: (gc.set_debug(0), gc.garbage.clear(), gc.enable()))
     gc.collect()

@@ -5,7 +5,7 @@ import pytest
 from tests.hub.test_overload_gate import Loop
 from tests.support.hub import ELSEWHERE, add
 from tests.support.waiting import until
-from zzol_relay.subscriptions.redis.reader import _BATCH
+from zzol_relay.subscriptions.redis.reader import _BATCH_ENTRIES
 
 
 def overloaded():
@@ -50,14 +50,14 @@ def test_a_second_wave_is_refused_like_the_first(lull):
 
 async def test_a_shard_that_ends_with_a_full_read_is_not_behind(serve, redis_client, monkeypatch):
     """The regular check would end that too, but only after seconds."""
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL", 600)
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 600)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL_SECONDS", 600)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 600)
     server = await serve()
     peer = await server.peer("A", ELSEWHERE)
     add(redis_client, "A", "first")
     await peer.has("first")
-    add(redis_client, "A", *range(_BATCH))
-    await until(lambda: len(peer.data) == 1 + _BATCH, 30)
+    add(redis_client, "A", *range(_BATCH_ENTRIES))
+    await until(lambda: len(peer.data) == 1 + _BATCH_ENTRIES, 30)
     add(redis_client, ELSEWHERE, "last")
     await until(lambda: peer.data[-1] == "last", 30)
     assert not server.hub._rooms.reader_is_behind()

@@ -186,4 +186,4 @@ def test_serve_warns_of_the_name_in_its_file(cli_env, tmp_path, sqlite_engine, m
     config = load_config({"streams": {"room": {"per_user": name}}}, {})
     relay = make_relay(sqlite_engine, start=False, token_key="k3" * 20)
     hub = _make_hub(relay, config, dev=False)
-    assert [each.name for each in hub._slips.suspicions()] == ["per-user:room"]
+    assert [each.name for each in hub._per_user_validator.suspicions()] == ["per-user:room"]

@@ -92,7 +92,7 @@ async def test_each_of_eight_hubs_reads_an_eighth_and_a_watcher_reads_all(serve_
 @pytest.mark.extended
 async def test_a_watcher_hears_of_streams_that_it_does_not_serve(serve_shards, monkeypatch):
     # On a slow machine, the heartbeat that tells it of the other stream comes late.
-    monkeypatch.setattr(hub_registry, "_LOOK_BACK", PATIENCE)
+    monkeypatch.setattr(hub_registry, "_LOOKBACK_SECONDS", PATIENCE)
     heard = watch(await serve_shards(1, "chat"))
     await (await serve_shards(4)).peer("A")
     await until(lambda: heard)
@@ -151,8 +151,8 @@ async def test_members_spread_over_a_cluster_and_a_node_that_hangs_holds_up_no_o
 async def test_members_of_a_durable_stream_stay_through_a_change_of_shards(
     engine, make_relay, redis_client, monkeypatch
 ):
-    monkeypatch.setattr(hub_registry, "_SWITCH_DELAY", 1.0)
-    monkeypatch.setattr(member_table, "_LAYOUT_LIFETIME", 3.0)
+    monkeypatch.setattr(hub_registry, "_SWITCH_DELAY_SECONDS", 1.0)
+    monkeypatch.setattr(member_table, "_LAYOUT_TTL_SECONDS", 3.0)
     streams, rooms = [Stream(name="room", shards=2, durable=True)], [rooms_in(shard, 3)[0] for shard in range(3)]
     one, two = (make_relay(engine, streams, start=False, heartbeat_interval=0.5) for _ in range(2))
     options = {"presence": True, "messages_per_second": 1000}

@@ -176,7 +176,7 @@ def test_a_token_bucket_allows_its_rate_and_no_more():
 
 def test_a_small_excess_is_forgiven_and_unanswered_commands_are_limited():
     limiter = CommandLimiter(Limits(), 0.0)
-    assert all(limiter.allows(True, 0, tick / 21) or limiter.forgives(tick / 21) for tick in range(5000))
+    assert all(limiter.allows(True, 0, tick / 21) or limiter.tolerates_refusal(tick / 21) for tick in range(5000))
     assert not limiter.allows(False, 1000, 1000.0)
 
 

@@ -31,13 +31,13 @@ def recorded(engine):
 
 @pytest.fixture(autouse=True)
 def _patient_stop(monkeypatch):
-    monkeypatch.setattr(visits, "_SIGN_OFF", 30)
+    monkeypatch.setattr(visits, "_STOP_TIMEOUT_SECONDS", 30)
 
 
 @pytest.fixture
 def quick(monkeypatch):
-    monkeypatch.setattr(visits, "_HEARTBEAT", 0.05)
-    monkeypatch.setattr(visits, "_PATIENCE", 0.0)
+    monkeypatch.setattr(visits, "_HEARTBEAT_SECONDS", 0.05)
+    monkeypatch.setattr(visits, "_OUTAGE_GRACE_SECONDS", 0.0)
 
 
 class Member:
@@ -97,7 +97,7 @@ async def test_a_frozen_hub_loses_its_members_and_they_join_again(engine, make_h
     for _ in range(3):
         await frozen.step()
     with monkeypatch.context() as last_heartbeat:
-        last_heartbeat.setattr(visits, "_LIFETIME", 0.2)
+        last_heartbeat.setattr(visits, "_LEASE_SECONDS", 0.2)
         await frozen._write()
     while column(engine, HELD) == [5]:
         await other.step()

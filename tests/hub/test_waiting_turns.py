@@ -33,9 +33,9 @@ async def test_a_client_gets_what_waits_before_it_leaves(serve, redis_client, mo
     server = await serve(adapter)
     peer = await server.peer("A")
     (client,) = server.hub.clients
-    monkeypatch.setattr("zzol_relay.hub.rooms.room._FEW_MEMBERS", 0)
+    monkeypatch.setattr("zzol_relay.hub.rooms.room._MAX_IMMEDIATE_MEMBERS", 0)
     with monkeypatch.context() as its_turn_never_comes:
-        its_turn_never_comes.setattr(Client, "_flush_in_turn", lambda self: 0)
+        its_turn_never_comes.setattr(Client, "_scheduled_flush", lambda self: 0)
         add(redis_client, "A", 1, 2)
         await until(lambda: client._queued_bytes)
         await leave(server, peer)

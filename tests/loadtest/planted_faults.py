@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from loadtest.chaos.facts import Evidence, during, mark_of, time_of
-from loadtest.chaos.verdict import judge
+from loadtest.chaos.verdict import verify
 
 READERS = ("consumer", "webhook", "subscription", "projection", "durable_client", "ordinary_client")
 FAULTS = [
@@ -74,7 +74,7 @@ def plant(evidence: Evidence, reader: str, kind: str, seed: int = 0) -> Result:
             break
         altered = _alter(altered, logs, faults, kind)
         findings = collections.defaultdict(list)
-        for finding in judge(altered):
+        for finding in verify(altered):
             if finding.path == reader:
                 findings[finding.event_id].append(finding.about)
         for fault in faults:

@@ -17,8 +17,8 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.node import node_env
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_until
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.settings import Settings
 from zzol_relay.embedded import free_port
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.game.private.commands import Command, answers_as_backend

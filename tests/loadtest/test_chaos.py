@@ -15,11 +15,11 @@ from loadtest.chaos.accounts import Excuse
 from loadtest.chaos.operations import Operator
 from loadtest.chaos.plan import SILENCES
 from loadtest.chaos.shared import ActionLog
-from loadtest.chaos.verdict import judge
+from loadtest.chaos.verdict import verify
 from loadtest.cli import app
 from tests.loadtest.planted_faults import FAULTS, plant
 from zzol_relay import Settings
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
+from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
 pytestmark = pytest.mark.load
@@ -56,7 +56,7 @@ def test_retries_are_an_alert_unless_redis_has_lost_all_their_events(
     ids = [uuid.UUID(int=number) for number in range(3)]
     attempts = [FailedAttempt(id_.bytes, "zzol:{room:0}", "room:A", None, "t", ErrorReport("502"), 1.0) for id_ in ids]
     with engine.begin() as connection:
-        note_attempts(connection, relay_tables, "hook", attempts)
+        record_attempts(connection, relay_tables, "hook", attempts)
     settings = Settings(database_url=database_url, redis_url=redis_server.url, redis_timeout=10)
     operator = Operator(settings, [], ActionLog(tmp_path / "log"), 0)
     for lost, alerted in ((ids[:2], True), (ids, False)):
@@ -96,7 +96,7 @@ def test_a_short_chaos_run_with_setbacks_finds_no_fault(chaos):
     undone = {one.event_id for one in evidence.listed if one.status == "UNDONE"}
     of_the_first = undone & evidence.setbacks[0].lost.keys()
     others = [one for one in evidence.listed if one.status != "UNDONE"]
-    findings = judge(dataclasses.replace(evidence, listed=others, undone_alert=False))
+    findings = verify(dataclasses.replace(evidence, listed=others, undone_alert=False))
     missed = {one.event_id for one in findings if (one.path, one.kind) == ("undone", "lost")}
     assert found["listed"] >= len(of_the_first) > 0
     assert len(missed & of_the_first) >= 0.95 * len(of_the_first)

@@ -3,7 +3,7 @@
 import pytest
 
 from loadtest.chaos.facts import Client, Direct, Evidence, Got, Span
-from loadtest.chaos.verdict import judge
+from loadtest.chaos.verdict import verify
 
 pytestmark = pytest.mark.load
 
@@ -27,4 +27,4 @@ TAPS = [Direct(f"ann/{number}", "taps:A", number, outcome, number + 0.5) for num
 def test_each_fault_of_a_player_is_found_once(got, present, findings):
     span = Span(0.0, None, [Got(f"ann/{number}", number) for number in got])
     ann = Client("ann", "taps:A", False, [span], subscribed=True, id="x", present=present)
-    assert [each.kind for each in judge(Evidence((), {}, (), clients=[ann], taps=TAPS))] == findings
+    assert [each.kind for each in verify(Evidence((), {}, (), clients=[ann], taps=TAPS))] == findings

@@ -9,7 +9,7 @@ from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Got, 
 from loadtest.chaos.history import History, Version
 from loadtest.chaos.plan import MISTAKES, SETBACKS, Plan, schedule
 from loadtest.chaos.shared import streams
-from loadtest.chaos.verdict import judge
+from loadtest.chaos.verdict import verify
 from tests.loadtest.test_chaos_verdict import SHARD, told
 
 pytestmark = pytest.mark.load
@@ -74,7 +74,7 @@ GONE = {"entries": entries("abc"), "listed": [C], "undone_alert": False}
 
 
 def found(**changes: Any) -> list[str]:
-    return [f"{one.path} {one.kind} {one.event_id}".strip() for one in judge(dataclasses.replace(GOOD, **changes))]
+    return [f"{one.path} {one.kind} {one.event_id}".strip() for one in verify(dataclasses.replace(GOOD, **changes))]
 
 
 def test_a_setback_that_the_relay_has_handled_has_no_findings():

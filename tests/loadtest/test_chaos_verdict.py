@@ -11,7 +11,7 @@ from loadtest.chaos.accounts import Account, Excuse, too_little
 from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Finding, Got, Handled, Loss, Row, Span
 from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
 from loadtest.chaos.session import settle
-from loadtest.chaos.verdict import examine, judge
+from loadtest.chaos.verdict import examine, verify
 from tests.support.processes import ROOT
 from zzol_relay.loadtest.errors import PlanError
 
@@ -84,7 +84,7 @@ REPAIRED = {"rows": ROWS | {"a": dataclasses.replace(ROWS["a"], first_entry_id="
 
 
 def found(**changes: Any) -> list[str]:
-    return [f"{one.path} {one.kind} {one.event_id}".strip() for one in judge(dataclasses.replace(GOOD, **changes))]
+    return [f"{one.path} {one.kind} {one.event_id}".strip() for one in verify(dataclasses.replace(GOOD, **changes))]
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
-from zzol_relay.loadtest.game.judge import Findings, Judge
-from zzol_relay.loadtest.game.log import ChannelLog, Stay, Stretch
+from zzol_relay.loadtest.game.log import ChannelLog, Membership, Segment
 from zzol_relay.loadtest.game.result import GameResult
+from zzol_relay.loadtest.game.verifier import Findings, Verifier
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.sql.recorded import PublishedRow
@@ -25,17 +25,17 @@ def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=Fa
     """Each word of ``players`` is what one has got, with the signs of ``RETURNS`` and ``ENDS``."""
     log = ChannelLog(durable)
     for word in players.split():
-        stay = Stay("ann", before_load, [Stretch("entered", start, snapshot)], ENDS.get(word[-1], "inside"))
-        log.stays.append(stay)
+        membership = Membership("ann", before_load, [Segment("entered", start, snapshot)], ENDS.get(word[-1], "inside"))
+        log.memberships.append(membership)
         for sign in word.rstrip("?."):
             if sign in RETURNS:
-                stay.stretches.append(Stretch(RETURNS[sign], offset=3))
+                membership.segments.append(Segment(RETURNS[sign], offset=3))
                 continue
             event = log.event(sign, "t", place(sign) if sign.isupper() else None)
             event.offset = 0 if durable and sign.islower() else place(sign)
-            stay.stretches[-1].events.append(event)
+            membership.segments[-1].events.append(event)
     findings = Findings()
-    Judge("room:A", log, [PublishedRow(each, "t", place(each), True) for each in outbox], {"t"}).add_to(findings)
+    Verifier("room:A", log, [PublishedRow(each, "t", place(each), True) for each in outbox], {"t"}).add_to(findings)
     return {kind: count for kind, count in findings.counts.items() if count and kind not in ("expected", "direct")}
 
 

@@ -42,7 +42,7 @@ async def play(player):
 """
 SOONER = """
 from zzol_relay.loadtest.game import room
-room.LONGEST_WAIT = 0.2
+room.MAX_WAIT_FACTOR = 0.2
 """
 """For the end of a file. With the patience of ``SMALL``, ``join`` and a turn get 6 seconds."""
 
@@ -232,7 +232,7 @@ async def test_a_join_that_never_ends_names_its_line(play):
 
 
 async def test_a_file_that_blocks_its_process_ends_a_long_run(play, monkeypatch):
-    monkeypatch.setattr("zzol_relay.loadtest.runner.SLACK", 0)
+    monkeypatch.setattr("zzol_relay.loadtest.runner.GRACE_SECONDS", 0)
     file = f"{JOIN}import time\nasync def play(player):\n    time.sleep({2 * SHORT})\n"
     answer = await play(file, f"--players 1 --rate 0.5 --seconds 600 --patience {SHORT}")
     assert (answer.code, "Does players.py block" in answer.err) == (1, True), answer.err

@@ -157,7 +157,7 @@ def test_a_sound_game_survives_the_faults_that_the_standard_set_lacks():
 
 
 def test_a_game_that_fails_every_move_after_its_restart_fails_although_the_load_was_over(monkeypatch):
-    monkeypatch.setattr("zzol_relay.loadtest.game.private.session._TIMES_PATIENCE", 0.25)
+    monkeypatch.setattr("zzol_relay.loadtest.game.private.session._TIMEOUT_FACTOR", 0.25)
     broken_by_a_restart = """\
 was_restarted = os.path.exists("joined")
 
@@ -187,7 +187,7 @@ player.rolls = getattr(player, "rolls", 0) + 1
     if player.rolls <= 15:
         await player.publish("roll")"""
     Path("players.py").write_text(PLAYERS.replace('await player.publish("roll")', fifteen_rolls))
-    monkeypatch.setattr("zzol_relay.loadtest.game.private.session._TIMES_PATIENCE", 0)
+    monkeypatch.setattr("zzol_relay.loadtest.game.private.session._TIMEOUT_FACTOR", 0)
     # The pause keeps this test from depending on luck.
     plant('save(session, "ranking")', 'with engine.begin() as own: save(own, "ranking")\n        time.sleep(0.05)')
     options = ("--fault", "kill-busy-worker@0.5:2", "--seconds", "3", "--rooms", "6")
@@ -201,7 +201,7 @@ player.rolls = getattr(player, "rolls", 0) + 1
     [("1", "dead_letters", "has given up on 'rolled'"), ("1000", "unhandled", "still wait for the consumer 'ranking'")],
 )
 def test_what_a_consumer_has_not_handled_fails_the_run(attempts, flaw, said, monkeypatch):
-    monkeypatch.setattr("zzol_relay.loadtest.game.private.session.LONGEST_WAIT", 0.2 if flaw == "unhandled" else 10)
+    monkeypatch.setattr("zzol_relay.loadtest.game.private.session.MAX_WAIT_FACTOR", 0.2 if flaw == "unhandled" else 10)
     plant('save(session, "ranking")', "1 / 0")
     Path("players.py").write_text(PLAYERS.partition("def check")[0])
     answer = loadtest(*WHOLE, ZZOL_MAX_ATTEMPTS=attempts)
@@ -422,11 +422,11 @@ def test_the_report_says_why_no_turn_shows_whether_the_game_has_recovered(over, 
     ids=["it ticks", "an event hangs", "a consumer feeds itself"],
 )
 def test_a_game_need_not_rest_if_it_keeps_up_with_its_timers(longest_wait, since_last_timer, passes, monkeypatch):
-    monkeypatch.setattr("zzol_relay.loadtest.game.private.session.LONGEST_WAIT", 0.05)
+    monkeypatch.setattr("zzol_relay.loadtest.game.private.session.MAX_WAIT_FACTOR", 0.05)
     backlog = Mock()
     backlog.leftovers.return_value = Leftovers(3, Counter(ticks=1), 0, [], longest_wait, since_last_timer)
     result = result_with([])
-    _GameWithFaults(result, None, backlog).judge(Mock(began=0))
+    _GameWithFaults(result, None, backlog).verify(Mock(began=0))
     assert (result.exact, "never came to rest" in " ".join(result.not_judged)) == (passes, passes)
 
 

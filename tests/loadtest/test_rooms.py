@@ -262,7 +262,7 @@ async def test_events_that_wait_in_the_outbox_are_not_lost(
         return waiting_events(*arguments)
 
     monkeypatch.setattr("zzol_relay.loadtest.taps.room_writer.waiting_events", fail_or_look)
-    monkeypatch.setattr("zzol_relay.loadtest.taps.session.LONGEST_WAIT", 0.02)
+    monkeypatch.setattr("zzol_relay.loadtest.taps.session.MAX_WAIT_FACTOR", 0.02)
     relay, worker = make_relay(sqlite_engine, worker=False, redis_timeout=10), make_relay(sqlite_engine)
 
     async def subscribe(member):

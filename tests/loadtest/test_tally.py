@@ -7,7 +7,7 @@ import pytest
 from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.plan import LoadPlan, socket_url
 from zzol_relay.loadtest.result import Result
-from zzol_relay.loadtest.tally import Heard, Sent, is_complete, judge, tally
+from zzol_relay.loadtest.tally import Received, Sent, is_complete, tally, verify
 
 pytestmark = pytest.mark.load
 
@@ -18,13 +18,13 @@ def test_tally():
     assert dict(counts) == {"expected": 6, "lost": 1, "duplicated": 2, "inverted": 1}
 
 
-def logs(story: str) -> tuple[Sent, Heard]:
+def logs(story: str) -> tuple[Sent, Received]:
     """Message n is sent at second n; 6 is refused and 7 uncertain. ``announced@2.5`` is a notice at that time."""
-    sent, heard = Sent(array("d", range(8)), array("I", range(6)), array("I", [6])), Heard()
+    sent, received = Sent(array("d", range(8)), array("I", range(6)), array("I", [6])), Received()
     for word in story.split():
         excuse, _, at = word.partition("@")
-        heard.begin_again(excuse, float(at)) if at else heard.add(int(word))
-    return sent, heard
+        received.allow_gap(excuse, float(at)) if at else received.add(int(word))
+    return sent, received
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def logs(story: str) -> tuple[Sent, Heard]:
     ],
 )
 def test_what_is_missing_is_lost_unless_there_is_a_reason(story, present, found):
-    assert +judge(*logs(story), present=present) == {"expected": 6, **found}
+    assert +verify(*logs(story), present=present) == {"expected": 6, **found}
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from zzol_relay.base.deployment.sql.heartbeat import Activity
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerHandled
-from zzol_relay.consumers import handler_timer
-from zzol_relay.consumers.activity import ActivityWindow
+from zzol_relay.consumers.monitoring import handler_timer
+from zzol_relay.consumers.monitoring.activity import ActivityWindow
 from zzol_relay.metrics import Metrics
 
 STREAMS = [Stream(name="room", groups=True)]

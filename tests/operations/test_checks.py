@@ -10,10 +10,10 @@ from zzol_relay.base.requirements.server_requirements import (
     DatabaseFacts,
     NotChecked,
     RedisFacts,
-    judge_database,
-    judge_redis,
+    evaluate_database,
+    evaluate_redis,
 )
-from zzol_relay.operations.operator import patience
+from zzol_relay.operations.operator import timeout_factor
 
 DATABASE = DatabaseFacts(
     version="8.0.36", isolation="READ-COMMITTED", log_bin=True, binlog_format="ROW", flush_at_commit="1",
@@ -73,7 +73,7 @@ def bad(findings: list[Check]) -> dict[str, str]:
     ids=str,
 )
 def test_database_problems_are_found(changes, expected):
-    assert bad(judge_database(dataclasses.replace(DATABASE, **changes), max_payload_bytes=256 * 1024)) == expected
+    assert bad(evaluate_database(dataclasses.replace(DATABASE, **changes), max_payload_bytes=256 * 1024)) == expected
 
 
 @pytest.mark.parametrize(
@@ -100,33 +100,33 @@ def test_database_problems_are_found(changes, expected):
     ids=str,
 )
 def test_redis_problems_are_found(changes, expected):
-    assert bad(judge_redis({"": dataclasses.replace(REDIS, **changes)})) == expected
+    assert bad(evaluate_redis({"": dataclasses.replace(REDIS, **changes)})) == expected
 
 
 @pytest.mark.parametrize("sqlite", [False, True])
 def test_a_database_that_fails_leaves_no_line_out(sqlite):
-    well = judge_database(dataclasses.replace(DATABASE, sqlite=sqlite), max_payload_bytes=1)
-    failed = judge_database(DatabaseFacts(error="refused", sqlite=sqlite), max_payload_bytes=1)
+    well = evaluate_database(dataclasses.replace(DATABASE, sqlite=sqlite), max_payload_bytes=1)
+    failed = evaluate_database(DatabaseFacts(error="refused", sqlite=sqlite), max_payload_bytes=1)
     assert bad(failed) == {"database": "fail"} | {each.name: "not checked" for each in well}
 
 
 def test_a_redis_that_fails_leaves_no_line_out():
-    expected = {"redis": "fail"} | {each.name: "not checked" for each in judge_redis({"": REDIS})}
+    expected = {"redis": "fail"} | {each.name: "not checked" for each in evaluate_redis({"": REDIS})}
     away = RedisFacts(error="refused")
-    assert bad(judge_redis({"": away})) == expected
+    assert bad(evaluate_redis({"": away})) == expected
     # In a cluster, the other servers do not hide that. But what is wrong with them is shown.
     cluster = {"a:1": REDIS, "b:1": away, "c:1": dataclasses.replace(REDIS, clock_ahead=2)}
-    assert bad(judge_redis(cluster)) == expected | {"redis clock": "warn"}
+    assert bad(evaluate_redis(cluster)) == expected | {"redis clock": "warn"}
 
 
 def test_the_limits_grow_with_either_timeout_and_never_shrink():
-    assert patience(Settings()) == patience(Settings(redis_timeout=0.1, database_timeout=1)) == 1
-    assert patience(Settings(redis_timeout=5)) == patience(Settings(database_timeout=150)) == 5
+    assert timeout_factor(Settings()) == timeout_factor(Settings(redis_timeout=0.1, database_timeout=1)) == 1
+    assert timeout_factor(Settings(redis_timeout=5)) == timeout_factor(Settings(database_timeout=150)) == 5
 
 
 @pytest.mark.parametrize(("seconds", "advises_the_limit"), [(28800, True), (None, True), (60, False)])
 def test_timeouts_are_advised_without_a_warning(seconds, advises_the_limit):
-    report = judge_database(dataclasses.replace(DATABASE, silent_transaction=seconds), max_payload_bytes=1)
+    report = evaluate_database(dataclasses.replace(DATABASE, silent_transaction=seconds), max_payload_bytes=1)
     (line,) = (each for each in report if each.name == "timeouts")
     assert line.verdict == "ok"
     assert "read_timeout = 60" in line.fix

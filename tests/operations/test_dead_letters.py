@@ -237,7 +237,7 @@ def test_the_history_of_an_event(producer, worker, engine, redis_client, redis_s
 
 
 def test_events_are_found_by_channel_and_by_correlation_id(engine, make_relay, monkeypatch):
-    monkeypatch.setattr("zzol_relay.operations.sql.find_events.PIECE", 2)
+    monkeypatch.setattr("zzol_relay.operations.sql.find_events.SCAN_BATCH_ROWS", 2)
     relay = make_relay(engine, [*STREAMS, Stream(name="other")], mode="polling", start=False)
     assert relay.events.of_correlation("c") == []
     ids = [recorded.event_id for recorded in record(relay, engine, "A", 3, correlation_id="c")]

@@ -11,12 +11,12 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute
 from tests.support.waiting import until
 from zzol_relay import Settings, Stream
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.agreement import named_by
-from zzol_relay.base.deployment.sql.agreement import read_agreement
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.config.settings import SECRETS
 from zzol_relay.base.deployment.sql.instances import InstanceStore
+from zzol_relay.base.effective_settings.rules import explicit_values
+from zzol_relay.base.effective_settings.sql import read_effective_settings
 from zzol_relay.base.redis.info import GroupLag
-from zzol_relay.base.settings import SECRETS
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.hub import Rules
 from zzol_relay.operations.compared_settings import reported_settings
@@ -37,7 +37,7 @@ def process(name, *streams, role="worker", consumer=None, per_user=None, **given
     return instance(
         name,
         role,
-        named=named_by(settings, streams),
+        named=explicit_values(settings, streams),
         settings=reported_settings(settings, streams, consumers, polls="worker" in role),
         interval=settings.heartbeat_interval,
         declared={"consumers": {each.name: {"stream": "room"} for each in consumers}},
@@ -138,8 +138,8 @@ async def test_the_deployment_remembers_per_user(relay_tables, make_relay, engin
     def pass_ten_minutes(*relays):
         execute(engine, "UPDATE zzol_relay_instance SET started_at = started_at - INTERVAL 10 MINUTE")
         for relay in relays:
-            process_of(relay).deployment.agreements.keep(with_redis=False)
-        return read_agreement(database, Settings()).stored.get(PER_USER)
+            process_of(relay).deployment.settings_sync.sync(with_redis=False)
+        return read_effective_settings(database, Settings()).stored.get(PER_USER)
 
     def errors():
         return [each.per_user for each in caplog.records if each.levelno == logging.ERROR]
@@ -154,7 +154,7 @@ async def test_the_deployment_remembers_per_user(relay_tables, make_relay, engin
 
     first, second = start("first"), start("second")
     async with hub(second, None):
-        await until(lambda: not process_of(second).deployment.agreements._unchecked)
+        await until(lambda: not process_of(second).deployment.settings_sync._unchecked)
     await until(no_heartbeat_shows_a_hub)
     async with hub(first, "hands"):
         first.beat()

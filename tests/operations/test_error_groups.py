@@ -8,7 +8,7 @@ from sqlalchemy import create_engine
 
 from tests.support.outbox import STREAMS, TABLES, add_consumer_dead_letter
 from zzol_relay import DeadLetterFilter, migrate
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
+from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
 KEYS = ("ABCD", "a", "all", "E1", "7", "x.*(\\E", "방😀", "a:b", str(uuid.UUID(int=2**127 - 1)))
@@ -65,7 +65,7 @@ def test_a_group_names_its_consumers_and_their_code(producer, engine):
         error = ErrorReport("no", f"{consumer}.py:7 in handle")
         attempt = FailedAttempt(uuid.UUID(int=number).bytes, "key", "orders:o", None, "paid", error, retry_in=60)
         with engine.begin() as connection:
-            note_attempts(connection, TABLES, consumer, [attempt])
+            record_attempts(connection, TABLES, consumer, [attempt])
     for letters in (producer.consumer_dead_letters, producer.retries):
         (group,) = letters.groups()
         assert group.consumers == ("mail", "billing")

@@ -40,8 +40,8 @@ def test_both_kinds_are_found_by_channel_key_type_and_correlation(app, worker, e
 @pytest.mark.parametrize("text", ["t", "7"])
 def test_pages_of_a_search_have_each_event_once(text, app, engine, monkeypatch):
     """Also if each search runs out of time."""
-    monkeypatch.setattr("zzol_relay.operations.sql.find_events.PIECE", 30)
-    monkeypatch.setattr("zzol_relay.operations.redis.search_entries._PIECE", 7)
+    monkeypatch.setattr("zzol_relay.operations.sql.find_events.SCAN_BATCH_ROWS", 30)
+    monkeypatch.setattr("zzol_relay.operations.redis.search_entries._ENTRIES_PER_CALL", 7)
     events = [Event(f"room:{number % 10}", "t") for number in range(120)]
     record(app, engine, events)
     for event in events:
@@ -58,7 +58,7 @@ def test_pages_of_a_search_have_each_event_once(text, app, engine, monkeypatch):
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_text_may_be_both_a_key_and_a_correlation_id(app, engine, monkeypatch):
-    monkeypatch.setattr("zzol_relay.operations.sql.find_events.PIECE", 2)
+    monkeypatch.setattr("zzol_relay.operations.sql.find_events.SCAN_BATCH_ROWS", 2)
     record(app, engine, [Event("room:A", "a"), Event("room:B", "b", correlation_id="A"), *[Event("room:C", "c")] * 9])
     first = app.events.search("A", seconds=0)
     rest = app.events.search("A", after=first.further)

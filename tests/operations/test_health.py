@@ -22,7 +22,7 @@ from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.cleanup.job import Cleanup
 from zzol_relay.core.telemetry import CleanedUp, LoopFailed, Settled
 from zzol_relay.metrics import Metrics
-from zzol_relay.operations.process_health import SingleFlight, judge
+from zzol_relay.operations.process_health import SingleFlight, evaluate_health
 from zzol_relay.probes import serve_probes
 
 LOOPS = {
@@ -84,7 +84,7 @@ def test_only_a_running_cleanup_can_hang(sqlite_engine, make_relay, monkeypatch)
 @pytest.mark.extended
 @pytest.mark.parametrize(("state", "live"), [("new", True), ("started", False), ("stopped", True)])
 def test_only_the_loops_of_a_running_relay_can_hang(state, live):
-    assert judge(state, "", {"poller": 11.0}, {"poller": 10.0}).live is live
+    assert evaluate_health(state, "", {"poller": 11.0}, {"poller": 10.0}).live is live
 
 
 @pytest.mark.extended
@@ -94,7 +94,7 @@ def test_a_cleanup_is_live_while_it_makes_progress():
     pulse.start()
 
     def live() -> bool:
-        return judge("started", "", pulse.ages(), dict(pulse.allowances)).live
+        return evaluate_health("started", "", pulse.ages(), dict(pulse.allowances)).live
 
     with pulse.watching("cleanup", 10.0), pulse.watching("cleanup", 10.0):
         for _ in range(5):
@@ -143,7 +143,7 @@ def test_without_mysql_a_process_stays_live_and_ready(engine, relay_tables, make
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("kind", ["application", "application without a worker", "worker"])
 def test_ready_says_that_the_database_is_silent_before_any_timeout(kind, engine, relay_tables, make_relay, monkeypatch):
-    monkeypatch.setattr("zzol_relay.base.database.connections.silence._NOTABLE", 0.2)
+    monkeypatch.setattr("zzol_relay.base.database.connections.outage_tracker._MIN_REPORTED_SECONDS", 0.2)
     streams = [] if kind == "worker" else [Stream(name="room")]
     with TcpProxy(HOST, engine.url.port) as proxy:
         url = engine.url.set(port=proxy.port, query={"connect_timeout": "100"}).render_as_string(hide_password=False)
@@ -222,7 +222,7 @@ def test_a_hanging_call_runs_once_and_callers_time_out():
 
 
 def test_probes_over_http(sqlite_engine, make_relay, facts, monkeypatch):
-    monkeypatch.setattr("zzol_relay.probes._STATUS_TIMEOUT", 30.0)
+    monkeypatch.setattr("zzol_relay.probes._STATUS_TIMEOUT_SECONDS", 30.0)
     relay: Relay = make_relay(sqlite_engine, start=False, poller_delay=20.0)
     registry = CollectorRegistry()
     Metrics(registry).attach(relay)

@@ -12,7 +12,7 @@ from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.reporting import observers
 from zzol_relay.operations.last_hour import last_hour
 from zzol_relay.operations.sql import last_hour as reading
-from zzol_relay.operations.sql.last_hour import HourRows, Passage, read_last_hour
+from zzol_relay.operations.sql.last_hour import HourRows, WaitSpan, read_last_hour
 
 NO_DEAD_LETTERS = [0] * 60
 
@@ -37,18 +37,18 @@ def fill(engine, count, recorded, ended, *, status="PUBLISHED", first=1, stride=
 @pytest.fixture
 def small_limits(monkeypatch):
     """So that a few thousand rows are many."""
-    for name, value in (("_EXACT", 50), ("_SAMPLED", 1000), ("_DEAD_LETTERS", 3)):
+    for name, value in (("_MAX_EXACT_ROWS", 50), ("_MAX_SAMPLED_ROWS", 1000), ("_MAX_COUNTED_DEAD_LETTERS", 3)):
         monkeypatch.setattr(reading, name, value)
 
 
 def test_each_minute_has_its_peak_its_longest_wait_and_its_rate():
     passages = [
-        Passage(7200.0, 3550.0, True, 6),  # since before the hour
-        Passage(170.0, 70.0, True, 60),
-        Passage(65.0, 62.0, False, 100),  # became dead letters, after the others had gone
-        Passage(30.0, 0.0, False, 5),  # still wait
-        Passage(10.5, 10.0, True, 120),  # too short to count as waiting
-        Passage(None, 10.0, True, 60),  # replayed
+        WaitSpan(7200.0, 3550.0, True, 6),  # since before the hour
+        WaitSpan(170.0, 70.0, True, 60),
+        WaitSpan(65.0, 62.0, False, 100),  # became dead letters, after the others had gone
+        WaitSpan(30.0, 0.0, False, 5),  # still wait
+        WaitSpan(10.5, 10.0, True, 120),  # too short to count as waiting
+        WaitSpan(None, 10.0, True, 60),  # replayed
     ]
     hour = last_hour(HourRows(passages, NO_DEAD_LETTERS), [], None)
     assert hour.waiting == (5, 100, 60, *[0] * 56, 6)

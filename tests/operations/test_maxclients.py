@@ -45,9 +45,9 @@ def test_status_names_the_limit_and_keeps_its_exit_code(full_url, database_url):
 def test_a_connected_dashboard_warns_and_estimates_the_need():
     with RedisServer() as server:
         inspector = Inspector(Settings(redis_url=server.url, redis_timeout=5))
-        assert findings(redis=inspector.look([])) == []
+        assert findings(redis=inspector.read_state([])) == []
         inspector.servers.single.config_set("maxclients", 1)
-        state = inspector.look([])
+        state = inspector.read_state([])
         inspector.close()
     process = instance(declared={"streams": {"room": 128}, "consumers": {"billing": {"stream": "room"}}})
     (finding,) = findings(redis=state, instances=(process,))

@@ -231,7 +231,7 @@ def test_without_redis_it_raises_and_changes_nothing(relay, engine, redis_server
 def test_pages_and_batches_skip_no_event_and_keep_the_order(age, relay, engine, redis_client, monkeypatch):
     """A page may end between rows of the same time. Rows may have been marked as published in another order."""
     monkeypatch.setattr("zzol_relay.recovery.losses.sql.republish.PAGE", 7)
-    monkeypatch.setattr("zzol_relay.operations.republish._BATCH", 5)
+    monkeypatch.setattr("zzol_relay.operations.republish._BATCH_ROWS", 5)
     publish(relay, engine, 54)
     redis_client.flushall()
     execute(engine, f"UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) - INTERVAL {age} SECOND")

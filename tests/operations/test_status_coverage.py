@@ -66,7 +66,7 @@ def test_replays_for_a_stopped_consumer_are_a_warning(engine, relay_tables, make
 
 @ON_ONE_DATABASE
 def test_live_events_behind_a_replay_need_no_kill(start_consumer, redis_client, effects, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.stalls._NOTABLE", 0.1)
+    monkeypatch.setattr("zzol_relay.consumers.monitoring.stalls._REPORT_AFTER_SECONDS", 0.1)
     began = threading.Event()
     may_end = threading.Event()
 

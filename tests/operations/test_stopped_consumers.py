@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import migrate
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.requirements.privileges import NEEDS
-from zzol_relay.operations.deployment_state import Sampler
+from zzol_relay.operations.sampler import Sampler
 
 pytestmark = [pytest.mark.usefixtures("relay_tables")]
 
@@ -70,7 +70,7 @@ def test_status_check_and_the_dashboard_say_it_until_the_consumer_runs(
 def test_check_says_it_at_once_but_does_not_warn_of_a_restart(
     stopped, redis_client, redis_server, database_url, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.operations.diagnosis._LATE", 3600.0)
+    monkeypatch.setattr("zzol_relay.operations.diagnosis._LATE_WARNING_SECONDS", 3600.0)
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     migrate(database_url)
     assert run_cli("check", "--json", **env).line("waiting events")["found"] == "nothing holds them up"
@@ -93,11 +93,11 @@ def test_check_names_a_paused_consumer_although_the_outbox_is_empty(worker, redi
 @ON_ONE_DATABASE
 def test_time_counts_only_while_events_wait(stopped, worker, redis_client):
     sampler = Sampler(worker._process.operator)
-    assert sampler.look().unattended == {}
+    assert sampler.sample().unattended == {}
     began = time.monotonic()
     add_entry(redis_client, "A", 1)
-    wait_until(lambda: sampler.look().unattended)
-    assert sampler.look().unattended["billing"] <= time.monotonic() - began + 0.01
+    wait_until(lambda: sampler.sample().unattended)
+    assert sampler.sample().unattended["billing"] <= time.monotonic() - began + 0.01
 
 
 @pytest.mark.extended
@@ -108,7 +108,7 @@ def test_a_restart_with_an_old_backlog_is_not_reported(stopped, worker, redis_cl
     # The last thing that the old process did.
     began = time.monotonic()
     redis_client.xreadgroup("billing", "old:0", {KEY: ">"})
-    sample = Sampler(worker._process.operator).look()
+    sample = Sampler(worker._process.operator).sample()
     assert sample.redis.streams[0].groups[0].behind > 599
     assert sample.unattended.get("billing", 0.0) <= time.monotonic() - began + 0.01
 

@@ -170,7 +170,7 @@ def test_a_lost_reply_leaves_one_entry(engine, make_relay, redis_proxy, redis_cl
 def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, make_relay, redis_client, monkeypatch):
     """If another thread is still publishing the event before it, the commit waits for that."""
     # On a busy machine Redis would count as slow, and then no commit waits.
-    monkeypatch.setattr("zzol_relay.outbox.after_commit._SLOW", 60.0)
+    monkeypatch.setattr("zzol_relay.outbox.after_commit._SLOW_REDIS_SECONDS", 60.0)
     relay: Relay = make_relay(engine, STREAMS, worker=False, commit_wait=20.0, poller_delay=60.0, redis_timeout=20.0)
     missing: list[str] = []
 
@@ -329,7 +329,7 @@ async def test_an_async_session_waits_without_blocking_the_loop(
 @ON_ONE_DATABASE
 def test_new_events_do_not_shorten_the_settlers_pause_after_an_error(engine, make_relay, facts, monkeypatch):
     monkeypatch.setattr(after_commit, "BATCH", 1)
-    monkeypatch.setattr(after_commit, "GATHER_FOR", 0.0)
+    monkeypatch.setattr(after_commit, "MARK_LINGER_SECONDS", 0.0)
     relay: Relay = make_relay(engine, STREAMS, worker=False)
     away = OperationalError("UPDATE", {}, Exception(2013, "Lost connection"))
     # Longer than the test, so a second try would come too early.

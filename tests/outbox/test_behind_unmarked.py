@@ -19,9 +19,9 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 @pytest.fixture
 def app(engine, make_relay, monkeypatch):
     """It sends its events, and marks them only when it stops."""
-    monkeypatch.setattr("zzol_relay.outbox.after_commit.GATHER_FOR", 600.0)
+    monkeypatch.setattr("zzol_relay.outbox.after_commit.MARK_LINGER_SECONDS", 600.0)
     # A slow machine must not make the events too old.
-    monkeypatch.setattr("zzol_relay.outbox.sql.poller.predecessor_query._NEW", 600.0)
+    monkeypatch.setattr("zzol_relay.outbox.sql.poller.predecessor_query._MAX_MARK_LAG_SECONDS", 600.0)
     sql_api.install(engine, STREAMS)
     return make_relay(engine, STREAMS, worker=False, poller_delay=100.0)
 

@@ -9,14 +9,14 @@ from tests.support.outbox import STREAMS, record
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Event, Stream
-from zzol_relay.outbox import mark_pace
-from zzol_relay.outbox.mark_pace import MarkPace
+from zzol_relay.outbox import mark_throttle
+from zzol_relay.outbox.mark_throttle import MarkThrottle
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.testing import run_relay_once
 
 
 class Clock:
-    """The time of ``mark_pace``, and its ``threading.Event``, whose waits take no real time."""
+    """The time of ``mark_throttle``, and its ``threading.Event``, whose waits take no real time."""
 
     def __init__(self):
         self.now = 100.0
@@ -35,8 +35,8 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(mark_pace, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(mark_pace, "threading", SimpleNamespace(Event=lambda: clock))
+    monkeypatch.setattr(mark_throttle, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(mark_throttle, "threading", SimpleNamespace(Event=lambda: clock))
     return clock
 
 
@@ -54,7 +54,7 @@ def waits(pace, clock, count):
 
 
 def test_the_first_markings_after_a_quiet_time_do_not_wait(clock):
-    pace = MarkPace(is_durable, poller_delay=2.0)
+    pace = MarkThrottle(is_durable, poller_delay=2.0)
     assert waits(pace, clock, 13) == [0] * 10 + [0.5] * 3
     clock.now += 3600
     assert waits(pace, clock, 11) == [0] * 10 + [0.5]
@@ -67,16 +67,16 @@ def test_the_first_markings_after_a_quiet_time_do_not_wait(clock):
 def test_durable_streams_and_rows_that_the_poller_would_take_do_not_wait(
     channel, transaction, poller_delay, expected, clock
 ):
-    pace = MarkPace(is_durable, poller_delay)
+    pace = MarkThrottle(is_durable, poller_delay)
     waits(pace, clock, 10)
     pace.sent([OutgoingEvent(1, Event(channel, "said"), b"", "key", recorded_at=clock.now - transaction)])
     assert waits(pace, clock, 1) == [expected]
 
 
 def test_hurried_markings_do_not_delay_later_ones(clock):
-    pace = MarkPace(is_durable, poller_delay=2.0)
+    pace = MarkThrottle(is_durable, poller_delay=2.0)
     for _ in range(100):
-        pace.hurry()
+        pace.request_flush()
         pace.wait()
     assert waits(pace, clock, 2) == [0.5, 0.5]
 
@@ -84,8 +84,8 @@ def test_hurried_markings_do_not_delay_later_ones(clock):
 @pytest.fixture
 def busy(engine, make_relay, relay_tables, monkeypatch):
     """A relay whose next marking would wait for an hour."""
-    monkeypatch.setattr(mark_pace, "MARK_EVERY", 3600.0)
-    monkeypatch.setattr(mark_pace, "_WITHOUT_WAIT", 0)
+    monkeypatch.setattr(mark_throttle, "MARK_INTERVAL_SECONDS", 3600.0)
+    monkeypatch.setattr(mark_throttle, "_MAX_BURST_UPDATES", 0)
     relay = make_relay(engine, STREAMS, worker=False, poller_delay=8000.0, dedup_window=9000.0, commit_wait=30.0)
     record(relay, engine)
     record(relay, engine)

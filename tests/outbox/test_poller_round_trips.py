@@ -44,7 +44,7 @@ def test_four_statements_follow_the_wake_query(engine, outbox, monkeypatch):
     before_redis = []
     monkeypatch.setattr(type(outbox.poller_lease), "held", True)
     # However long this test takes, the row is a recent one.
-    monkeypatch.setattr("zzol_relay.outbox.sql.wake_query._RECENT", 3600.0)
+    monkeypatch.setattr("zzol_relay.outbox.sql.wake_query._LOOKBACK_SECONDS", 3600.0)
     commit_one(engine.url, data="2")
     outbox.waker.loops["probe"]()
     outbox.waker._query.close()

@@ -189,7 +189,7 @@ def test_eight_writers_and_python_keep_order_and_count(engine, caller, make_rela
 def only_the_wake_query(engine: Engine, caller: URL, make_relay: Any, monkeypatch: Any) -> Any:
     """A relay that has polled once, and does not poll again by itself."""
     # A slow machine must not make the events too old for the probe.
-    monkeypatch.setattr("zzol_relay.outbox.sql.wake_query._RECENT", 600.0)
+    monkeypatch.setattr("zzol_relay.outbox.sql.wake_query._LOOKBACK_SECONDS", 600.0)
     relay = make_relay(engine, STREAMS, poll_interval=600, poller_lease=600, heartbeat_interval=0.1)
     wait_until(lambda: relay._process.outbox.poller_lease.held)
     relay.facts.wait_for_beats("probe", 2)

@@ -62,7 +62,7 @@ class World:
         published = [at for at in self.commits if at <= self.poll_ends - POLL and self.poller_works]
         self.commits = self.commits[len(published) :]
         self.poll_ends = math.inf
-        self.waker.note_poll(len(published))
+        self.waker.record_poll(len(published))
 
     def run(self, seconds, *, event_every=None):
         """Returns the number of queries."""
@@ -143,7 +143,7 @@ def test_work_that_stays_undone_does_not_make_it_hurry(world, cause):
 
 def test_events_that_the_query_has_not_found_do_not_make_it_hurry(world):
     """Such as scheduled ones, or those of a repair."""
-    world.waker.note_poll(1)
+    world.waker.record_poll(1)
     assert world.run(1) == 40
 
 

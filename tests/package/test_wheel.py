@@ -24,7 +24,7 @@ from tests.support.processes import ROOT
 from tests.support.server import TOKEN_KEY
 from tests.support.streams import entries
 from zzol_relay import __version__
-from zzol_relay.base.settings_file import read_file
+from zzol_relay.base.config.settings_file import read_file
 from zzol_relay.cli.init.contents import runbooks
 
 DASHBOARD = ROOT / "zzol_relay" / "dashboard"

@@ -25,7 +25,7 @@ def bid(auction, entry):
 
 @pytest.fixture
 async def process(sqlite_engine, make_relay, monkeypatch):
-    monkeypatch.setattr(shard, "_ROUND", 0.05)
+    monkeypatch.setattr(shard, "_ROUND_SECONDS", 0.05)
     async with contextlib.AsyncExitStack() as exits:
 
         async def start(state=Auction, apply=bid, **options):
@@ -60,7 +60,7 @@ async def test_an_event_that_makes_a_misfit_changes_nothing(process):
 async def test_a_saved_misfit_is_set_aside_until_it_is_repaired(others, process, redis_client, monkeypatch):
     await save(process, ["vase", *range(others)])
     redis_client.hset(SNAPSHOT, "state:vase", '{"price":30.5}')
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
     one, two = await process(), await process()
     assert (len(one), "vase" in one) == (others, False)
     assert (await one.publish("auction:vase", "bid", 1)).outcome is None
@@ -137,7 +137,7 @@ async def test_it_loads_and_saves_while_redis_is_full(process, redis_client, mon
     await save(process, "A")
     last = redis_client.xadd(KEY, {"subject": "auction:B", "type": "bid", "data": "5"})
     redis_client.config_set("maxmemory", 1)
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
     one = await process()
     assert one == {"A": Auction(30), "B": Auction(5)}
     await until(lambda: json.loads(redis_client.hget(SNAPSHOT, "snapshot"))["position"] == last)

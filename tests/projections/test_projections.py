@@ -45,9 +45,9 @@ def types(logs, key="A"):
 @pytest.fixture
 async def process(sqlite_engine, make_relay, redis_server, monkeypatch):
     """``await process()`` starts a relay and returns its projection, which has the ``relay`` as an attribute."""
-    monkeypatch.setattr(shard, "_ROUND", 0.05)
-    monkeypatch.setattr(shard, "_LINGER", 0.5)
-    monkeypatch.setattr(timers, "_OWNER_FIRST", 0)
+    monkeypatch.setattr(shard, "_ROUND_SECONDS", 0.05)
+    monkeypatch.setattr(shard, "_LINGER_SECONDS", 0.5)
+    monkeypatch.setattr(timers, "_NON_OWNER_DELAY_MS", 0)
     async with contextlib.AsyncExitStack() as exits:
 
         async def start(url=redis_server.url, shards=1, state=Log, **options) -> Any:
@@ -82,8 +82,8 @@ async def test_processes_agree_whenever_they_start(process):
 
 async def test_a_snapshot_has_the_states_of_one_moment(process, monkeypatch, redis_client):
     """It is encoded in parts, and entries are applied between them."""
-    monkeypatch.setattr(shard, "_STATES_AT_ONCE", 1)
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    monkeypatch.setattr(shard, "_STATES_PER_ITERATION", 1)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
     one = await process()
     await asyncio.gather(*(one.publish(f"room:{key}", "a") for key in range(200)))
     snapshots: dict[str, int] = {}
@@ -103,7 +103,7 @@ def saved(redis_client):
 
 @pytest.mark.extended
 async def test_only_changed_states_are_saved(process, monkeypatch, redis_client):
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
     one = await process()
     for key in ("quiet", "owner", "gone"):
         await one.publish(f"room:{key}", "a")
@@ -117,7 +117,7 @@ async def test_only_changed_states_are_saved(process, monkeypatch, redis_client)
 @pytest.mark.extended
 async def test_a_process_that_takes_over_replaces_the_whole_snapshot(process, redis_client, monkeypatch):
     """The other process may have missed entries without knowing it yet."""
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 100.0)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 100.0)
     first = await process()
     for key in "ABC":
         await first.publish(f"room:{key}", "a")
@@ -133,7 +133,7 @@ async def test_a_process_that_takes_over_replaces_the_whole_snapshot(process, re
 
 @pytest.mark.extended
 async def test_a_snapshot_that_went_back_is_replaced_as_a_whole(process, monkeypatch, redis_client):
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
     one = await process()
     await one.publish("room:A", "a")
     await until(lambda: saved(redis_client))
@@ -147,7 +147,7 @@ async def test_a_snapshot_that_went_back_is_replaced_as_a_whole(process, monkeyp
 
 @pytest.mark.extended
 async def test_a_refused_snapshot_changes_nothing_and_is_made_up_for(process, own_redis, monkeypatch, facts):
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
     one = await process(own_redis.url)
     with redis.Redis.from_url(own_redis.url, decode_responses=True) as client:
         await one.publish("room:A", "a")
@@ -174,7 +174,7 @@ async def test_a_snapshot_outlives_the_entries(process, redis_client, facts):
 
 @pytest.mark.extended
 async def test_entries_that_no_process_read_are_reported(process, redis_client, facts, monkeypatch):
-    monkeypatch.setattr(shard, "_GAP_WAIT", 0.05)
+    monkeypatch.setattr(shard, "_GAP_WAIT_SECONDS", 0.05)
     one = await process()
     await one.publish("room:A", "a")
     await one.stop()
@@ -232,7 +232,7 @@ async def test_a_timer_fires_once_and_can_be_moved(process):
 
 @pytest.mark.extended
 async def test_a_distant_timer_has_no_task_until_it_is_due(process, monkeypatch):
-    monkeypatch.setattr(timers, "_MAX_SLEEP", 20)
+    monkeypatch.setattr(timers, "_MAX_SLEEP_MS", 20)
     one = await process()
     await one.publish("room:B", "set", 600_000)
     await one.publish("room:A", "set", 200)
@@ -251,7 +251,7 @@ async def test_a_timer_that_came_too_early_comes_again(process, monkeypatch):
 
 @pytest.mark.extended
 async def test_shards_are_held_where_they_are_used_and_always_somewhere(process, redis_proxy, proxied_url, monkeypatch):
-    monkeypatch.setattr(shard, "_LEASE", 1.0)
+    monkeypatch.setattr(shard, "_LEASE_SECONDS", 1.0)
     idle = await process(shards=2, in_use=lambda key: False)
     busy = await process(proxied_url, shards=2, in_use=lambda key: key == "A")
     await idle.relay.publish("room:A", "a")

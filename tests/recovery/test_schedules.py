@@ -30,7 +30,7 @@ from loadtest.schedules.steps import (
 from loadtest.schedules.world import World
 from tests.support.processes import ROOT
 from tests.support.selection import first_few
-from zzol_relay.app.agreements import Agreements
+from zzol_relay.base.effective_settings.sync import SettingsSync
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 
@@ -390,12 +390,12 @@ def test_a_script_does_no_harm_and_would_be_noticed(servers, monkeypatch, wish, 
     schedule = Schedule((Stop("R"), *SENT, Wait(9), Script(wish)), readers=has_readers)
     assert not play(servers, schedule).findings
 
-    def set_for_scripts(agreements, reading, trimmings):
-        if agreements._own[1].process == "script":
-            (stream,) = agreements._declared.values()
+    def set_for_scripts(settings_sync, reading, trimmings):
+        if settings_sync._own[1].process == "script":
+            (stream,) = settings_sync._declared.values()
             servers.redises[0].client.hset("zzol:{room:0}:shard", "retention_ms", stream.trim_ms)
 
-    monkeypatch.setattr(Agreements, "_tell_redis", set_for_scripts)
+    monkeypatch.setattr(SettingsSync, "_write_to_redis", set_for_scripts)
     assert kind in {each.kind for each in play(servers, schedule).findings}
 
 

@@ -287,7 +287,7 @@ def test_refusals_change_nothing(make, engine, database):
     for stream, shards in (("room", 0), ("room", 1025), ("rom", 2)):
         with pytest.raises(ConfigurationError):
             relay.reshard(stream, shards)
-    with ReshardStore(database).alone("room"), pytest.raises(ReshardError, match="another command"):
+    with ReshardStore(database).lock("room"), pytest.raises(ReshardError, match="another command"):
         relay.reshard("room", 2)
     InstanceStore(database).beat(b"o" * 16, "old:1", "0.1.0", "app", "closed", {})
     with pytest.raises(ReshardError, match=r"earlier release.*old:1"):

@@ -128,7 +128,7 @@ def test_a_consumer_that_began_at_the_end_gets_no_earlier_events(deploy, effects
 @pytest.mark.parametrize(("old", "new"), [(4, 2), (2, 4)])
 async def test_a_projection_that_starts_on_a_copy_from_before_has_each_event_once(deploy, old, new, monkeypatch):  # noqa: F811
     # As after thousands of events, the snapshot knows most of them only by a range of entry ids.
-    monkeypatch.setattr("zzol_relay.subscriptions.seen_events._GENERATION", 1)
+    monkeypatch.setattr("zzol_relay.subscriptions.seen_events._EVENTS_PER_GENERATION", 1)
     here = deploy(Stream(name="room", shards=old))
 
     async def count_to(expected):

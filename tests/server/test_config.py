@@ -13,7 +13,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.ports import NOBODY
 from tests.support.processes import ROOT
 from tests.support.server import TOKEN_KEY, Server
-from zzol_relay.base.settings_file import OF_THE_SERVER, load_settings, read_file
+from zzol_relay.base.config.settings_file import SERVER_KEYS, load_settings, read_file
 from zzol_relay.server.config import Config, load_config
 
 ROOM = "\n[streams.room]\n"
@@ -135,4 +135,4 @@ def test_it_starts_without_its_servers_and_without_an_api_key(tmp_path):
 
 
 def test_the_file_may_have_each_name_that_the_server_reads():
-    assert set(OF_THE_SERVER) == set(Config.__struct_fields__)
+    assert set(SERVER_KEYS) == set(Config.__struct_fields__)

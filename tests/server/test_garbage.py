@@ -24,7 +24,7 @@ async def test_only_memory_that_no_client_explains_starts_a_full_collection(monk
     count_blocks = sys.getallocatedblocks
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: count_blocks() - before + 100_000)
     collections = FullCollections(clients)
-    with collections.instead_of_python():
+    with collections.disabling_automatic():
         old = Knot()
         gc.collect()
         garbage = weakref.ref(old)

@@ -6,7 +6,7 @@ import jwt
 import pytest
 
 from tests.support.server import TOKEN_KEY, token
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.hub import TokenError, Tokens
 from zzol_relay.server.config import tokens_of
 

@@ -10,7 +10,7 @@ from tests.support.procedures import connect, run
 from tests.support.server import token
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError
-from zzol_relay.base.settings_file import read_file
+from zzol_relay.base.config.settings_file import read_file
 from zzol_relay.server.config import load_config
 
 CONFIG = """

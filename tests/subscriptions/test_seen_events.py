@@ -20,8 +20,8 @@ def entry(at, event, former=(), **more):
 @pytest.mark.parametrize("seed", range(30))
 def test_each_event_is_news_once_through_any_losses(seed, monkeypatch):
     """Redis loses any end of the stream, the reader is anywhere, and it goes on from a saved copy of its memory."""
-    monkeypatch.setattr(seen_events, "_GENERATION", 8)
-    monkeypatch.setattr(seen_events, "_MARKS_OF_LOSSES", 32)
+    monkeypatch.setattr(seen_events, "_EVENTS_PER_GENERATION", 8)
+    monkeypatch.setattr(seen_events, "_MAX_CLOSED_MARKS", 32)
     chance, seen = random.Random(seed), SeenEvents.up_to("0-0")
     stream, ids_of, news, now, position = [], {}, [], 0, 0
 

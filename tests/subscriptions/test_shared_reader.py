@@ -24,8 +24,8 @@ FEW_AND_MANY = pytest.mark.parametrize("shards", [3, 40])
 @pytest.fixture
 def no_regular_checks(monkeypatch):
     """Nothing in the test may depend on the end of a blocking read."""
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 600)
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL", 600)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 600)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL_SECONDS", 600)
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ async def test_shards_open_and_close_while_entries_come_and_connections_break(
     shards, monkeypatch, redis_client, on_demand, facts
 ):
     """Each shard delivers exactly what is behind the position at which it was opened."""
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL", 0.01)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL_SECONDS", 0.01)
     chance = random.Random(shards)
     got: dict[str, list[str]] = {}
 
@@ -155,8 +155,8 @@ async def test_a_new_epoch_is_reported_before_the_next_entry(
 
 
 async def test_a_busy_shard_does_not_hide_the_loss_of_a_quiet_one(monkeypatch, redis_client, subscription, facts):
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 600)
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 600)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._CHECK_INTERVAL_SECONDS", 0.05)
     add(redis_client, 1, key=KEYS[-1])
     async with subscription(shards=len(KEYS), listener=lambda *_: add(redis_client, 0)):
         add(redis_client, 0)
@@ -166,7 +166,7 @@ async def test_a_busy_shard_does_not_hide_the_loss_of_a_quiet_one(monkeypatch, r
 
 
 async def test_a_broken_shard_does_not_stop_the_others(monkeypatch, redis_client, subscription, heard, facts):
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.1)
     async with subscription(shards=2, subscription_timeout=SHORT) as reading:
         redis_client.set(A, "not a stream")
         await facts.until(lambda fact: isinstance(fact, LoopFailed) and "WRONGTYPE" in fact.error)

@@ -108,7 +108,7 @@ async def test_a_silent_connection_is_given_up(
     redis_proxy, proxied_url, redis_client, monkeypatch, subscription, heard, facts
 ):
     """The connection is open, but no data arrives and nothing fails."""
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 0.2)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.2)
     async with subscription(proxied_url, redis_timeout=SHORT):
         add(redis_client, 1)
         await heard.wait(1)

@@ -110,7 +110,7 @@ async def test_a_cause_that_only_a_later_release_knows(older, client, subscripti
 
 async def test_each_loss_is_reported_once(older, client, subscription, heard, facts, monkeypatch):
     """Either the subscription or a publisher notices it first."""
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.1)
     publisher = await asyncio.to_thread(learn, older.server.url)
     async with subscription(older.server.url):
         add(client, 1)
@@ -219,8 +219,8 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
     way, monkeypatch, sqlite_engine, make_relay, heard
 ):
     """Whatever is still written there is lost. If no Sentinel answers, the open connections go on."""
-    monkeypatch.setattr("zzol_relay.base.redis.connections.sentinel._ASK_INTERVAL", 0.05)
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.base.redis.connections.sentinel._POLL_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.1)
     with (
         RedisServer() as old,
         RedisServer() as new,
@@ -262,7 +262,7 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
 @pytest.mark.extended
 async def test_a_former_primary_is_left(redis_client, monkeypatch, subscription, heard, facts):
     """It still answers, but gets no new entries."""
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.1)
     async with subscription():
         add(redis_client, 1)
         await heard.wait(1)
@@ -309,7 +309,7 @@ async def test_missed_entries_are_counted(
     redis_proxy, proxied_url, redis_client, monkeypatch, subscription, heard, facts
 ):
     """They were trimmed while the subscription was away."""
-    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK", 0.1)
+    monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.1)
     async with subscription(proxied_url) as reading:
         add(redis_client, 1)
         await heard.wait(1)

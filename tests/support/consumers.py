@@ -14,8 +14,8 @@ from sqlalchemy.orm import Session
 from tests.support.databases import TABLES
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Stream
-from zzol_relay.consumers import pages
-from zzol_relay.consumers.sql.inbox import Inbox, OpenBooks
+from zzol_relay.consumers.scheduling import batching
+from zzol_relay.consumers.sql.inbox import Inbox, InboxState
 
 ORDERS = Stream(name="orders", groups=True)
 KEY = "zzol:{orders:0}"
@@ -68,7 +68,7 @@ def write(session: Session, event: InboundEvent) -> None:
 
 def hold(connection: Any, *channels: str) -> None:
     """Lock checkpoints as a consumer does, until the transaction of ``connection`` ends."""
-    books = OpenBooks()
+    books = InboxState()
     Inbox(TABLES, "billing").open(connection, books, [f"orders:{channel}" for channel in channels], [uuid.uuid4()])
     assert len(books.lanes) == len(channels)
 
@@ -91,13 +91,13 @@ def effects(engine: Engine, relay_tables: None) -> Effects:
 def after_a_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests of batches with several channels: consumers start as if they had just handled 100 channels."""
 
-    class Loaded(pages._Load):
+    class Loaded(batching._Load):
         def __init__(self):
             super().__init__()
             self.add(100)
 
-    monkeypatch.setattr(pages, "_Load", Loaded)
-    monkeypatch.setattr(pages, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(batching, "_Load", Loaded)
+    monkeypatch.setattr(batching, "time", SimpleNamespace(monotonic=lambda: 0.0))
 
 
 @pytest.fixture
@@ -106,9 +106,13 @@ def start_consumer(engine: Engine, make_relay: Any, monkeypatch: pytest.MonkeyPa
 
     ``declare`` are arguments of ``Relay.consumer``. All pauses are short.
     """
-    for name in ("runner._PAUSE", "runner._REPLAY_INTERVAL", "failure_policy._RETRY_STOPPED"):
+    for name in (
+        "runner._POLL_SECONDS",
+        "runner._REPLAY_POLL_SECONDS",
+        "failures.failure_policy._BLOCKED_RETRY_SECONDS",
+    ):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._PAUSE", 0.1)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_POLL_SECONDS", 0.1)
 
     def start(
         handler: Any = write, *, declare: Mapping[str, Any] | None = None, on: Any = engine, **settings: Any

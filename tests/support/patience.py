@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from zzol_relay.base.settings import ENV_PREFIX, Settings
+from zzol_relay.base.config.settings import ENV_PREFIX, Settings
 
 __all__ = ["LIMITS", "SETTINGS", "SHORT", "patient_settings", "settings_with"]
 

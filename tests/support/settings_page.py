@@ -10,7 +10,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import msgspec
 
 from tests.support.processes import ROOT
-from zzol_relay.base.settings import DEFAULT_WAKE_INTERVAL, Settings
+from zzol_relay.base.config.settings import DEFAULT_WAKE_INTERVAL, Settings
 from zzol_relay.hub import Limits
 from zzol_relay.server.config import ServerLimits
 

@@ -199,7 +199,7 @@ def _strings(module: str, pattern: str) -> set[str]:
 
 
 def _settings() -> Iterator[str]:
-    from zzol_relay.base.settings import ENV_PREFIX
+    from zzol_relay.base.config.settings import ENV_PREFIX
     from zzol_relay.server.config import Config, ServedStream, ServerLimits
 
     yield from _options("setting ", zzol_relay.Settings)

@@ -25,7 +25,7 @@ def writer(engine):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr("zzol_relay.testing.sql._BEFORE_ENDING", 1)
+    monkeypatch.setattr("zzol_relay.testing.sql._GRACE_PERIOD_SECONDS", 1)
 
 
 @pytest.mark.usefixtures("impatient")

@@ -201,9 +201,9 @@ NAMING = """
 import pytest
 
 from tests.support.waiting import wait_until
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.agreement import Agreement
-from zzol_relay.base.deployment.sql.agreement import read_agreement
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.effective_settings.rules import EffectiveSettings
+from zzol_relay.base.effective_settings.sql import read_effective_settings
 
 @pytest.fixture(scope="session")
 def zzol_settings():
@@ -211,11 +211,11 @@ def zzol_settings():
 
 @pytest.mark.parametrize("turn", [1, 2])
 def test_it(zzol_relay, monkeypatch, turn):
-    monkeypatch.setattr("zzol_relay.base.agreement.STORED_AFTER", 0)
+    monkeypatch.setattr("zzol_relay.base.effective_settings.rules.STORE_AFTER_SECONDS", 0)
     database = process_of(zzol_relay).database
-    assert read_agreement(database, zzol_relay.settings) == Agreement([], [], {})
+    assert read_effective_settings(database, zzol_relay.settings) == EffectiveSettings([], [], {})
     zzol_relay.start()
-    wait_until(lambda: "retention" in read_agreement(database, zzol_relay.settings).stored)
+    wait_until(lambda: "retention" in read_effective_settings(database, zzol_relay.settings).stored)
 """
 BEFORE_LOOP_SCOPE = """
 import pytest

@@ -37,7 +37,7 @@ from sqlalchemy.orm import Session, registry
 
 from tests.support.outbox import column
 from tests.typed.test_declared_fields import sender
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.typed.schema import json_schema
 
 UNDECLARED = "undeclared_value"

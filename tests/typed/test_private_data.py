@@ -224,7 +224,7 @@ def test_a_doubt_is_one_warning(plain, caplog, types):
     plain.declare("room", **types)
     hub = hub_with(plain, "hands")
     assert len(warnings(caplog)) == 1
-    assert [each.name for each in hub._slips.suspicions()] == ["per-user:room"]
+    assert [each.name for each in hub._per_user_validator.suspicions()] == ["per-user:room"]
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,18 @@ class Player:
 def count_all_handlers_as_quick() -> None:
     """Otherwise channels would not share a transaction on a slow machine. Each release has some of these names."""
     for name, module in list(sys.modules.items()):
-        for limit in ("SLOW", "_SLOW", "SHARED_TIME", "_SHARED_TIME", "_TURN", "_TIME_SLICE", "_HOLDS_UP"):
+        for limit in (
+            "SLOW_HANDLER_SECONDS",
+            "BATCH_BUDGET_SECONDS",
+            "_TIME_SLICE_SECONDS",
+            "SLOW",
+            "_SLOW",
+            "SHARED_TIME",
+            "_SHARED_TIME",
+            "_TURN",
+            "_TIME_SLICE",
+            "_HOLDS_UP",
+        ):
             if name.startswith("zzol_relay.consumers.") and hasattr(module, limit):
                 setattr(module, limit, 60.0)
 

@@ -6,7 +6,7 @@ from tests.support.outbox import KEY, column, execute
 from tests.support.releases import check_out
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 
 pytestmark = pytest.mark.upgrades
 
@@ -42,9 +42,11 @@ def test_beside_release_1_2(tmp_path, run_child, make_relay, sqlite_engine, sqli
     assert process_of(new).outbox.claims.on_dead_letter == "block"
     new.beat()
     execute(sqlite_engine, "UPDATE zzol_relay_instance SET started_at = '2020-01-01 00:00:00.000000'")
-    agreements = process_of(new).deployment.agreements
-    agreements.keep(with_redis=False)
-    assert agreements.read().agreement.stored == {"streams.room.groups": False}, "only what the new process names"
+    settings_sync = process_of(new).deployment.settings_sync
+    settings_sync.sync(with_redis=False)
+    assert settings_sync.read().effective_settings.stored == {"streams.room.groups": False}, (
+        "only what the new process names"
+    )
     # It writes its own value at its start, and the new process raises that again.
     start_earlier('{"retention": 5}', 2)
     wait_until(lambda: trimmed_after() == "3600000")

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from zzol_relay.app.shard_counts import ShardCounts
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
@@ -16,7 +17,6 @@ from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.timeline import Timeline
 from zzol_relay.reshard.redis.shards import ShardMover
 
@@ -83,13 +83,13 @@ class Declarations:
         """A stream that has never had an event takes the declared number: there is nothing to move."""
         keys, shards = stream_keys(self._settings.key_prefix, name, old), ShardMover(self._redis)
         with suppress(BrokerError):
-            if name in self._store.resharded() or any(view.last_id != "0-0" for view in shards.look(keys).values()):
+            if name in self._store.resharded() or any(view.last_id != "0-0" for view in shards.inspect(keys).values()):
                 return
             if not self._store.has_sent(keys) and self._store.change(name, old, new):
                 _log.warning("a stream without events has new shards", extra={"stream": name, "shards": new})
                 for key in keys:
                     shards.fence(key)
-                self._shards.note(name, new)
+                self._shards.cache_count(name, new)
 
 
 def _shards_of_earlier_releases(processes: Sequence[Instance]) -> Mapping[str, int]:

@@ -19,15 +19,15 @@ from typing import Protocol
 from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
-from zzol_relay.app.agreements import Agreements
 from zzol_relay.app.declarations import Declarations
 from zzol_relay.app.shard_counts import ShardCounts
 from zzol_relay.base.context import ProcessContext
 from zzol_relay.base.database.connections.errors import log_failure
 from zzol_relay.base.deployment.pauses import KnownPauses
-from zzol_relay.base.deployment.sql.heartbeat import Heartbeat, Standing
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat, RedisRole
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.deployment.sql.pauses import PauseStore
+from zzol_relay.base.effective_settings.sync import SettingsSync
 from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
@@ -54,7 +54,7 @@ class DeploymentListener(Protocol):
     def on_deployment_change(self) -> None:
         """A stream's number of shards or the database is new. Also called after each refresh during a reshard."""
 
-    def on_redis_role(self, standing: Standing) -> None:
+    def on_redis_role(self, role: RedisRole) -> None:
         """This process's Redis has become the current one, or is no longer."""
 
     def before_redis_move(self) -> None:
@@ -90,11 +90,15 @@ class DeploymentView(Part):
             beat=listener.before_redis_move,
             on_change=listener.on_redis_role,
         )
-        self.agreements = Agreements(
+        self.settings_sync = SettingsSync(
             database, redis, settings, layouts, process_id=process_id, process_name=process_name
         )
         self.publisher = OutboxPublisher(
-            settings, layouts.values(), context.observe, self._catch_up, agreement=lambda: database.agreement
+            settings,
+            layouts.values(),
+            context.observe,
+            self._catch_up,
+            effective_settings=lambda: database.effective_settings,
         )
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
@@ -113,7 +117,7 @@ class DeploymentView(Part):
         epochs = self.publisher.latest_epochs()
         with self._reading:
             # First, because the poller takes the pauses as a sign that it knows its deployment.
-            self.agreements.read_if_old()
+            self.settings_sync.read_if_stale()
             started = time.monotonic()
             pauses = self._pause_store.all()
             was_declared = self.declarations.are_stored
@@ -133,12 +137,12 @@ class DeploymentView(Part):
             self._on_change()
 
     def refresh_settings(self) -> None:
-        self.agreements.read()
+        self.settings_sync.read()
 
     def identify_redis(self, *, always: bool = False) -> None:
         """Find out whether this Redis is the current one, unless that is known. Raises the database's errors."""
         current = self.current_redis
-        is_known = current.id and current.standing is Standing.CURRENT
+        is_known = current.id and current.role is RedisRole.CURRENT
         if is_known and not always:
             return
         if current.identify(self._read_servers(with_shards=False)):
@@ -150,12 +154,12 @@ class DeploymentView(Part):
         """Read all that publishing has to know. Raises ``BrokerUnavailableError``, but no errors of the database."""
         has_database = self._catch_up()
         if not has_database:
-            self.shards.follow_notes()
+            self.shards.follow_redis_cache()
         self.publisher.learn(catch_up=has_database)
 
-    def write_notes(self) -> None:
-        """See ``ShardCounts.write_notes``."""
-        self.shards.write_notes(self.publisher.epochs())
+    def update_redis_cache(self) -> None:
+        """See ``ShardCounts.update_redis_cache``."""
+        self.shards.update_redis_cache(self.publisher.epochs())
 
     def _use(self, epochs: Mapping[str, str], timeline: Timeline | None) -> None:
         """Let the publisher use these epochs.
@@ -164,10 +168,10 @@ class DeploymentView(Part):
         """
         new = [key for key, epoch in epochs.items() if epoch != self.publisher.epoch(key)]
         with suppress(BrokerUnavailableError):
-            self._note_setbacks(new, timeline)
+            self._record_setbacks(new, timeline)
             self.publisher.use(epochs)
 
-    def _note_setbacks(self, stream_keys: Iterable[str], timeline: Timeline | None) -> None:
+    def _record_setbacks(self, stream_keys: Iterable[str], timeline: Timeline | None) -> None:
         """Write the time of each stream's last lossy failover to these shards.
 
         A shard in a new epoch may be a copy from before a lossy failover, and then has the undone sequences again.

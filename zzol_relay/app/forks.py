@@ -28,20 +28,20 @@ _relays: weakref.WeakKeyDictionary[Resettable, object] = weakref.WeakKeyDictiona
 """Each relay, and what ``threading.Lock`` was when its parts were made."""
 _pid = os.getpid()
 """The process that those parts belong to."""
-_noticing: dict[int, threading.Lock] = {}
+_reset_locks: dict[int, threading.Lock] = {}
 """A lock for each process, because one that was inherited may be held."""
 
 
 def reset_after_fork(relay: Resettable) -> None:
     """Call ``relay.after_fork()`` in each child of this process."""
-    notice_fork()
+    detect_fork()
     _relays[relay] = threading.Lock
 
 
-def notice_fork() -> None:
+def detect_fork() -> None:
     """Reset all relays if this is a child that Python does not know of: uWSGI forks without running its hooks."""
     if (pid := os.getpid()) != _pid:
-        with _noticing.setdefault(pid, threading.Lock()):
+        with _reset_locks.setdefault(pid, threading.Lock()):
             if pid != _pid:
                 _reset_relays()
 

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from zzol_relay import hub as hubs
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.deployment.pauses import KnownPauses
-from zzol_relay.base.deployment.sql.heartbeat import Heartbeat, ReportedMisfits
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat, ReportedValidationErrors
 from zzol_relay.base.errors import ConfigurationError, PausedError, UnknownStreamError
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import key_among, logical_stream
 from zzol_relay.base.reporting.histogram import Histogram
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.direct.redis.guard import Guards
 from zzol_relay.direct.redis.publisher import DirectPublisher, SyncDirectPublisher
@@ -31,12 +31,12 @@ from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.sql.visits import VisitStore
 from zzol_relay.projections import Projection
 from zzol_relay.projections.projection import ProjectionDefinition
-from zzol_relay.recovery.losses.sql.epochs import noted_epoch
+from zzol_relay.recovery.losses.sql.epochs import stored_epoch
 from zzol_relay.subscriptions.redis.reader import LiveReaders
 from zzol_relay.subscriptions.shard import SubscriptionState
 from zzol_relay.subscriptions.subscription import Feed, Listener, Loss, Subscription
 from zzol_relay.typed.declarations import EventTypes
-from zzol_relay.typed.private_names import MissedFieldError, may_prove_right
+from zzol_relay.typed.private_names import MissedFieldError, warning_may_clear
 
 if TYPE_CHECKING:
     from zzol_relay.hub.forwarding import PublishJson
@@ -126,20 +126,24 @@ class RealTime(Part):
         return projection
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
-        suspicions = [each for hub in tuple(self._hubs) for each in hubs.slips_of(hub).suspicions()]
+        suspicions = [each for hub in tuple(self._hubs) for each in hubs.per_user_validator_of(hub).suspicions()]
         return replace(
             heartbeat,
             suspicions=(*heartbeat.suspicions, *suspicions),
-            misfits=self._misfits(),
+            misfits=self._validation_errors(),
             overloaded=any(hubs.is_overloaded(hub) for hub in tuple(self._hubs)),
             # A change of shards waits until subscriptions have read all of the old ones.
             reads={stream: self._positions_in(stream) for stream in self._pauses.resharding()},
         )
 
-    def _misfits(self) -> dict[str, ReportedMisfits]:
+    def _validation_errors(self) -> dict[str, ReportedValidationErrors]:
         """The state validation errors of each projection."""
-        found = {projection.name: projection._misfits() for projection in tuple(self._projections)}
-        return {name: ReportedMisfits(**dataclasses.asdict(each)) for name, each in found.items() if each is not None}
+        found = {projection.name: projection._validation_errors() for projection in tuple(self._projections)}
+        return {
+            name: ReportedValidationErrors(**dataclasses.asdict(each))
+            for name, each in found.items()
+            if each is not None
+        }
 
     def _positions_in(self, stream: str) -> dict[str, str]:
         states = self.subscription_states()
@@ -167,7 +171,7 @@ class RealTime(Part):
         durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
         options["rules"].check_record_joins(self._streams)
         private = {stream: each.per_user for stream, each in options["rules"].by_stream.items() if each.per_user}
-        doubts = {stream: self._check_per_user(stream, field, callbacks) for stream, field in private.items()}
+        warnings = {stream: self._check_per_user(stream, field, callbacks) for stream, field in private.items()}
         callbacks = dataclasses.replace(callbacks, inputs=self._input_readers(inputs, callbacks, options["rules"]))
         callbacks = with_timers(callbacks, self.callback_durations)
         per_user = {feed.stream: private.get(feed.stream, "") for feed in feeds}
@@ -175,7 +179,7 @@ class RealTime(Part):
             relay_name=name,
             observe=self._observe,
             forward=forward,
-            read_stored_epoch=functools.partial(noted_epoch, self._database),
+            read_stored_epoch=functools.partial(stored_epoch, self._database),
             # A hub may start before its relay.
             channel_log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
             durable_streams=durable,
@@ -183,23 +187,23 @@ class RealTime(Part):
             lifecycle=_HubLifecycle(per_user, self._follow_hub, self.draining_hubs),
         )
         hub = hubs.Hub(feeds, authenticator, callbacks, context=context, **options)
-        for stream, doubt in doubts.items():
-            if doubt is not None:
-                until_seen = may_prove_right(self._event_types.events.get(stream, {}), private[stream])
-                hubs.slips_of(hub).doubt_name(stream, doubt, until_seen=until_seen)
+        for stream, warning in warnings.items():
+            if warning is not None:
+                until_seen = warning_may_clear(self._event_types.events.get(stream, {}), private[stream])
+                hubs.per_user_validator_of(hub).warn_of_name(stream, warning, until_seen=until_seen)
         self._hubs.add(hub)
         return hub
 
     def _check_per_user(self, stream: str, field: str, callbacks: hubs.Callbacks) -> str | None:
         """Raise ``ConfigurationError`` if the rule surely misses its field. Return a warning if it may miss it."""
         try:
-            doubt = self._event_types.check_per_user(stream, field)
+            warning = self._event_types.check_per_user(stream, field)
         except MissedFieldError as error:
             if callbacks.render is None:
                 raise
             return f"unless render moves or removes the field, {error}"
         is_declared = stream in self._event_types.events
-        return doubt if is_declared else hubs.doubt_about_name(stream, field)
+        return warning if is_declared else hubs.field_name_warning(stream, field)
 
     def _input_readers(
         self, inputs: Mapping[str, Any], callbacks: hubs.Callbacks, rules: hubs.Rulebook

@@ -12,15 +12,15 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.deployment.pauses import Pause
-from zzol_relay.base.deployment.redis.layout_notes import LayoutNotes, Note, Reading
+from zzol_relay.base.deployment.redis.layout_cache import CachedLayout, LayoutCache, Reading
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.fences import Fences
 from zzol_relay.base.redis.keys import stream_key, stream_keys
-from zzol_relay.base.settings import Settings
 
 _log = get_logger("zzol_relay")
 
@@ -40,13 +40,13 @@ class ShardCounts:
         self._layouts = layouts
         self._on_change = on_change
         # A reshard waits this long after its pause.
-        self._trust = 2 * settings.heartbeat_interval / 5
-        self._notes = LayoutNotes(redis, settings.key_prefix, self._trust)
+        self._ttl_seconds = 2 * settings.heartbeat_interval / 5
+        self._cache = LayoutCache(redis, settings.key_prefix, self._ttl_seconds)
         self._compared: object = None
         self._compare_at = 0.0
         self._changing = threading.Lock()
         self._has_read = False
-        layouts.direct.expire(self._trust, lambda: self._notes.guess(self._declared_shards()))
+        layouts.direct.expire(self._ttl_seconds, lambda: self._cache.guess(self._declared_shards()))
 
     def follow(self, shards: Mapping[str, int], pauses: Sequence[Pause], started: float) -> None:
         """Apply the shard counts from the database.
@@ -57,48 +57,58 @@ class ShardCounts:
             before, self._has_read = self._layouts.shards(), True
             self._layouts.follow(shards)
         changing = {pause.name for pause in pauses if pause.kind == "reshard"}
-        self._notes.reading = Reading({name: n for name, n in shards.items() if name not in changing}, started)
+        self._cache.reading = Reading({name: n for name, n in shards.items() if name not in changing}, started)
         self._layouts.direct.confirm(started)
         if before != self._layouts.shards():
             self._on_change()
 
-    def note(self, name: str, shards: int) -> None:
+    def cache_count(self, name: str, shards: int) -> None:
         """Cache a newly stored shard count in Redis, so that processes without a database see it at once."""
-        self._notes.reading = Reading({name: shards}, time.monotonic())
-        self._notes.compare({name: shards})
+        self._cache.reading = Reading({name: shards}, time.monotonic())
+        self._cache.compare({name: shards})
 
-    def write_notes(self, epochs: Mapping[str, str]) -> None:
+    def update_redis_cache(self, epochs: Mapping[str, str]) -> None:
         """Cache the shard counts in Redis, and notify readers if a process without a database has used a wrong one."""
-        reading, now = self._notes.reading, time.monotonic()
-        is_fresh = now - reading.at < self._trust
+        reading, now = self._cache.reading, time.monotonic()
+        is_fresh = now - reading.at < self._ttl_seconds
         state = {name: (count, epochs.get(self._first_key(name))) for name, count in reading.shards.items()}
         # Without the database, the epochs in use do not show a loss.
-        if is_fresh and state == self._compared and now < self._compare_at and not self._notes.has_guessed():
+        if is_fresh and state == self._compared and now < self._compare_at and not self._cache.has_guessed():
             return
-        notes = self._notes.compare(reading.shards)
-        correct = {name for name, note in notes.items() if note.shards == reading.shards[name] and not note.wrong_until}
+        cached_layouts = self._cache.compare(reading.shards)
+        correct = {
+            name
+            for name, cached in cached_layouts.items()
+            if cached.shards == reading.shards[name] and not cached.wrong_until
+        }
         self._compared = state if correct == state.keys() else None
         self._compare_at = now + self._settings.heartbeat_interval
-        for name, note in notes.items():
+        for name, cached in cached_layouts.items():
             # The last events sent with the wrong count may still be in flight.
-            if is_fresh and note.shards == reading.shards[name] and 0 < note.wrong_until < note.now - self._trust * 250:
-                self._tell_readers(name, note)
+            if (
+                is_fresh
+                and cached.shards == reading.shards[name]
+                and 0 < cached.wrong_until < cached.now - self._ttl_seconds * 250
+            ):
+                self._notify_readers(name, cached)
 
-    def follow_notes(self) -> None:
+    def follow_redis_cache(self) -> None:
         """As long as this process has never read the numbers from the database, take them from Redis."""
-        if not self._has_read and (notes := self._notes.compare(self._declared_shards())):
+        if not self._has_read and (cached_layouts := self._cache.compare(self._declared_shards())):
             with self._changing:
                 if not self._has_read:
-                    self._layouts.follow({name: note.shards for name, note in notes.items() if note.shards})
+                    self._layouts.follow(
+                        {name: cached.shards for name, cached in cached_layouts.items() if cached.shards}
+                    )
 
-    def _tell_readers(self, name: str, note: Note) -> None:
+    def _notify_readers(self, name: str, cached: CachedLayout) -> None:
         with suppress(BrokerError):
-            for key in stream_keys(self._settings.key_prefix, name, note.shards):
+            for key in stream_keys(self._settings.key_prefix, name, cached.shards):
                 Fences(self._redis).fence(key)
-            self._notes.compare({name: note.shards}, told_until=note.wrong_until)
+            self._cache.compare({name: cached.shards}, notified_until=cached.wrong_until)
             _log.warning(
                 "a process without the database may have sent direct events to wrong shards; their readers are told",
-                extra={"stream": name, "fix": f"declare shards={note.shards} in every process"},
+                extra={"stream": name, "fix": f"declare shards={cached.shards} in every process"},
             )
 
     def _declared_shards(self) -> dict[str, int]:

@@ -6,10 +6,10 @@ import dataclasses
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from zzol_relay.base.config.settings import Settings
     from zzol_relay.base.database.connections.connection import Database
     from zzol_relay.base.deployment.layouts import KnownLayouts
     from zzol_relay.base.deployment.pauses import KnownPauses
-    from zzol_relay.base.settings import Settings
     from zzol_relay.base.telemetry import Observer
 
 

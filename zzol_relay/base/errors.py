@@ -7,7 +7,7 @@ import math
 from datetime import timedelta
 from typing import Any
 
-_LONGEST_WAIT = 3600.0
+_MAX_RETRY_DELAY_SECONDS = 3600.0
 START_ONCE_IN_TESTS = (
     'In tests, start your application once for all of them: put "with TestClient(app)" into a fixture with'
     ' scope="session", or use the fixture zzol_players.'
@@ -199,7 +199,7 @@ class RetryLater(RelayError):  # noqa: N818 - a request, not a mistake
             raise TypeError(f"RetryLater: after must be a number of seconds or a timedelta, not {after!r}")
         super().__init__(reason or "the handler has asked to wait")
         self.reason = reason
-        self.after = float(min(max(seconds, 0), _LONGEST_WAIT))
+        self.after = float(min(max(seconds, 0), _MAX_RETRY_DELAY_SECONDS))
 
     __reduce__ = _reduce_without_constructor
 

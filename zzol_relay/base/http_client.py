@@ -17,24 +17,24 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
+from zzol_relay.base.config.parsing.key_forms import unwrapped
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.spellings.key_forms import unwrapped
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:
     import aiohttp
 
 
-_KEEP_ALIVE = 1.0
+_KEEP_ALIVE_SECONDS = 1.0
 """Servers close idle connections after as little as two seconds. A request that is sent just then would fail."""
-_MAX_HEADER = 64 * 1024
+_MAX_HEADER_BYTES = 64 * 1024
 """Bytes of the status line, and of each header of a response. Cookies and security policies reach 15 kB."""
 _MAX_HEADERS = 256
-_DNS_CACHE = 10
+_DNS_TTL_SECONDS = 10
 """Seconds for which the addresses of a name are kept."""
-_BODY_WAIT = 1.0
+_BODY_TIMEOUT_SECONDS = 1.0
 """How long ``notify`` waits for the rest of a body. It does not need the body, but wants to keep the connection."""
-_HEAD_OF_ANSWER = re.compile(
+_STATUS_LINE = re.compile(
     # Interim responses, such as "103 Early Hints", may come first.
     rb"\s*(?:HTTP/1\.[01] 1\d\d\b[^\n]*\n(?:[^\r\n][^\n]*\n)*\r?\n)*HTTP/1\.[01] (?P<status>[2-9]\d\d)\s"
 )
@@ -87,10 +87,10 @@ class _Exchange:
     headers: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     def receive(self, data: bytes) -> None:
-        if self.status is not None or len(self.start) >= _MAX_HEADER:
+        if self.status is not None or len(self.start) >= _MAX_HEADER_BYTES:
             return
-        self.start += data[:_MAX_HEADER]
-        head = _HEAD_OF_ANSWER.match(self.start)
+        self.start += data[:_MAX_HEADER_BYTES]
+        head = _STATUS_LINE.match(self.start)
         if head is not None:
             self.status = int(head["status"])
 
@@ -172,7 +172,7 @@ class Endpoint:
         while True:
             exchange = _Exchange()
             try:
-                return await self._request("POST", body, _for_json(headers), exchange, body_wait=_BODY_WAIT)
+                return await self._request("POST", body, _for_json(headers), exchange, body_wait=_BODY_TIMEOUT_SECONDS)
             except NoAnswerError as error:
                 if exchange.status is not None:
                     return Answer(exchange.status, exchange.headers, b"", cut=True)
@@ -202,13 +202,15 @@ class Endpoint:
         session = self._session or self._open()
         before = _exchange.set(exchange)
         try:
-            async with session.request(method, self._url, data=body, headers=headers, allow_redirects=False) as answer:
-                exchange.headers = answer.headers
-                if answer.status == 204 and exchange.transport is not None:
+            async with session.request(
+                method, self._url, data=body, headers=headers, allow_redirects=False
+            ) as response:
+                exchange.headers = response.headers
+                if response.status == 204 and exchange.transport is not None:
                     # Django sends a body with it. If that came late, it would look like the start of the next response.
                     exchange.transport.close()
                 async with asyncio.timeout(body_wait):
-                    return await self._read(answer)
+                    return await self._read(response)
         except aiohttp.ConnectionTimeoutError:
             raise NoAnswerError(f"no connection to {self.host} within {self._timeout:g} s", sent=False) from None
         except aiohttp.ClientConnectorError as error:
@@ -219,7 +221,7 @@ class Endpoint:
         except aiohttp.ClientResponseError:
             text = (
                 f"the request to {self.host} failed: the answer is not valid HTTP, has a header of more than"
-                f" {_MAX_HEADER // 1024} KiB, or has more than {_MAX_HEADERS} headers"
+                f" {_MAX_HEADER_BYTES // 1024} KiB, or has more than {_MAX_HEADERS} headers"
             )
             raise NoAnswerError(text, sent=True) from None
         except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError, ValueError) as error:
@@ -228,15 +230,15 @@ class Endpoint:
         finally:
             _exchange.reset(before)
 
-    async def _read(self, answer: aiohttp.ClientResponse) -> Answer:
+    async def _read(self, response: aiohttp.ClientResponse) -> Answer:
         content = bytearray()
         while len(content) <= self._max_answer:
-            part = await answer.content.readany()
+            part = await response.content.readany()
             if not part:
                 break
             content += part
         cut = len(content) > self._max_answer
-        return Answer(answer.status, answer.headers, bytes(content[: self._max_answer]), cut)
+        return Answer(response.status, response.headers, bytes(content[: self._max_answer]), cut)
 
     def _open(self) -> aiohttp.ClientSession:
         import aiohttp
@@ -248,12 +250,14 @@ class Endpoint:
                     _listen(connection.transport, connection.protocol, _exchange.get())
                 return connection
 
-        limits: dict[str, Any] = {"max_line_size": _MAX_HEADER, "max_field_size": _MAX_HEADER}
+        limits: dict[str, Any] = {"max_line_size": _MAX_HEADER_BYTES, "max_field_size": _MAX_HEADER_BYTES}
         # Older versions of aiohttp have no such limit.
         if "max_headers" in inspect.signature(aiohttp.ClientSession).parameters:
             limits["max_headers"] = _MAX_HEADERS
         self._session = aiohttp.ClientSession(
-            connector=Connector(limit=self._connections, keepalive_timeout=_KEEP_ALIVE, ttl_dns_cache=_DNS_CACHE),
+            connector=Connector(
+                limit=self._connections, keepalive_timeout=_KEEP_ALIVE_SECONDS, ttl_dns_cache=_DNS_TTL_SECONDS
+            ),
             # The connect timeout expires a little earlier, so that the error shows that nothing was sent.
             timeout=aiohttp.ClientTimeout(self._timeout, connect=0.9 * self._timeout, ceil_threshold=float("inf")),
             headers=self._headers,

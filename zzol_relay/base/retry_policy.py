@@ -10,8 +10,8 @@ def backoff(failures: int, jitter: float, *, base: float, cap: float) -> float:
     from 0 to 1. It shortens the wait by up to half, so that many processes do not try again at the same moment.
     """
     # The limit on the exponent prevents an overflow.
-    longest = min(cap, base * 2.0 ** min(max(failures - 1, 0), 64))
-    return longest * (0.5 + jitter / 2)
+    max_delay = min(cap, base * 2.0 ** min(max(failures - 1, 0), 64))
+    return max_delay * (0.5 + jitter / 2)
 
 
 def is_last_attempt(attempts: int, max_attempts: int) -> bool:
@@ -31,9 +31,9 @@ def batch_limit(attempts: int, batch_rows: int, max_attempts: int) -> int:
     return max(1, batch_rows >> 3 * attempts)
 
 
-def rest_after(worked: float, share: float, *, longest: float) -> float:
+def throttle_delay(worked: float, share: float, *, max_delay: float) -> float:
     """Seconds to sleep after ``worked`` seconds, so that the work takes only ``share`` (0 to 1) of the time.
 
     A busy server needs longer for each batch, and so gets longer delays.
     """
-    return min(longest, worked * (1 / share - 1))
+    return min(max_delay, worked * (1 / share - 1))

@@ -9,24 +9,24 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from zzol_relay.base.agreement import RETENTIONS, Agreement, is_left_out
 from zzol_relay.base.background.jobs import DailyJob, Job
 from zzol_relay.base.background.liveness import LivenessTracker
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.database.leases import LeaseStore
+from zzol_relay.base.effective_settings.rules import RETENTIONS, EffectiveSettings, is_left_out
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.retry_policy import rest_after
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.base.telemetry import CleanedUp, Observer
 from zzol_relay.cleanup.sql.pace import save_pace
 from zzol_relay.cleanup.sql.store import CleanupStore
 
 _log = get_logger("zzol_relay.upkeep")
 
-_CLEANUP_LEASE = 60.0
+_LEASE_SECONDS = 60.0
 _HOUR = 3600.0
 
 
@@ -34,7 +34,7 @@ class Cleanup(Part):
     """Deletes old rows of all tables in small transactions. Only one process does this at a time.
 
     ``check_for_losses`` runs before each nightly cleanup. After a long time without a worker, rows may be old and not
-    yet looked up in Redis. ``read_agreement`` reads the deployment's retentions.
+    yet looked up in Redis. ``read_effective_settings`` reads the deployment's retentions.
     """
 
     def __init__(
@@ -46,10 +46,10 @@ class Cleanup(Part):
         observe: Observer,
         liveness: LivenessTracker,
         check_for_losses: Callable[[], None],
-        read_agreement: Callable[[], Agreement],
+        read_effective_settings: Callable[[], EffectiveSettings],
     ) -> None:
         self._database = database
-        self._read_agreement = read_agreement
+        self._read_effective_settings = read_effective_settings
         self._leases = LeaseStore(database)
         self._liveness = liveness
         self._check_for_losses = check_for_losses
@@ -86,11 +86,11 @@ class Cleanup(Part):
 
         If a table fails, it cleans the others, and then raises the first error. The cleanup is then still due.
         """
-        if self._leases.take("cleanup", self._holder, _CLEANUP_LEASE, not_within) is None:
+        if self._leases.take("cleanup", self._holder, _LEASE_SECONDS, not_within) is None:
             return None
         began = time.monotonic()
         self._renewed = began
-        total, complete = self._clean_tables(CleanupStore(self._database, self._holding(on_purpose)))
+        total, complete = self._clean_tables(CleanupStore(self._database, self._retention_settings(on_purpose)))
         if complete:
             self._save_pace(finished_in=time.monotonic() - began)
             self._leases.release("cleanup", self._holder)
@@ -117,7 +117,7 @@ class Cleanup(Part):
             except Exception as error:
                 errors.append(error)
                 _log.warning("the cleanup of a table failed", extra={"table": table, "error": format_error(error)})
-                if self._can_go_on_after(table):
+                if self._can_continue_after(table):
                     continue
                 break
             total += deleted
@@ -127,7 +127,7 @@ class Cleanup(Part):
             raise errors[0]
         return total, complete
 
-    def _can_go_on_after(self, failed_table: str) -> bool:
+    def _can_continue_after(self, failed_table: str) -> bool:
         """Whether the database responds, and the lease is still ours.
 
         The error does not show that: a timeout may mean one slow table, or a database that is unavailable.
@@ -139,21 +139,21 @@ class Cleanup(Part):
         except Exception:
             return False
 
-    def _holding(self, on_purpose: bool) -> Settings:
+    def _retention_settings(self, on_purpose: bool) -> Settings:
         """The settings, with the retentions by which this cleanup deletes."""
         # A script may set a shorter retention, and its jobs run at once. So that applies only after it is stored.
-        holding = self._read_agreement().applied(self._settings, cautious=True)
+        effective = self._read_effective_settings().applied(self._settings, cautious=True)
         if not on_purpose:
-            return holding
+            return effective
         own = {name: getattr(self._settings, name) for name in RETENTIONS}
         given = {name: seconds for name, seconds in own.items() if not is_left_out(name, seconds)}
         for name, seconds in given.items():
-            if seconds < getattr(holding, name):
+            if seconds < getattr(effective, name):
                 _log.warning(
                     "this cleanup deletes rows that the deployment wants to keep, because it has a shorter retention",
-                    extra={"setting": name, "seconds": seconds, "deployment": getattr(holding, name)},
+                    extra={"setting": name, "seconds": seconds, "deployment": getattr(effective, name)},
                 )
-        return msgspec.structs.replace(holding, **given)
+        return msgspec.structs.replace(effective, **given)
 
     def _delete_all(self, table: str, batches: Iterator[int]) -> tuple[int, bool]:
         """Delete batch by batch. Returns how many rows were deleted, and whether none are left."""
@@ -167,21 +167,21 @@ class Cleanup(Part):
             # Report each batch, so that a cleanup of hours does not look as if it hung.
             self._observe(CleanedUp(table, deleted))
             ended = time.monotonic()
-            rest = rest_after(ended - started, self._settings.cleanup_share, longest=_CLEANUP_LEASE / 3)
+            rest = throttle_delay(ended - started, self._settings.cleanup_share, max_delay=_LEASE_SECONDS / 3)
             # Empty batches do not count, or frequent retries would look like many events.
             if deleted:
                 self._worked += ended - started + rest
-            if ended - self._renewed > _CLEANUP_LEASE / 3 and not self._renew():
+            if ended - self._renewed > _LEASE_SECONDS / 3 and not self._renew():
                 break
             self._stopping.wait(rest)
         return total, False
 
     def _renew(self) -> bool:
         """False if another process has taken over. It also saves the pace, so that a restart does not lose it."""
-        asked = time.monotonic()
-        if not self._leases.renew("cleanup", self._holder, _CLEANUP_LEASE):
+        requested_at = time.monotonic()
+        if not self._leases.renew("cleanup", self._holder, _LEASE_SECONDS):
             return False
-        self._renewed = asked
+        self._renewed = requested_at
         if self._worked:
             self._save_pace()
         return True

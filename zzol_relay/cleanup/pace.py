@@ -11,9 +11,9 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-_SHORTEST_PERIOD = 20 * 3600.0
+_MIN_PERIOD_SECONDS = 20 * 3600.0
 """Nearly a day. A few hours would show only the rush hour or the night."""
-_OUTDATED = timedelta(days=2)
+_MAX_MEASUREMENT_AGE = timedelta(days=2)
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -44,13 +44,13 @@ class Pace(msgspec.Struct, frozen=True):
         if self.since is None or ended < self.since:
             return Pace(since=began)
         period = (began - self.since).total_seconds()
-        if period < _SHORTEST_PERIOD:
+        if period < _MIN_PERIOD_SECONDS:
             return self
         return Pace(since=began, load=Load(self.worked, period), measured_at=ended)
 
     def current_load(self, last_cleanup: datetime | None) -> Load | None:
         """The last load. None if nothing was measured, or if only release 1.2 or earlier has cleaned up for days."""
-        if self.measured_at is None or last_cleanup is None or last_cleanup - self.measured_at > _OUTDATED:
+        if self.measured_at is None or last_cleanup is None or last_cleanup - self.measured_at > _MAX_MEASUREMENT_AGE:
             return None
         return self.load
 

@@ -1,6 +1,6 @@
 """The command ``zzol-relay``, described in docs/cli.md.
 
-1. ``program``: the global options, and the list of commands. ``zzol_relay.base.settings_file`` reads ``--config``.
+1. ``program``: the global options, and the list of commands. ``base/config/settings_file.py`` reads ``--config``.
 2. ``context``: the options and the relay that a command works with.
 3. The commands, each in the module with its name. ``status`` is a short one. ``resume`` is in ``pause``,
    ``dismiss-loss`` in ``republish``, and ``recover`` and ``cleanup`` are in ``worker``.

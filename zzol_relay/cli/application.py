@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError, RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.cli import logs

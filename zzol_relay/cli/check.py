@@ -9,9 +9,9 @@ import typer
 from sqlalchemy import Engine
 
 from zzol_relay import sql_api
+from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.requirements.privileges import Role
-from zzol_relay.base.requirements.server_requirements import Check, judge_database, judge_redis, not_checked
-from zzol_relay.base.settings import Settings, Stream
+from zzol_relay.base.requirements.server_requirements import Check, evaluate_database, evaluate_redis, not_checked
 from zzol_relay.cli.context import Json, make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_table
@@ -62,11 +62,11 @@ def check_servers(settings: Settings, role: Role = "app", engine: Engine | None 
     Raises ``ConfigurationError`` for a wrong URL.
     """
     facts = read_database(settings, role, engine)
-    database = judge_database(facts, max_payload_bytes=settings.max_payload_bytes)
+    database = evaluate_database(facts, max_payload_bytes=settings.max_payload_bytes)
     failed = [each.name for each in database if each.verdict == "fail"]
     if not facts.sqlite and failed:
         database += not_checked(["procedures"], f'the check "{failed[0]}" has failed')
     elif not facts.sqlite:
         running = [Stream(name=name, shards=shards) for name, shards in facts.declared]
         database.append(sql_api.check(settings, running, engine))
-    return database + judge_redis(read_redis(settings, role, facts.consumed))
+    return database + evaluate_redis(read_redis(settings, role, facts.consumed))

@@ -11,9 +11,9 @@ from typing import Annotated, Any
 import typer
 
 from zzol_relay.app import Relay
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.config.settings_file import misplaced
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.settings import Settings
-from zzol_relay.base.settings_file import misplaced
 from zzol_relay.cli import logs
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
@@ -45,7 +45,7 @@ def options_of(context: typer.Context) -> Options:
 def warn_of_misplaced(file: Mapping[str, Any]) -> None:
     """Warn of misplaced settings in the file. ``serve`` refuses them instead."""
     for warning in misplaced(file):
-        logs.tell(warning)
+        logs.notify_user(warning)
 
 
 @contextmanager
@@ -59,7 +59,7 @@ def open_relay(options: Options) -> Iterator[Relay]:
     try:
         yield relay
         for pause in relay.pauses.list():
-            logs.tell(f"{pause}. To lift it: {pause.resume_command}")
+            logs.notify_user(f"{pause}. To lift it: {pause.resume_command}")
     finally:
         relay.stop()
 

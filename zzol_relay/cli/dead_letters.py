@@ -16,7 +16,7 @@ from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
-from zzol_relay.cli.dead_letter_notes import (
+from zzol_relay.cli.dead_letter_hints import (
     point_to_event_ids,
     point_to_numbers,
     point_to_other_consumers,
@@ -230,8 +230,8 @@ def move(
             total = letters.count(wanted)
             if total:
                 confirm(question.format(total, f" ({filters})" if filters else ""), yes)
-            with progress(done, total) as tell:
-                moved = act(wanted, progress=tell, tag=tag)
+            with progress(done, total) as report_progress:
+                moved = act(wanted, progress=report_progress, tag=tag)
         else:
             if consumers:
                 point_to_event_ids(relay, ids)

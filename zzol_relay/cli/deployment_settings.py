@@ -11,15 +11,22 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from zzol_relay.base.agreement import RETENTIONS, SETTINGS, Agreement, Trimming, is_left_out, key_of
+from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.deployment.sql.agreement import AgreementStore, Reading
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
+from zzol_relay.base.effective_settings.rules import (
+    RETENTIONS,
+    SETTINGS,
+    EffectiveSettings,
+    Trimming,
+    is_left_out,
+    key_of,
+)
+from zzol_relay.base.effective_settings.sql import Reading, SettingsStore
 from zzol_relay.base.errors import RelayError
-from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, Settings
 from zzol_relay.cli.failures import explain
 
-PATIENCE = 2.0
+TIMEOUT_SECONDS = 2.0
 """The database timeout. It is short, because people also run this command to debug an unavailable database."""
 
 
@@ -32,22 +39,22 @@ def read_deployment(settings: Settings) -> dict[str, Shown] | str:
     """The values by their keys, or why they cannot be read."""
     if not settings.database_url:
         return "there is no database URL"
-    answer: Future[dict[str, Shown] | str] = Future()
+    future: Future[dict[str, Shown] | str] = Future()
 
-    def ask() -> None:
+    def query() -> None:
         try:
-            answer.set_result(_read(settings))
+            future.set_result(_read(settings))
         except (RelayError, SQLAlchemyError) as error:
-            answer.set_result(explain(error)[1])
+            future.set_result(explain(error)[1])
         except Exception as error:
             # The text of a driver's error may have a part of the URL.
-            answer.set_result(f"the database driver has raised {type(error).__name__}")
+            future.set_result(f"the database driver has raised {type(error).__name__}")
 
     # A thread, because no timeout of the driver covers the DNS lookup.
-    threading.Thread(target=ask, name="zzol-settings", daemon=True).start()
+    threading.Thread(target=query, name="zzol-settings", daemon=True).start()
     with suppress(TimeoutError):
-        return answer.result(PATIENCE)
-    return f"the database does not answer within {PATIENCE:g} s"
+        return future.result(TIMEOUT_SECONDS)
+    return f"the database does not answer within {TIMEOUT_SECONDS:g} s"
 
 
 def _read(settings: Settings) -> dict[str, Shown] | str:
@@ -56,13 +63,13 @@ def _read(settings: Settings) -> dict[str, Shown] | str:
         # Connecting would create the file.
         if database.is_sqlite and not os.path.exists(str(database.url.database).removeprefix("file:")):
             return "the file of the database does not exist"
-        reading = AgreementStore(database, settings).read()
+        reading = SettingsStore(database, settings).read()
         durable = DurableStore(database)
         epochs = durable.epochs()
         keeps = durable.keeps()
     finally:
         database.dispose()
-    shown = {name: _of_setting(reading.agreement, name, getattr(settings, name)) for name in SETTINGS}
+    shown = {name: _of_setting(reading.effective_settings, name, getattr(settings, name)) for name in SETTINGS}
     for stream in sorted(reading.layouts):
         shown |= {key_of(stream, name): each for name, each in _of_stream(reading, stream)}
         shown[key_of(stream, "durable")] = Shown(True, "stored") if stream in epochs else Shown(False, "default")
@@ -70,35 +77,37 @@ def _read(settings: Settings) -> dict[str, Shown] | str:
     return shown
 
 
-def _of_setting(agreement: Agreement, name: str, own: Any) -> Shown:
+def _of_setting(effective_settings: EffectiveSettings, name: str, own: Any) -> Shown:
     # The daily cleanup follows a shorter retention only when it is stored.
-    value = agreement.value(name, own, cautious=name in RETENTIONS)
-    return _with_source(agreement, name, value, otherwise="default" if is_left_out(name, own) else "this command")
+    value = effective_settings.value(name, own, cautious=name in RETENTIONS)
+    return _with_source(
+        effective_settings, name, value, otherwise="default" if is_left_out(name, own) else "this command"
+    )
 
 
 def _of_stream(reading: Reading, stream: str) -> Iterator[tuple[str, Shown]]:
-    agreement = reading.agreement
+    effective_settings = reading.effective_settings
     layout = reading.layouts[stream]
     yield "shards", Shown(layout.shards, "stored")
 
-    trimming = agreement.trimming_of(stream) or Trimming(layout.retention_ms / 1000, layout.has_groups)
+    trimming = effective_settings.trimming_of(stream) or Trimming(layout.retention_ms / 1000, layout.has_groups)
     defaults = Trimming(DEFAULT_STREAM_RETENTION, groups=False)
     for name, value, default in zip(Trimming._fields, trimming, defaults, strict=True):
         otherwise = "default" if value == default else "stored"
-        yield name, _with_source(agreement, key_of(stream, name), value, otherwise=otherwise)
+        yield name, _with_source(effective_settings, key_of(stream, name), value, otherwise=otherwise)
 
     key = key_of(stream, "per_user")
-    names = (agreement.stored.get(key), *(claim.values.get(key) for claim in agreement.running))
+    names = (effective_settings.stored.get(key), *(claim.values.get(key) for claim in effective_settings.running))
     per_user = next(filter(None, names), None)
     if per_user is not None:
-        yield "per_user", _with_source(agreement, key, per_user, otherwise="stored")
+        yield "per_user", _with_source(effective_settings, key, per_user, otherwise="stored")
 
 
-def _with_source(agreement: Agreement, key: str, value: Any, *, otherwise: str) -> Shown:
+def _with_source(effective_settings: EffectiveSettings, key: str, value: Any, *, otherwise: str) -> Shown:
     """Pair a value with its source. A stored value outlives the processes that name it, so that source comes first."""
-    if agreement.stored.get(key) == value:
+    if effective_settings.stored.get(key) == value:
         return Shown(value, "stored")
-    if agreement.pending_value(key) == value:
+    if effective_settings.pending_value(key) == value:
         return Shown(value, "pending")
-    processes = [claim.process for claim in agreement.running if claim.values.get(key) == value]
+    processes = [claim.process for claim in effective_settings.running if claim.values.get(key) == value]
     return Shown(value, f"process {min(processes)}" if processes else otherwise)

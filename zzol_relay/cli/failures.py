@@ -65,5 +65,5 @@ def reported() -> Iterator[None]:
         _log.debug("unexpected error", exc_info=True)
     else:
         return
-    logs.tell(line, logging.ERROR)
+    logs.notify_user(line, logging.ERROR)
     raise SystemExit(code)

@@ -10,11 +10,11 @@ import orjson
 import typer
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.cli.context import Json, open_relay, options_of
-from zzol_relay.cli.dead_letter_notes import point_to_numbers
+from zzol_relay.cli.dead_letter_hints import point_to_numbers
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_note, print_pairs, print_table, record_fields, undone_fields
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.deployment.sql.agreement import AgreementStore
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.effective_settings.sql import SettingsStore
 from zzol_relay.cli.context import open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.pause import Actor
@@ -25,7 +25,7 @@ def forget_per_user(
     is 1 if no rule is stored, or if a running process still has it.
     """
     with open_relay(options_of(context)) as relay:
-        store = AgreementStore(process_of(relay).database, relay.settings)
+        store = SettingsStore(process_of(relay).database, relay.settings)
         field = store.forget_per_user(stream, by or process_user())
     if field is None:
         print(f"the stream {stream} has no stored rule per_user")

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
 import typer
 from typer import Argument, Option
 
+from zzol_relay.base.config.settings import Stream, server_variables
+from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.base.errors import ConfigurationError, EmbeddedServiceError
 from zzol_relay.base.http_client import checked_url
-from zzol_relay.base.settings import Stream, server_variables
-from zzol_relay.base.settings_file import load_settings, read_file
 from zzol_relay.cli.context import Json, Options, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from zzol_relay.loadtest.plan import LoadPlan, OwnGame
 
 
-_INTERRUPTED = 130
-_TRANSACTIONS = 20.0
+_EXIT_INTERRUPTED = 130
+_DEFAULT_TPS = 20.0
 _STEP_SECONDS = 10.0
 _MAX_PRIVATE_ROOMS = 1000
 _NOT_WITH_A_FILE = ("token_key", "stream", "api", "api_key", "size", "transactions", "durable")
@@ -137,15 +137,15 @@ def loadtest(
             private=Private(servers=servers, database=db, durable=durable, faults=faults, seed=seed, game=game),
             rooms=rooms, players=players, publishers=players if publishers is None else publishers, rate=rate,
             size=size, seconds=seconds, drops=drops, patience=patience, protobuf=protobuf, processes=processes,
-            transactions=_TRANSACTIONS if transactions is None else transactions, api=api and checked_url("--api", api),
+            transactions=_DEFAULT_TPS if transactions is None else transactions, api=api and checked_url("--api", api),
             ramp_up=ramp_up, thresholds=tuple(map(parse_threshold, threshold or ())),
             taps_are_optional=not any(_is_given(context, name) for name in ("publishers", "rate", "size")),
         )  # fmt: skip
         keys = {name: key for name, key in (("token_key", token_key), ("api_key", api_key)) if key is not None}
         if script:
-            plan = _scripted(plan, context, file, script, target or [])
+            plan = _plan_for_script(plan, context, file, script, target or [])
         elif target or path or file:
-            plan = _aimed(plan, options, file, keys, target or [], stream)
+            plan = _plan_for_target(plan, options, file, keys, target or [], stream)
         elif keys or api or options.given & {"database_url", "redis_url"}:
             raise PlanError("give the address of your deployment too, with --target or --config")
         else:
@@ -166,7 +166,7 @@ def loadtest(
     except (PlanError, EmbeddedServiceError) as error:
         _fail(str(error), Exit.USAGE)
     except KeyboardInterrupt:
-        _fail("interrupted, so there is no verdict", _INTERRUPTED)
+        _fail("interrupted, so there is no verdict", _EXIT_INTERRUPTED)
     raise typer.Exit(code)
 
 
@@ -222,7 +222,7 @@ def _own_game(run: list[str], setup: list[str], path: str, faults: list[str]) ->
     )
 
 
-def _scripted(
+def _plan_for_script(
     plan: LoadPlan, context: typer.Context, file: Mapping[str, Any], script: Path, targets: list[str]
 ) -> LoadPlan:
     """The plan for the user's own players."""
@@ -248,7 +248,7 @@ def _scripted(
     )
 
 
-def _aimed(
+def _plan_for_target(
     plan: LoadPlan,
     options: Options,
     file: Mapping[str, Any],
@@ -343,7 +343,7 @@ def _run(plan: LoadPlan, html: Path, json: bool) -> int:
         print_json(result.as_json())
     _write_report(html, render(result), json)
     if result.interrupted and not any(result.flaws.values()) and not result.traceback:
-        return _INTERRUPTED
+        return _EXIT_INTERRUPTED
     return Exit.OK if result.passed else Exit.FAILED
 
 
@@ -361,7 +361,7 @@ def _search(plan: LoadPlan, max_rooms: int, html: Path, json: bool) -> int:
         print_json(capacity.as_json())
     _write_report(html, render_capacity(capacity), json)
     if capacity.interrupted and not capacity.failure:
-        return _INTERRUPTED
+        return _EXIT_INTERRUPTED
     return Exit.OK if capacity.passed else Exit.FAILED
 
 

@@ -57,7 +57,7 @@ def surviving_configuration() -> Iterator[None]:
     try:
         yield
     except BaseException:
-        _take_back(handlers, level)
+        _restore_handlers(handlers, level)
         raise
     enable_ours()
     if not _log.logger.hasHandlers():
@@ -65,7 +65,7 @@ def surviving_configuration() -> Iterator[None]:
             root.addHandler(handler)
 
 
-def _take_back(handlers: list[logging.Handler], level: int) -> None:
+def _restore_handlers(handlers: list[logging.Handler], level: int) -> None:
     """Let our records reach these handlers of the root logger. The application keeps those for files and services."""
     root = logging.getLogger()
     logging.disable(logging.NOTSET)
@@ -87,7 +87,7 @@ def _our_loggers() -> list[logging.Logger]:
     return [each for name, each in known.items() if _is_ours(name) and isinstance(each, logging.Logger)]
 
 
-def tell(text: str, level: int = logging.WARNING) -> None:
+def notify_user(text: str, level: int = logging.WARNING) -> None:
     """Write a line for the user to stderr, at any log level. If the log is JSON, this line is too."""
     is_json = any(isinstance(handler.formatter, JsonFormatter) for handler in logging.getLogger().handlers)
     if is_json:

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
+from zzol_relay.base.config.settings import Settings, origins
 from zzol_relay.base.database.migrate import pending_revisions, upgrade
 from zzol_relay.base.early.lazy_adapters import load
-from zzol_relay.base.settings import Settings, origins
 from zzol_relay.cli.context import Options, make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.migrations import migration_sql

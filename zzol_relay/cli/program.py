@@ -9,9 +9,9 @@ from typing import Annotated, Any, Literal
 import typer
 from typer.core import TyperGroup
 
+from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.settings_file import load_settings, read_file
 from zzol_relay.cli import logs
 from zzol_relay.cli.check import check
 from zzol_relay.cli.context import Options, warn_of_misplaced

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_note, progress
@@ -17,7 +17,7 @@ from zzol_relay.operations.job_results import JobResult, JobTracker, new_tag
 from zzol_relay.operations.sql.replay_outcomes import Outcome
 
 _POLL_INTERVAL_SECONDS = 0.5
-_NAMED_FAILURES = 5
+_MAX_LISTED_FAILURES = 5
 
 Wait = Annotated[
     float | None,
@@ -51,7 +51,7 @@ class ReplayWaiter:
         waiting = result.counts[Outcome.WAITING]
         missing = moved - result.moved
         if failed:
-            ids = self._tracker.ids(Outcome.FAILED, offset=0, limit=_NAMED_FAILURES)
+            ids = self._tracker.ids(Outcome.FAILED, offset=0, limit=_MAX_LISTED_FAILURES)
             more = f" and {failed - len(ids):,} more" if failed > len(ids) else ""
             print_note(
                 f"failed again: {', '.join(map(str, ids))}{more}."
@@ -76,12 +76,12 @@ class ReplayWaiter:
 
     def _wait(self, moved: int) -> JobResult:
         deadline = time.monotonic() + self._timeout
-        with progress("finished", moved) as tell:
+        with progress("finished", moved) as report_progress:
             while (remaining := deadline - time.monotonic()) > 0:
                 result = self._tracker.refresh()
                 if result.is_finished:
                     break
                 self._report_stopped_consumers()
-                tell(result.counts.total() - result.counts[Outcome.WAITING])
+                report_progress(result.counts.total() - result.counts[Outcome.WAITING])
                 time.sleep(min(remaining, _POLL_INTERVAL_SECONDS))
         return self._tracker.refresh(everything=True)

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.cli.application import import_relay
 from zzol_relay.cli.context import options_of
 

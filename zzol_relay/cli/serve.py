@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from zzol_relay.base.config.settings import server_variables
+from zzol_relay.base.config.settings_file import SERVER_KEYS, load_settings, read_file, require_variables
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.settings import server_variables
-from zzol_relay.base.settings_file import OF_THE_SERVER, load_settings, read_file, require_variables
 from zzol_relay.cli.context import options_of
 
 _OPEN_STREAM: dict[str, Any] = {"subscribe": "user", "publish": "user"}
@@ -60,7 +60,7 @@ def serve(
     defaults = {"http_transports": True} if dev else {}
     settings = load_settings({**defaults, **file}, given | _given(api_key=api_key, token_key=token_key))
     values = {"presence": dev, **file, **server_variables(os.environ), **_given(host=host, port=port, origins=origin)}
-    require_variables([values.get(name) for name in OF_THE_SERVER])
+    require_variables([values.get(name) for name in SERVER_KEYS])
     names = stream or []
     more = {name: _OPEN_STREAM if dev else {} for name in names}
     config = load_config(values, {"room": _OPEN_STREAM | {"durable": True}, **more} if dev else more)

@@ -9,15 +9,15 @@ from collections.abc import Callable
 import typer
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.requirements.server_requirements import Check
-from zzol_relay.base.settings import Settings
 from zzol_relay.cli.check import check_servers
 from zzol_relay.cli.context import make_relay
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
 from zzol_relay.hub.auth.tokens import audience_warning
-from zzol_relay.hub.per_user_slips import doubt_about_name, empty_name
+from zzol_relay.hub.per_user_validation import empty_name, field_name_warning
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
 from zzol_relay.server.backend_checks import check_backends
@@ -68,11 +68,13 @@ def report(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
         if stream.durable:
             rules += f", durable for {format_duration(max(stream.keep or 0, settings.retention))}"
         checks.append(Check(f"stream {name}", "ok", rules))
-        doubt = None if stream.per_user is None else doubt_about_name(name, stream.per_user)
+        suspicion = None if stream.per_user is None else field_name_warning(name, stream.per_user)
         if name in config.with_empty_per_user:
-            doubt = empty_name(name)
-        if doubt is not None:
-            checks.append(Check(f"per_user of {name}", "warn", doubt, "name one field at the top level of the data"))
+            suspicion = empty_name(name)
+        if suspicion is not None:
+            checks.append(
+                Check(f"per_user of {name}", "warn", suspicion, "name one field at the top level of the data")
+            )
     checks += asyncio.run(check_backends(settings, config))
     if settings.token_jwks_url:
         warning = audience_warning(tokens_of(settings, dev=dev))

@@ -10,16 +10,16 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from zzol_relay.base.config.settings import ENV_PREFIX, SECRETS, Settings, origins, server_variables
+from zzol_relay.base.config.settings_file import SERVER_KEYS, require_variables, without_misplaced
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_value
-from zzol_relay.base.settings import ENV_PREFIX, SECRETS, Settings, origins, server_variables
-from zzol_relay.base.settings_file import OF_THE_SERVER, require_variables, without_misplaced
 from zzol_relay.cli import logs
 from zzol_relay.cli.context import Json, Options, options_of
 from zzol_relay.cli.deployment_settings import Shown, read_deployment
 from zzol_relay.cli.output import print_json, print_table
 
-_PLAIN = tuple(name for name in OF_THE_SERVER if name not in ("streams", "limits", "webhooks", "backend"))
+_PLAIN = tuple(name for name in SERVER_KEYS if name not in ("streams", "limits", "webhooks", "backend"))
 """Webhooks and the backend are not shown, because any part of their URLs may be a secret."""
 
 
@@ -56,7 +56,7 @@ def settings(
     else:
         print_table(("Setting", "Value", "Source"), [(name, *each) for name, each in rows.items()])
     for note in notes:
-        logs.tell(note)
+        logs.notify_user(note)
 
 
 def _of_this_command(options: Options) -> dict[str, Shown]:
@@ -71,7 +71,7 @@ def _of_this_command(options: Options) -> dict[str, Shown]:
 
 def _of_the_server(file: Mapping[str, Any]) -> dict[str, Shown]:
     """What ``serve`` makes of the file. Raises ``ConfigurationError`` if it would refuse it."""
-    if file.keys().isdisjoint(OF_THE_SERVER):
+    if file.keys().isdisjoint(SERVER_KEYS):
         return {}
     # This loads the hub, which is slow.
     from zzol_relay.server.config import load_config

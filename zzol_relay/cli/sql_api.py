@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from zzol_relay import sql_api
-from zzol_relay.base.settings import Stream
-from zzol_relay.base.settings_file import require_variables
+from zzol_relay.base.config.settings import Stream
+from zzol_relay.base.config.settings_file import require_variables
 from zzol_relay.cli.context import make_relay, options_of
 
 app = typer.Typer(

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.migrate import current_revision, head_revision
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.early.lazy_adapters import load
-from zzol_relay.base.settings import Settings
 from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.first_steps import first_step

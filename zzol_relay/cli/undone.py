@@ -24,7 +24,7 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 
-_EXPORTED = 100
+_EXPORT_BATCH_EVENTS = 100
 """Events that the export holds in memory. Each may have 256 KiB."""
 
 OlderThan = Annotated[
@@ -107,11 +107,11 @@ def export(
     """
     wanted = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
     with open_relay(options_of(context)) as relay:
-        events = relay.undone_events.list(wanted, limit=_EXPORTED)
+        events = relay.undone_events.list(wanted, limit=_EXPORT_BATCH_EVENTS)
         while events:
             for event in events:
                 print_json_line(undone_fields(event, payload=True))
-            events = relay.undone_events.list(wanted, limit=_EXPORTED, after=events[-1].id)
+            events = relay.undone_events.list(wanted, limit=_EXPORT_BATCH_EVENTS, after=events[-1].id)
 
 
 @app.command()
@@ -139,8 +139,8 @@ def discard(
         total = len(ids) or undone.count(wanted)
         if total:
             confirm(f"Discard {total} undone event(s)? They may be the only trace of their transactions.", yes)
-        with progress("discarded", total) as tell:
-            moved = undone.discard(ids or wanted, limit=total, progress=tell)
+        with progress("discarded", total) as report_progress:
+            moved = undone.discard(ids or wanted, limit=total, progress=report_progress)
     print(f"discarded {moved}")
     if moved < total:
         typer.echo(f"zzol-relay: {total - moved} of {total} are not on the list", err=True)

@@ -16,7 +16,7 @@ import typer
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.early_tables import CONVERT_FIRST, EARLY
 from zzol_relay.base.database.migrate import current_revision, pending_revisions
 from zzol_relay.base.errors import ConfigurationError, SchemaError
@@ -28,10 +28,10 @@ from zzol_relay.cli.failures import Exit, explain
 _log = get_logger("zzol_relay.cli")
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
-_STOP_WITHIN = 9.5
-_TIME_TO_EXIT = 1.5
+_STOP_TIMEOUT_SECONDS = 9.5
+_EXIT_GRACE_SECONDS = 1.5
 
-_News = queue.SimpleQueue[signal.Signals | BaseException]
+_StopReasons = queue.SimpleQueue[signal.Signals | BaseException]
 """Why the worker has to stop."""
 
 
@@ -72,32 +72,32 @@ def worker(
     if application is None:
         relay = make_relay(options.settings)
         run, stop = relay.start, relay.stop
-        stop_within = _STOP_WITHIN
+        stop_within = _STOP_TIMEOUT_SECONDS
     else:
         relay = _relay_of(application, options)
         on_loop = RelayOnLoop(relay)
         run, stop = on_loop.run, on_loop.stop
-        stop_within = relay.settings.shutdown_timeout + _TIME_TO_EXIT
+        stop_within = relay.settings.shutdown_timeout + _EXIT_GRACE_SECONDS
     # The garbage collector need not rescan the imported modules: that slows down draining a backlog.
     gc.freeze()
-    news: _News = queue.SimpleQueue()
-    _report_signals(news)
+    stop_reasons: _StopReasons = queue.SimpleQueue()
+    _report_signals(stop_reasons)
 
     def check_and_run() -> None:
         try:
             _check_schema(relay)
             run()
         except BaseException as error:
-            news.put(error)
+            stop_reasons.put(error)
 
     # Serve the probes while the relay starts, runs and stops.
     with nullcontext() if probe_port is None else _probes(relay, probe_host, probe_port):
         try:
             # On a thread, so that a signal works even while the start waits for the database.
             threading.Thread(target=check_and_run, daemon=True).start()
-            first = _next(news)
+            first = _next(stop_reasons)
             _end_on_next_signal()
-            _end_when_late(stop_within)
+            _force_exit_after(stop_within)
             if isinstance(first, BaseException):
                 raise first
             _log.info("stopping", extra={"signal": first.name})
@@ -166,24 +166,24 @@ def _check_schema(relay: Relay) -> None:
         raise SchemaError("the relay's tables are missing or too old; run 'zzol-relay migrate'")
 
 
-def _report_signals(news: _News) -> None:
+def _report_signals(stop_reasons: _StopReasons) -> None:
     """Queue SIGTERM and SIGINT as reasons to stop.
 
     The signals are not blocked, because the programs that a consumer starts would inherit that.
     """
     for number in _SIGNALS:
         # A signal handler may interrupt the main thread anywhere. This kind of queue allows that.
-        signal.signal(number, lambda number, frame: news.put(signal.Signals(number)))
+        signal.signal(number, lambda number, frame: stop_reasons.put(signal.Signals(number)))
     # Otherwise nothing but SIGKILL would end a child of multiprocessing.
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=_end_on_next_signal)
 
 
-def _next(news: _News) -> signal.Signals | BaseException:
+def _next(stop_reasons: _StopReasons) -> signal.Signals | BaseException:
     while True:
         # A signal that another thread receives does not wake this one.
         with suppress(queue.Empty):
-            return news.get(timeout=0.5)
+            return stop_reasons.get(timeout=0.5)
 
 
 def _end_on_next_signal() -> None:
@@ -191,7 +191,7 @@ def _end_on_next_signal() -> None:
         signal.signal(number, signal.SIG_DFL)
 
 
-def _end_when_late(seconds: float) -> None:
+def _force_exit_after(seconds: float) -> None:
     def end() -> None:
         _log.error("could not stop in time; other workers take over its events when its claims expire")
         os._exit(Exit.FAILED)

@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable
 from typing import Self
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.base.settings import Settings
 from zzol_relay.compat.deprecation import deprecated
 from zzol_relay.embedded import RedisServer
 from zzol_relay.operations.redis.diagnostics import read_entries

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.compat.channels import aggregate_of
 from zzol_relay.compat.finding import OldRecord
 from zzol_relay.operations.diagnosis import Finding, is_silent

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 from zzol_relay.base import telemetry
-from zzol_relay.base.spellings.values import read
+from zzol_relay.base.config.parsing.values import read
 from zzol_relay.compat.deprecation import deprecated
 from zzol_relay.compat.telemetry import HubDetached, HubRefusedInStream
 from zzol_relay.metrics.collector import Metrics, Values, families_of

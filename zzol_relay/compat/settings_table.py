@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from zzol_relay.base.settings import ENV_PREFIX, Settings
+from zzol_relay.base.config.settings import ENV_PREFIX, Settings
 
 _BOUNDS = {"exclusiveMinimum": ">", "minimum": "≥", "exclusiveMaximum": "<", "maximum": "≤", "pattern": "like"}
 

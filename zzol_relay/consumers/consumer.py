@@ -12,13 +12,13 @@ from msgspec import Meta
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from zzol_relay.base.config.parsing.values import read
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.base.settings import Stream
-from zzol_relay.base.spellings.values import read
-from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.consumers.sessions import Scope, SessionClass
+from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
 
 if TYPE_CHECKING:
     from zzol_relay.consumers.webhooks.requests import Webhook

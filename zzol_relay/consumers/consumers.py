@@ -30,35 +30,35 @@ from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.telemetry import ConsumerBehind
-from zzol_relay.consumers.activity import ActivityWindow
-from zzol_relay.consumers.bookkeeping import Bookkeeping
-from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.crash_isolation import CrashIsolation
+from zzol_relay.consumers.data_loss.bookmark import Bookmark
+from zzol_relay.consumers.data_loss.repaired import RepairedEntries
+from zzol_relay.consumers.data_loss.undone import UndoneCheck
 from zzol_relay.consumers.execution import Execution
-from zzol_relay.consumers.handler_timer import HandlerTimer
-from zzol_relay.consumers.lanes import Lanes
-from zzol_relay.consumers.mistakes import warn_of_flask_session, warn_of_impossible_types
+from zzol_relay.consumers.failures.replays import UnfinishedReplays
+from zzol_relay.consumers.monitoring.activity import ActivityWindow
+from zzol_relay.consumers.monitoring.handler_checks import warn_of_flask_session, warn_of_impossible_types
+from zzol_relay.consumers.monitoring.handler_span import SpanOf, nested
+from zzol_relay.consumers.monitoring.handler_timer import HandlerTimer
 from zzol_relay.consumers.redis.group import Group
-from zzol_relay.consumers.repaired import RepairedEntries
-from zzol_relay.consumers.replays import UnfinishedTries
 from zzol_relay.consumers.runner import BatchExecutor, ConsumerRunner
+from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
+from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import Shard
 from zzol_relay.consumers.sql.bookmarks import BookmarkStore
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.consumers.sql.inbox import Inbox
-from zzol_relay.consumers.undone import UndoneCheck
-from zzol_relay.consumers.watch import SpanOf, nested
+from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.webhooks.execution import WebhookExecution
 from zzol_relay.recovery.recovery import ServerIdentities
 from zzol_relay.tracing import handler_span
 
 _log = get_logger("zzol_relay.consumer")
 
-_LAYOUT_INTERVAL = 0.2
-_ROUND = 2.0
+_LAYOUT_POLL_SECONDS = 0.2
+_IDLE_LIVENESS_SECONDS = 2.0
 """An idle consumer reports its liveness within this time."""
 
 
@@ -258,7 +258,7 @@ class Consumers(Part):
         """Keep the consumer on the present shards of its stream, and stop it in the end."""
         while runner := self._running.get(consumer.name):
             while len(runner.keys) == self._shards(consumer) and not self._stopping.is_set():
-                await wait_for_event(self._stopping, _LAYOUT_INTERVAL)
+                await wait_for_event(self._stopping, _LAYOUT_POLL_SECONDS)
             # A change of shards waits until all events are handled, so no handler holds this up.
             soon = time.monotonic() + self._settings.shutdown_timeout / 2
             await runner.stop(self._deadline if self._stopping.is_set() else soon)
@@ -267,15 +267,15 @@ class Consumers(Part):
                 self._liveness.forget(runner.loops)
                 for key in runner.keys:
                     self._observe(ConsumerBehind(consumer.name, key, lag=0, pending=0, oldest_age=0.0))
-                about = {"consumer": consumer.name, "shards": self._shards(consumer)}
-                _log.info("the stream has another number of shards; reading them", extra=about)
+                log_fields = {"consumer": consumer.name, "shards": self._shards(consumer)}
+                _log.info("the stream has another number of shards; reading them", extra=log_fields)
                 # A new shard may have got events already.
                 self._start_runner(dataclasses.replace(consumer, start="begin"), engine)
 
     def _start_runner(self, consumer: Consumer, engine: Engine | AsyncEngine) -> None:
         runner = self._make_runner(consumer, engine)
         self._running[consumer.name] = runner
-        self._liveness.expect(runner.loops, _ROUND + self._settings.liveness_grace)
+        self._liveness.expect(runner.loops, _IDLE_LIVENESS_SECONDS + self._settings.liveness_grace)
         runner.start()
 
     def _reset_measurements(self, consumer: Consumer) -> None:
@@ -301,33 +301,33 @@ class Consumers(Part):
                 max(1, settings.consumer_capacity // (settings.consumer_concurrency + 1)),
             ),
             batch=settings.consumer_batch,
-            patience=settings.consumer_gap_wait,
+            gap_timeout=settings.consumer_gap_wait,
             # The last attempt is made alone, so that one event's crash does not make dead letters of other events.
-            suspect=2 if settings.max_attempts <= 2 else 3,
+            suspect_deliveries=2 if settings.max_attempts <= 2 else 3,
             workers=settings.consumer_concurrency,
         )
         failures = FailedAttempts(self._database)
         store = GroupStore(self._database, consumer.stream.name)
         # After a change of shards, ``consumer`` no longer says that it has begun at the end.
         as_declared = self.declared.get(consumer.name, consumer)
-        memory = max(settings.inbox_retention, settings.retention)
+        dedup_seconds = max(settings.inbox_retention, settings.retention)
         keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
         groups = [Group(settings, key, consumer.name) for key in keys]
         schemas = None if consumer.webhook else engine.get_execution_options().get("schema_translate_map")
         saved = BookmarkStore(self._database, consumer.name, schemas)
         bookmarks = {group.key: Bookmark(as_declared, group, saved, settings, self._redis_id) for group in groups}
-        books = Bookkeeping(
+        stores = ConsumerStores(
             inbox=Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block"),
             dead_letters=DeadLetterQueue(self._database),
             failures=failures,
-            replay_tries=UnfinishedTries(groups[0]),
-            repaired=RepairedEntries(as_declared, store, memory),
-            undone=UndoneCheck(saved, bookmarks, self._deployment.databases.all, self._redis_id, memory),
+            unfinished_replays=UnfinishedReplays(groups[0]),
+            repaired=RepairedEntries(as_declared, store, dedup_seconds),
+            undone=UndoneCheck(saved, bookmarks, self._deployment.databases.all, self._redis_id, dedup_seconds),
         )
         context = ConsumerContext(consumer, settings, self._activity[consumer.name].observe, lanes)
         execution: BatchExecutor
         if consumer.webhook:
-            execution = WebhookExecution(context, self._database, books)
+            execution = WebhookExecution(context, self._database, stores)
         else:
             share = self._share
             span_of: SpanOf = self._timers[consumer.name].measure
@@ -339,7 +339,7 @@ class Consumers(Part):
             execution = Execution(
                 context,
                 engine,
-                books=books,
+                stores=stores,
                 share=share,
                 is_paused=lambda: self._pauses.of("consumer", consumer.name) is not None,
                 span_of=span_of,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.lanes import Lanes
+from zzol_relay.consumers.scheduling.lanes import Lanes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.database.connections.errors import error_code, is_read_only, is_retryable
 from zzol_relay.base.database.connections.pool_share import PoolShare
-from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_for_good, prepare_pool
+from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_permanently, prepare_pool
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError, RejectedError
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -34,34 +34,34 @@ from zzol_relay.base.reporting.error_report import without_data
 from zzol_relay.base.reporting.repeated_tracebacks import RepeatedTracebacks
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.untraced import untraced
-from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
-from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.failure_notes import FailureNotes, is_unavailable
-from zzol_relay.consumers.failure_policy import FailurePolicy
+from zzol_relay.consumers.failures.failure_policy import FailurePolicy
+from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_unavailable
+from zzol_relay.consumers.failures.replays import WaitingReplays
 from zzol_relay.consumers.handler_calls import HandlerCalls, keep_thread_alive
-from zzol_relay.consumers.mistakes import ResultCheck
-from zzol_relay.consumers.pages import SHARED_TIME, PageSize, Taken
+from zzol_relay.consumers.monitoring.handler_checks import ResultCheck
+from zzol_relay.consumers.monitoring.handler_span import HandlerSpan, SpanOf
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.consumers.replays import WaitingReplays
+from zzol_relay.consumers.scheduling.batching import BATCH_BUDGET_SECONDS, BatchSize, TakenBatch
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
-from zzol_relay.consumers.sharing import NotUndoneError
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
-from zzol_relay.consumers.transaction import Transaction, received_again
-from zzol_relay.consumers.watch import SpanOf, Watch
+from zzol_relay.consumers.transactions.sharing import NotUndoneError
+from zzol_relay.consumers.transactions.stores import ConsumerStores
+from zzol_relay.consumers.transactions.transaction import Transaction, received_again
 
 T = TypeVar("T")
 
 _log = get_logger("zzol_relay.consumer")
 _log.logger.addFilter(RepeatedTracebacks())
 
-_FIRST_ALONE = 2
+_FIRST_ISOLATED_DELIVERY = 2
 """The first delivery that can be counted in advance and run alone. Delivery 1 only means that the entry was read."""
-_DEADLOCK = 1213
+_ER_LOCK_DEADLOCK = 1213
 
 
 class OutageError(Exception):
@@ -85,7 +85,7 @@ class Execution:
         context: ConsumerContext,
         engine: Engine | AsyncEngine,
         *,
-        books: Bookkeeping,
+        stores: ConsumerStores,
         share: PoolShare,
         is_paused: Callable[[], bool] = lambda: False,
         span_of: SpanOf | None = None,
@@ -101,23 +101,23 @@ class Execution:
             )
         self._consumer = consumer
         self._lanes = context.lanes
-        self._books = books
+        self._stores = stores
         self._settings = settings
         self._is_sqlite = engine.dialect.name == "sqlite"
         self._bind: Any = read_committed(engine)
         self._engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
-        self._routing = Routing(consumer.name, books.inbox.tables, self._engine, self._bind)
+        self._routing = Routing(consumer.name, stores.inbox.tables, self._engine, self._bind)
         self._share = share
         self._threads: ThreadPoolExecutor | None = None
-        self._notes = FailureNotes(consumer, books, settings.consumer_concurrency)
-        self._policy = FailurePolicy(context, self._notes, self._without_session, is_sqlite=self._is_sqlite)
+        self._recorder = FailureRecorder(consumer, stores, settings.consumer_concurrency)
+        self._policy = FailurePolicy(context, self._recorder, self._without_session, is_sqlite=self._is_sqlite)
         self._is_paused = is_paused
         self._span_of = span_of
         self._results = ResultCheck(consumer)
         self._shares = not consumer.own_transaction
         self.waiting_replays = WaitingReplays()
         self._has_replays = False
-        self.page_size = PageSize(settings.consumer_batch, shares=self._shares)
+        self.batch_size = BatchSize(settings.consumer_batch, shares=self._shares)
         self._warned_of_commit = False
         self._warned_of_deadlock = False
 
@@ -137,7 +137,7 @@ class Execution:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
-    async def run(self, taken: Taken) -> list[BatchResult]:
+    async def run(self, taken: TakenBatch) -> list[LaneResult]:
         """Handle a batch in one transaction. Everything in the results is committed.
 
         Each lane that has begun gets a result.
@@ -147,19 +147,19 @@ class Execution:
             result.refund_rest(batch)
         return results
 
-    async def _run(self, taken: Taken) -> list[BatchResult]:
+    async def _run(self, taken: TakenBatch) -> list[LaneResult]:
         first = taken.begun[0]
-        if first.alone and first.entries[0].deliveries > max(self._settings.max_attempts, _FIRST_ALONE):
+        if first.alone and first.entries[0].deliveries > max(self._settings.max_attempts, _FIRST_ISOLATED_DELIVERY):
             taken.put_back()
             return [await self._policy.give_up(first)]
         failures: list[tuple[Received, Exception]] = []
-        watch = Watch(self._span_of)
+        span = HandlerSpan(self._span_of)
         try:
-            results = await self._in_transaction(functools.partial(self._handle, taken, failures), watch)
+            results = await self._in_transaction(functools.partial(self._handle, taken, failures), span)
         except _NothingToCommitError:
-            results = [BatchResult(batch) for batch in taken.begun]
+            results = [LaneResult(batch) for batch in taken.begun]
         except Exception as error:
-            return await self._after_rollback(taken, error, has_begun=watch.has_begun)
+            return await self._after_rollback(taken, error, has_begun=span.has_begun)
         # Release the unstarted lanes first, because handling a failure can take seconds.
         taken.put_back()
         for result in results:
@@ -167,7 +167,7 @@ class Execution:
                 self._policy.reset_conflicts(result.batch.lane)
         for received, failure in failures:
             done = results[-1]
-            last = await self._policy.after_failure(Batch(done.batch.lane, (received,), alone=True), failure)
+            last = await self._policy.after_failure(LaneBatch(done.batch.lane, (received,), alone=True), failure)
             results[-1] = last
             # In the order of their commits.
             last.handled = done.handled + last.handled
@@ -182,38 +182,42 @@ class Execution:
         """
         rejected: dict[int, str] = {}
         held: dict[str, Any] = {}
-        passed_over = ChainMap(held, self.waiting_replays.channels)
+        skipped_channels = ChainMap(held, self.waiting_replays.channels)
         while True:
             found: list[ConsumerDeadLetter] = []
-            watch = Watch(self._span_of)
+            span = HandlerSpan(self._span_of)
             try:
-                await self._try_replay(found, rejected, passed_over, watch)
+                await self._try_replay(found, rejected, skipped_channels, span)
                 for dead in found:
                     self._policy.reset_conflicts(f"replay {dead.id}")
                 if not found:
-                    self.waiting_replays.begin_round(await self._notes.due(self.waiting_replays.event_ids()))
+                    self.waiting_replays.begin_round(await self._recorder.due(self.waiting_replays.event_ids()))
                 return bool(found)
             except LaneHeldError:
                 held[found[0].channel] = None
             except RejectedError as error:
                 # Record it in a new transaction: this one was rolled back with the handler's changes.
-                rejected[found[0].id] = without_data(self._notes.data(received_again(found[0])), str(error))
+                rejected[found[0].id] = without_data(self._recorder.data(received_again(found[0])), str(error))
             except Exception as error:
-                if watch.has_begun and await self._policy.let_replay_wait(found[0], error, self.waiting_replays):
+                if span.has_begun and await self._policy.let_replay_wait(found[0], error, self.waiting_replays):
                     return True
                 if is_unavailable(error) or not found:
                     raise OutageError(repr(error)) from error
                 if is_retryable(error) and self._policy.may_repeat(f"replay {found[0].id}"):
                     return False
-                about = {"consumer": self._consumer.name, "dead_letter": found[0].id}
-                about |= self._notes.event_fields(received_again(found[0]))
-                logged = hiding(error, self._notes.data(received_again(found[0])))
-                _log.warning("replaying a dead letter failed", extra=about, exc_info=logged)
+                log_fields = {"consumer": self._consumer.name, "dead_letter": found[0].id}
+                log_fields |= self._recorder.event_fields(received_again(found[0]))
+                logged = hiding(error, self._recorder.data(received_again(found[0])))
+                _log.warning("replaying a dead letter failed", extra=log_fields, exc_info=logged)
                 await self._policy.fail_replay(found[0], error)
                 return True
 
     async def _try_replay(
-        self, found: list[ConsumerDeadLetter], rejected: dict[int, str], passed_over: Collection[str], watch: Watch
+        self,
+        found: list[ConsumerDeadLetter],
+        rejected: dict[int, str],
+        skipped_channels: Collection[str],
+        span: HandlerSpan,
     ) -> None:
         """Adds the dead letter to ``found`` before its handler runs."""
         loop = asyncio.get_running_loop()
@@ -221,7 +225,9 @@ class Execution:
 
         def find(transaction: Transaction[HandlerCalls]) -> ConsumerDeadLetter | None:
             name = self._consumer.name
-            return self._books.dead_letters.next_replay(transaction.connection, name, passed_over, waiting.position)
+            return self._stores.dead_letters.next_replay(
+                transaction.connection, name, skipped_channels, waiting.position
+            )
 
         def replay(transaction: Transaction[HandlerCalls]) -> None:
             dead = find(transaction)
@@ -229,29 +235,32 @@ class Execution:
             if dead is not None:
                 found.append(dead)
                 waiting.position = dead.id
-                self._books.replay_tries.begin(dead, loop, is_on_loop=self._consumer.is_async)
+                self._stores.unfinished_replays.begin(dead, loop, is_on_loop=self._consumer.is_async)
                 transaction.replay(dead, rejected.get(dead.id))
 
         # The idle poll has its own transaction, because that of a handler must be traced.
-        if not self._has_replays and await self._run_transaction(find, Watch(), tracing=untraced) is None:
+        if not self._has_replays and await self._run_transaction(find, HandlerSpan(), tracing=untraced) is None:
             return
         # Not a "finally": an attempt that a shutdown cancels must count as unfinished.
         try:
-            await self._in_transaction(replay, watch)
+            await self._in_transaction(replay, span)
         except Exception:
-            await self._end_tries(found)
+            await self._end_replay_attempts(found)
             raise
-        await self._end_tries(found)
+        await self._end_replay_attempts(found)
 
-    async def _end_tries(self, found: list[ConsumerDeadLetter]) -> None:
+    async def _end_replay_attempts(self, found: list[ConsumerDeadLetter]) -> None:
         for dead in found:
-            await self._books.replay_tries.end(dead)
+            await self._stores.unfinished_replays.end(dead)
 
-    async def _in_transaction(self, work: Callable[[Transaction[Any]], T], watch: Watch | None = None) -> T:
-        return await self._run_transaction(work, watch or Watch(), tracing=nullcontext)
+    async def _in_transaction(self, work: Callable[[Transaction[Any]], T], span: HandlerSpan | None = None) -> T:
+        return await self._run_transaction(work, span or HandlerSpan(), tracing=nullcontext)
 
     async def _run_transaction(
-        self, work: Callable[[Transaction[Any]], T], watch: Watch, tracing: Callable[[], AbstractContextManager[None]]
+        self,
+        work: Callable[[Transaction[Any]], T],
+        span: HandlerSpan,
+        tracing: Callable[[], AbstractContextManager[None]],
     ) -> T:
         handler = self._consumer.handler
         begin = self._consumer.begin
@@ -261,16 +270,16 @@ class Execution:
             def run() -> T | TimeoutError:
                 try:
                     if begin is not None:
-                        with tracing(), watch, keep_thread_alive(), begin() as scope:
+                        with tracing(), span, keep_thread_alive(), begin() as scope:
                             of_driver = scope.connection.connection.dbapi_connection
-                            limit_for_good(of_driver, self._settings.database_timeout)
-                            return self._work_in(scope, work, watch)
+                            limit_permanently(of_driver, self._settings.database_timeout)
+                            return self._work_in(scope, work, span)
                     with (
                         tracing(),
-                        self._share.place(),
+                        self._share.slot(),
                         handler_session_class(chosen)(self._bind, expire_on_commit=False) as session,
                     ):
-                        return self._transact(session, functools.partial(handler, session), work, watch)
+                        return self._transact(session, functools.partial(handler, session), work, span)
                 except TimeoutError as error:
                     # asyncio would replace it with a new one, which has no traceback.
                     return error
@@ -288,10 +297,10 @@ class Execution:
         seconds = self._consumer.timeout
         timeout = None if seconds is None else HandlerTimeout(self._consumer.name, seconds)
         with tracing():
-            async with self._share.async_place():
+            async with self._share.async_slot():
                 try:
                     async with session:
-                        return await session.run_sync(self._transact, call_handler, work, watch, timeout)
+                        return await session.run_sync(self._transact, call_handler, work, span, timeout)
                 finally:
                     if timeout is not None:
                         await timeout.release_locks(self._settings.database_timeout)
@@ -302,11 +311,11 @@ class Execution:
         if not uses_sessions:
             return await self._in_transaction(work)
         if self._consumer.is_async:
-            async with self._share.async_place():
+            async with self._share.async_slot():
                 return await greenlet_spawn(self._on_connection, self._bind.sync_engine, work)
 
         def run() -> T:
-            with self._share.place():
+            with self._share.slot():
                 return self._on_connection(self._bind, work)
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, run)
@@ -315,7 +324,7 @@ class Execution:
         with keep_thread_alive(), _hiding_parameters(), ExitStack() as stack:
             with checking_out(self._settings.database_timeout):
                 connection = stack.enter_context(engine.begin())
-            transaction: Transaction[Any] = Transaction(self._consumer, self._books, connection, handlers=None)
+            transaction: Transaction[Any] = Transaction(self._consumer, self._stores, connection, handlers=None)
             try:
                 result = work(transaction)
                 transaction.finish()
@@ -330,14 +339,14 @@ class Execution:
         session: Session,
         call_handler: Callable[[InboundEvent], object],
         work: Callable[[Transaction[Any]], T],
-        watch: Watch,
+        span: HandlerSpan,
         timeout: HandlerTimeout | None = None,
     ) -> T:
-        with watch, keep_thread_alive(), _hiding_parameters(), session.begin():
+        with span, keep_thread_alive(), _hiding_parameters(), session.begin():
             try:
                 with checking_out(self._settings.database_timeout):
                     scope = SessionScope(session, call_handler, self._routing)
-                return self._work_in(scope, work, watch, timeout)
+                return self._work_in(scope, work, span, timeout)
             except StatementError as error:
                 if is_read_only(error):
                     # Otherwise the application's pool would keep this connection to a server that became read-only.
@@ -348,11 +357,11 @@ class Execution:
         self,
         scope: Scope,
         work: Callable[[Transaction[HandlerCalls]], T],
-        watch: Watch,
+        span: HandlerSpan,
         timeout: HandlerTimeout | None = None,
     ) -> T:
-        handlers = HandlerCalls(scope, self._books.inbox, self._results, watch, shares=self._shares, timeout=timeout)
-        transaction = Transaction(self._consumer, self._books, scope.connection, handlers)
+        handlers = HandlerCalls(scope, self._stores.inbox, self._results, span, shares=self._shares, timeout=timeout)
+        transaction = Transaction(self._consumer, self._stores, scope.connection, handlers)
         with _hiding_parameters():
             result = work(transaction)
             transaction.finish()
@@ -360,14 +369,14 @@ class Execution:
 
     def _handle(
         self,
-        taken: Taken,
+        taken: TakenBatch,
         failures: list[tuple[Received, Exception]],
         transaction: Transaction[HandlerCalls],
-    ) -> list[BatchResult]:
+    ) -> list[LaneResult]:
         """Handle the batch. If an entry of the last lane fails, it is added to ``failures``."""
         handlers = transaction.handlers
-        results = self._handle_page(taken, transaction)
-        self.page_size.after_transaction(len(results[-1].handled), needs_commit=handlers.needs_commit)
+        results = self._handle_batch(taken, transaction)
+        self.batch_size.after_transaction(len(results[-1].handled), needs_commit=handlers.needs_commit)
         if handlers.was_committed and not self._warned_of_commit:
             self._warned_of_commit = True
             _log.warning(
@@ -384,16 +393,16 @@ class Execution:
                 raise _NothingToCommitError
         return results
 
-    def _handle_page(self, taken: Taken, transaction: Transaction[HandlerCalls]) -> list[BatchResult]:
+    def _handle_batch(self, taken: TakenBatch, transaction: Transaction[HandlerCalls]) -> list[LaneResult]:
         """Handle the lanes of the batch, until its time is over or the transaction must end."""
         handlers = transaction.handlers
-        page = transaction.decode(taken.page)
-        transaction.lock(page)
+        lane_batches = transaction.decode(taken.lane_batches)
+        transaction.lock(lane_batches)
         began = time.monotonic()
-        results: list[BatchResult] = []
-        for decoded in page:
+        results: list[LaneResult] = []
+        for decoded in lane_batches:
             if results:
-                if not self._may_share(transaction, deadline=began + SHARED_TIME):
+                if not self._may_share(transaction, deadline=began + BATCH_BUDGET_SECONDS):
                     break
                 taken.begin_next()
             earlier_seconds = handlers.seconds
@@ -403,20 +412,20 @@ class Execution:
             results.append(result)
         # Ignored events and duplicates say nothing about the handler.
         if handlers.has_begun:
-            per_upcast = sum(decoded.seconds_per_upcast for decoded in page) / len(page)
+            per_upcast = sum(decoded.seconds_per_upcast for decoded in lane_batches) / len(lane_batches)
             per_handler = handlers.seconds / max(1, handlers.applied) + per_upcast
             is_cut_short = handlers.needs_commit or transaction.failure is not None
-            self.page_size.after_page(len(results), time.monotonic() - began, per_handler, is_cut_short=is_cut_short)
+            self.batch_size.after_batch(len(results), time.monotonic() - began, per_handler, is_cut_short=is_cut_short)
         return results
 
     def _may_share(self, transaction: Transaction[HandlerCalls], deadline: float) -> bool:
         """Whether one more lane may begin."""
-        return transaction.can_go_on and time.monotonic() < deadline and not self._must_stop()
+        return transaction.can_continue and time.monotonic() < deadline and not self._must_stop()
 
     def _must_stop(self) -> bool:
         return self._lanes.is_closed or self._is_paused()
 
-    async def _after_rollback(self, taken: Taken, error: Exception, *, has_begun: bool) -> list[BatchResult]:
+    async def _after_rollback(self, taken: TakenBatch, error: Exception, *, has_begun: bool) -> list[LaneResult]:
         """Decide what happens to the lanes of a rolled-back transaction. ``has_begun``: a handler was called."""
         if isinstance(error, NotUndoneError):
             # The earlier handlers must run again. Stop sharing transactions, so that this happens only once.
@@ -430,14 +439,14 @@ class Execution:
             self._warn_of_deadlock(error)
         # Try each entry alone to find out which one is at fault.
         if not is_unavailable(error):
-            return [BatchResult(each, alone=True) for each in batches]
-        results = [BatchResult(each, Trouble.OUTAGE, repr(error), alone=True) for each in batches]
-        results[0].trouble = Trouble.OUTAGE_FOR_ALL
+            return [LaneResult(each, alone=True) for each in batches]
+        results = [LaneResult(each, FailureKind.OUTAGE, repr(error), alone=True) for each in batches]
+        results[0].failure_kind = FailureKind.OUTAGE_FOR_ALL
         return results
 
     def _warn_of_deadlock(self, error: Exception) -> None:
         """Warn once, because next time the database may choose the application's transaction as the victim."""
-        is_deadlock = is_retryable(error) and error_code(error) == _DEADLOCK
+        is_deadlock = is_retryable(error) and error_code(error) == _ER_LOCK_DEADLOCK
         if is_deadlock and not self._warned_of_deadlock:
             self._warned_of_deadlock = True
             _log.warning(

@@ -10,14 +10,14 @@ from typing import Any
 
 from zzol_relay.base.errors import ForbiddenTransitionError, RetryLater
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.consumers.mistakes import ResultCheck
+from zzol_relay.consumers.monitoring.handler_checks import ResultCheck
+from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
 from zzol_relay.consumers.sessions import Scope
-from zzol_relay.consumers.sharing import NotUndoneError
 from zzol_relay.consumers.sql.inbox import Inbox, LaneProgress
 from zzol_relay.consumers.timeouts import HandlerTimeout
-from zzol_relay.consumers.watch import Watch
+from zzol_relay.consumers.transactions.sharing import NotUndoneError
 
-_TIME_SLICE = 0.5
+_TIME_SLICE_SECONDS = 0.5
 """A transaction's time budget. Another handler starts only if it fits, assuming it takes as long as the last one."""
 
 
@@ -68,7 +68,7 @@ class HandlerCalls:
         scope: Scope,
         inbox: Inbox,
         results: ResultCheck,
-        watch: Watch,
+        span: HandlerSpan,
         *,
         shares: bool,
         timeout: HandlerTimeout | None = None,
@@ -76,10 +76,10 @@ class HandlerCalls:
         self._scope = scope
         self._inbox = inbox
         self._results = results
-        self._watch = watch
+        self._span = span
         self._shares = shares
         self._timeout = timeout
-        self._slice_ends = time.monotonic() + _TIME_SLICE
+        self._slice_ends = time.monotonic() + _TIME_SLICE_SECONDS
         self._last_seconds = 0.0
         self.applied = 0
         self.seconds = 0.0
@@ -88,10 +88,10 @@ class HandlerCalls:
 
     @property
     def has_begun(self) -> bool:
-        return self._watch.has_begun
+        return self._span.has_begun
 
     @property
-    def can_go_on(self) -> bool:
+    def can_continue(self) -> bool:
         if self.was_committed or self.needs_commit:
             return False
         is_slice_used_up = self.applied and time.monotonic() + self._last_seconds > self._slice_ends
@@ -111,12 +111,12 @@ class HandlerCalls:
             raise NotUndoneError from error
         # What listeners do at the commit is a part of the last handler's work.
         if not self.needs_commit:
-            self._watch.end(error)
+            self._span.end(error)
         return error
 
     def _call_and_flush(self, event: InboundEvent) -> None:
         began = time.monotonic()
-        self._watch.begin(event)
+        self._span.begin(event)
         try:
             with self._timeout.enforce(self._scope.connection) if self._timeout else contextlib.nullcontext():
                 self._call(event)
@@ -129,7 +129,7 @@ class HandlerCalls:
         try:
             with keep_thread_alive():
                 result = self._scope.call_handler(event)
-            self._results.judge(result)
+            self._results.check(result)
         except ForbiddenTransitionError as error:
             if event.gap:
                 advice = "events before it are missing: replay them first, then this one"

@@ -16,36 +16,36 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from zzol_relay.base.background.loops import LoopHealth, restart
-from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.background.tasks import end_tasks, wait_for_event
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.context import DeploymentCache
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
 from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
-from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.crash_isolation import CrashIsolation
-from zzol_relay.consumers.mistakes import SkippedVersions
-from zzol_relay.consumers.pages import Linger, PageSize, Taken
+from zzol_relay.consumers.failures.replays import WaitingReplays
+from zzol_relay.consumers.monitoring.handler_checks import SkippedVersions
+from zzol_relay.consumers.monitoring.stalls import HeldLanes, Progress
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
-from zzol_relay.consumers.replays import WaitingReplays
+from zzol_relay.consumers.scheduling.batching import BatchSize, Linger, TakenBatch
+from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.shard_reader import Shard, ShardReader
-from zzol_relay.consumers.stalls import HeldLanes, Progress
 
 _log = get_logger("zzol_relay.consumer")
 
-_PAUSE = 1.0
-_REPLAY_INTERVAL = 1.0
-_MAX_ERROR = 200
+_POLL_SECONDS = 1.0
+_REPLAY_POLL_SECONDS = 1.0
+_MAX_ERROR_CHARS = 200
 """Length of the error text that ``failing()`` returns."""
 
 
 class BatchExecutor(Protocol):
     """Delivers a consumer's events: ``Execution`` to a handler, or ``WebhookExecution`` to a URL."""
 
-    page_size: PageSize
+    batch_size: BatchSize
     waiting_replays: WaitingReplays
     locks_replays: bool
     """Whether a replayed dead letter is locked while it is handled, so that every process may poll for one."""
@@ -58,7 +58,7 @@ class BatchExecutor(Protocol):
 
     async def stop(self) -> None: ...
 
-    async def run(self, taken: Taken) -> list[BatchResult]:
+    async def run(self, taken: TakenBatch) -> list[LaneResult]:
         """Handle one batch. Everything in the results is committed."""
 
     async def replay_next(self) -> bool:
@@ -91,8 +91,8 @@ class ConsumerRunner:
         self._deployment = deployment
         self._settings = context.settings
         self._observe = context.observe
-        self._thread = OwnThreads("consumer-upkeep")
-        self._linger = Linger(consumer.linger, execution.page_size)
+        self._thread = ThreadPool("consumer-upkeep")
+        self._linger = Linger(consumer.linger, execution.batch_size)
         self._watching = asyncio.Lock()
         # Tokens sort by age: the oldest member keeps its shards when others join.
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
@@ -213,7 +213,7 @@ class ConsumerRunner:
         for shard in self._shards:
             try:
                 async with asyncio.timeout(max(0.1, deadline - time.monotonic())):
-                    await shard.group.ack(self._acks[shard.group.key], shard.bookmark.kept_proof)
+                    await shard.group.ack(self._acks[shard.group.key], shard.bookmark.stored_watermark)
                     await shard.refund(idle[shard.group.key])
                     await shard.leave()
             except Exception as error:
@@ -229,7 +229,7 @@ class ConsumerRunner:
     async def wait_until_free(self) -> None:
         self._batch_done.clear()
         if self._lanes.buffer.free <= 0 or self.is_paused():
-            await wait_for_event(self._batch_done, _PAUSE)
+            await wait_for_event(self._batch_done, _POLL_SECONDS)
 
     def _spawn(self, name: str, run: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         return asyncio.create_task(restart(run, self._health(name)), name=f"zzol-relay-{name}")
@@ -237,32 +237,32 @@ class ConsumerRunner:
     def _health(self, loop: str) -> LoopHealth:
         pauses = self._settings.reconnect_delay, self._settings.reconnect_delay_max
         # No tracebacks: for an error of the application's engine, they would show the parameters of the statement.
-        return LoopHealth(loop, _log, self._observe, pauses=pauses, explain=repr)
+        return LoopHealth(loop, _log, self._observe, retry_delays=pauses, explain=repr)
 
     async def _wait_while_paused(self) -> None:
         if not self._pauses.were_read:
             await self._thread.run(self._deployment.refresh)
         while self.is_paused():
-            await asyncio.sleep(_PAUSE / 4)
+            await asyncio.sleep(_POLL_SECONDS / 4)
 
-    async def _next_page(self) -> list[Batch]:
+    async def _next_batch(self) -> list[LaneBatch]:
         """Wait for the next batch. Only one idle worker watches the lanes, or each entry would wake them all."""
-        size = self._execution.page_size
+        size = self._execution.batch_size
         async with self._watching:
             while True:
                 await self._linger.wait_for_reads()
                 await self._wait_while_paused()
                 self._lanes.ready.clear()
                 size.observe_backlog(self._lanes.ready_count)
-                page = self._lanes.take_page(size.lanes, most=size.width)
-                self._ask_for_entries()
-                if page:
-                    return page
+                lane_batches = self._lanes.take_batch(size.lanes, max_entries=size.width)
+                self._request_refills()
+                if lane_batches:
+                    return lane_batches
                 await wait_for_event(self._lanes.ready, self._lanes.next_in())
 
     async def _work(self) -> None:
         while True:
-            taken = Taken(self._lanes, await self._next_page())
+            taken = TakenBatch(self._lanes, await self._next_batch())
             self._busy += 1
             self._progress.begin()
             waits_ended = self._waits_ended
@@ -272,27 +272,27 @@ class ConsumerRunner:
                 await self._refund(results)
             except BaseException:
                 for batch in taken.begun:
-                    self._lanes.give_back(BatchResult(batch, retry_in=_PAUSE, alone=True))
+                    self._lanes.give_back(LaneResult(batch, retry_in=_POLL_SECONDS, alone=True))
                 raise
             finally:
                 taken.put_back()
                 self._busy -= 1
                 self._progress.end(has_progressed=any(not result.is_stuck for result in results))
                 self._batch_done.set()
-            self._add_to_proofs(results)
+            self._advance_watermarks(results)
             for result in results:
-                if result.trouble is Trouble.ASKED_TO_WAIT and waits_ended != self._waits_ended:
-                    result.trouble = None
+                if result.failure_kind is FailureKind.ASKED_TO_WAIT and waits_ended != self._waits_ended:
+                    result.failure_kind = None
                     result.retry_in = 0.0
                 self._finish(result)
-            stopped = next((result for result in results if result.trouble is Trouble.OUTAGE_FOR_ALL), None)
+            stopped = next((result for result in results if result.failure_kind is FailureKind.OUTAGE_FOR_ALL), None)
             if stopped is not None:
                 await asyncio.sleep(self._outages.failed(stopped.why))
             else:
                 self._outages.recovered()
                 await asyncio.sleep(0)
 
-    async def _execute(self, taken: Taken) -> list[BatchResult]:
+    async def _execute(self, taken: TakenBatch) -> list[LaneResult]:
         first = taken.begun[0]
         async with contextlib.AsyncExitStack() as stack:
             if first.is_suspect and self._isolation is not None:
@@ -300,15 +300,15 @@ class ConsumerRunner:
                 (suspect,) = first.entries
                 # During the wait, another process may have taken over the shard.
                 if self._stopping or self.is_paused() or not self._lanes.buffer.holds(suspect.key, suspect.id):
-                    return [BatchResult(first)]
+                    return [LaneResult(first)]
             await self._count_redelivery(first)
             return await self._execution.run(taken)
 
-    async def _count_redelivery(self, batch: Batch) -> None:
+    async def _count_redelivery(self, batch: LaneBatch) -> None:
         """Store the number of deliveries in Redis before the handler runs: it may crash the process."""
-        await self._store_deliveries(Group.note, [one for one in batch.entries if one.needs_counting])
+        await self._store_deliveries(Group.count_delivery, [one for one in batch.entries if one.needs_counting])
 
-    async def _refund(self, results: Sequence[BatchResult]) -> None:
+    async def _refund(self, results: Sequence[LaneResult]) -> None:
         """Decrement the delivery count while entries wait. Otherwise each restart would cost them an attempt."""
         try:
             await self._store_deliveries(Group.refund, [one for result in results for one in result.refunded])
@@ -325,11 +325,11 @@ class ConsumerRunner:
             except (BrokerError, GroupGone) as error:
                 _log.info("could not count a delivery", extra={"consumer": self.name, "error": repr(error)})
 
-    def _add_to_proofs(self, results: Sequence[BatchResult]) -> None:
+    def _advance_watermarks(self, results: Sequence[LaneResult]) -> None:
         for key in {received.key for result in results for received in result.handled}:
             self._bookmarks[key].committed([one for one in result.handled if one.key == key] for result in results)
 
-    def _finish(self, result: BatchResult) -> None:
+    def _finish(self, result: LaneResult) -> None:
         """Acknowledge and report what was handled, and give the lane back."""
         for received in result.handled:
             self._acks[received.key].append(received)
@@ -338,44 +338,44 @@ class ConsumerRunner:
             self._waiting.pop((received.key, received.id), None)
             if received.skipped is not None:
                 self._skipped.warn(received.skipped, _name_of(received))
-        result.retry_in = max(result.retry_in, self._held.note(result))
-        self._report_trouble(result)
+        result.retry_in = max(result.retry_in, self._held.record(result))
+        self._report_failure(result)
         if result.handled:
             self._observe(ConsumerHandled(self.name, **{"applied": 0, **result.counts}))
         self._lanes.give_back(result)
         self._batch_done.set()
-        self._ask_for_entries()
+        self._request_refills()
 
-    def _report_trouble(self, result: BatchResult) -> None:
+    def _report_failure(self, result: LaneResult) -> None:
         first = result.batch.entries[0]
-        match result.trouble:
-            case Trouble.FAILED:
-                self._note_failure(result.batch, result.why)
+        match result.failure_kind:
+            case FailureKind.FAILED:
+                self._record_failure(result.batch, result.why)
                 self._observe(ConsumerFailed(self.name, first.id, result.why, first.deliveries))
-            case Trouble.DEAD:
+            case FailureKind.DEAD:
                 self._observe(ConsumerDeadLettered(self.name, first.id, result.why))
-            case Trouble.ASKED_TO_WAIT:
-                self._note_wait(result.batch, result.why)
-            case Trouble.OUTAGE_FOR_ALL:
-                self._note_failure(result.batch, result.why)
-            case Trouble.OUTAGE:
-                self._pause_lane(result)
+            case FailureKind.ASKED_TO_WAIT:
+                self._record_wait(result.batch, result.why)
+            case FailureKind.OUTAGE_FOR_ALL:
+                self._record_failure(result.batch, result.why)
+            case FailureKind.OUTAGE:
+                self._back_off_lane(result)
 
-    def _pause_lane(self, result: BatchResult) -> None:
+    def _back_off_lane(self, result: LaneResult) -> None:
         """Delay a lane whose handler lacks a dependency. The worker continues with other lanes."""
-        attempts = self._note_failure(result.batch, result.why)
-        pause = self._outages.pause_after(attempts)
-        result.retry_in = max(result.retry_in, pause)
-        self._observe(LoopFailed(self._outages.name, result.why, pause))
+        attempts = self._record_failure(result.batch, result.why)
+        delay = self._outages.backoff_after(attempts)
+        result.retry_in = max(result.retry_in, delay)
+        self._observe(LoopFailed(self._outages.name, result.why, delay))
         if attempts == 1:
-            about = {"consumer": self.name, "error": result.why}
-            _log.warning("something that the consumer needs is unavailable; entries wait", extra=about)
+            log_fields = {"consumer": self.name, "error": result.why}
+            _log.warning("something that the consumer needs is unavailable; entries wait", extra=log_fields)
 
-    def _ask_for_entries(self) -> None:
+    def _request_refills(self) -> None:
         for key in self._lanes.buffer.needed_shards():
             self._to_refill[key].set()
 
-    def _note_failure(self, batch: Batch, error: str) -> int:
+    def _record_failure(self, batch: LaneBatch, error: str) -> int:
         """Returns how often the first entry has failed."""
         received = batch.entries[0]
         key = (received.key, received.id)
@@ -384,12 +384,12 @@ class ConsumerRunner:
         earlier_attempts = 0 if before is None else before[1].attempts
         attempts = max(received.deliveries, earlier_attempts + 1)
         # SQLAlchemy appends the statement and its parameters on further lines. Leave them out: they may be secret.
-        line = error.partition("\n")[0][:_MAX_ERROR]
+        line = error.partition("\n")[0][:_MAX_ERROR_CHARS]
         self._waiting.pop(key, None)
         self._failing[key] = (batch.lane, Failing(_name_of(received), attempts, line))
         return attempts
 
-    def _note_wait(self, batch: Batch, reason: str) -> None:
+    def _record_wait(self, batch: LaneBatch, reason: str) -> None:
         received = batch.entries[0]
         key = (received.key, received.id)
         self._failing.pop(key, None)
@@ -402,7 +402,7 @@ class ConsumerRunner:
             while handled:
                 # More may be added while Redis responds.
                 count = len(handled)
-                await self._groups[key].ack(handled[:count], self._bookmarks[key].kept_proof)
+                await self._groups[key].ack(handled[:count], self._bookmarks[key].stored_watermark)
                 del handled[:count]
             self._to_ack[key].clear()
             await self._to_ack[key].wait()
@@ -412,16 +412,16 @@ class ConsumerRunner:
         while True:
             wanted.clear()
             if not await shard.refill():
-                await wait_for_event(wanted, _PAUSE)
+                await wait_for_event(wanted, _POLL_SECONDS)
 
     async def _end_long_waits(self) -> None:
         while True:
-            await asyncio.sleep(min(_PAUSE, self._settings.consumer_gap_wait))
+            await asyncio.sleep(min(_POLL_SECONDS, self._settings.consumer_gap_wait))
             self._lanes.end_long_waits()
             self._held.forget_lost()
             if self._lanes.is_empty or self.is_paused():
-                self._progress.rest()
-            self._ask_for_entries()
+                self._progress.mark_idle()
+            self._request_refills()
 
     async def _replay(self) -> None:
         while True:
@@ -439,14 +439,14 @@ class ConsumerRunner:
                 self._execution.waiting_replays.forget()
             if replayed and not self._execution.waiting_replays.channels:
                 # Live events may wait behind a long replay. That is no stall.
-                self._progress.rest()
+                self._progress.mark_idle()
             if not replayed:
-                await asyncio.sleep(_REPLAY_INTERVAL)
+                await asyncio.sleep(_REPLAY_POLL_SECONDS)
 
     async def _retry_on_request(self) -> None:
         """End the delay of events that an operator has retried or discarded."""
         while True:
-            await asyncio.sleep(_REPLAY_INTERVAL)
+            await asyncio.sleep(_REPLAY_POLL_SECONDS)
             self._failing = {key: kept for key, kept in self._failing.items() if self._lanes.buffer.holds(*key)}
             self._waiting = {key: kept for key, kept in self._waiting.items() if self._lanes.buffer.holds(*key)}
             waiting = {}

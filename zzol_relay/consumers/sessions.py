@@ -13,13 +13,13 @@ from sqlalchemy.orm.exc import FlushError
 
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.consumers.savepoint import Ending, run_in_savepoint
-from zzol_relay.consumers.sharing import Sharing
 from zzol_relay.consumers.sql.routing import Routing
+from zzol_relay.consumers.transactions.savepoint import Ending, run_in_savepoint
+from zzol_relay.consumers.transactions.sharing import Sharing
 
 SessionClass = type[Session] | type[AsyncSession]
 
-_MOST_FLUSHES = 100
+_MAX_FLUSHES = 100
 """As in ``Session.commit()``."""
 
 
@@ -67,11 +67,11 @@ class SessionScope:
             # Such a listener expects the changes in session.new and session.dirty. The commit follows, and flushes.
             return
         # A listener of a flush may make further changes.
-        for _ in range(_MOST_FLUSHES):
+        for _ in range(_MAX_FLUSHES):
             if not (session.new or session.dirty or session.deleted):
                 return
             session.flush()
-        raise FlushError(f"the session has changes after {_MOST_FLUSHES} flushes; does a listener add some each time?")
+        raise FlushError(f"the session has changes after {_MAX_FLUSHES} flushes; does a listener add some each time?")
 
     def prepare_for_next(self) -> bool:
         if not self._sharing.is_as_new():

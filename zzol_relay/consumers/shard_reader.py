@@ -19,24 +19,24 @@ import time
 from collections.abc import Collection
 from typing import Protocol
 
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded
-from zzol_relay.consumers.blocked_loop import BlockedLoopMonitor
-from zzol_relay.consumers.bookmark import Bookmark
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.lanes import lane_of
-from zzol_relay.consumers.pages import Linger
+from zzol_relay.consumers.data_loss.bookmark import Bookmark
+from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
+from zzol_relay.consumers.scheduling.batching import Linger
+from zzol_relay.consumers.scheduling.lanes import lane_of
 from zzol_relay.consumers.sql.groups import GroupStore
 
 _log = get_logger("zzol_relay.consumer")
 
-_MAX_READ = 200
-_PAUSE = 1.0
-_TRIM_INTERVAL = 30.0
+_MAX_ENTRIES_PER_READ = 200
+_MAX_POLL_SECONDS = 1.0
+_TRIM_INTERVAL_SECONDS = 30.0
 _MAX_MEMBERS = 1000
 
 
@@ -82,10 +82,10 @@ class ShardReader:
         self._settings = settings
         self._observe = context.observe
         self._store = shard.store
-        self._thread = OwnThreads("shard")
-        self._pause = min(_PAUSE, settings.consumer_lease / 10)
-        self._about = {"consumer": consumer.name, "stream_key": group.key}
-        self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._about)
+        self._thread = ThreadPool("shard")
+        self._poll_seconds = min(_MAX_POLL_SECONDS, settings.consumer_lease / 10)
+        self._log_fields = {"consumer": consumer.name, "stream_key": group.key}
+        self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._log_fields)
         self._lease_number = 0
         """The number of leases that this process has requested."""
         self._has_lease = False
@@ -94,11 +94,11 @@ class ShardReader:
         self._should_read = False
         """False if another member should take over the shard, to share the work evenly."""
         self._last_takeover = 0.0
-        self._life = ""
+        self._generation = ""
         """The generation of the shard in which the entries in the lanes were read."""
         self._deliveries: dict[str, int] = {}
         """The delivery counts of entries that the lanes have dropped, until the next lease has claimed them."""
-        self._began_behind: str | None = None
+        self._created_after: str | None = None
         """The entry id after which this process has created the group, until the database has stored it."""
         self._trimmed_after = 0.0
         self._unreadable = ""
@@ -135,8 +135,8 @@ class ShardReader:
             # Another process handles these entries now.
             self._lanes.drop_shard(self.group.key)
             self._deliveries = {}
-            self._beat()
-            await asyncio.sleep(self._pause)
+            self._report_alive()
+            await asyncio.sleep(self._poll_seconds)
         # The next call creates the group again.
         with contextlib.suppress(GroupGone):
             await self._resume()
@@ -154,16 +154,16 @@ class ShardReader:
 
     async def _resume(self) -> None:
         """Keep only those entries in the lanes whose ids still mean the same."""
-        if self._life == self.group.life:
+        if self._generation == self.group.generation:
             self._deliveries = {}
         else:
             self._deliveries |= self._lanes.drop_shard(self.group.key)
-        self._life = self.group.life
+        self._generation = self.group.generation
         await self.bookmark.resume()
         self._resumed_lease = self._lease_number
-        if self._life != self.group.life:
+        if self._generation != self.group.generation:
             self._deliveries |= self._lanes.drop_shard(self.group.key)
-            self._life = self.group.life
+            self._generation = self.group.generation
 
     async def _read_new_entries(self) -> None:
         last = await self.group.last_read()
@@ -174,8 +174,8 @@ class ShardReader:
                 return
             async with self._linger.read() if is_announced else contextlib.nullcontext():
                 # Redis would take 0 for no limit.
-                most = max(1, min(_MAX_READ, self._lanes.buffer.free))
-                received = await self.group.read(self._token, self._lease_number, most)
+                max_entries = max(1, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free))
+                received = await self.group.read(self._token, self._lease_number, max_entries)
                 if received is None:
                     return
                 self._add(received)
@@ -184,21 +184,21 @@ class ShardReader:
             elif is_announced:
                 # Somebody has moved the group past that entry, for example a change of shards.
                 last = await self.group.last_read()
-            may_have_more = len(received) == most
+            may_have_more = len(received) == max_entries
             is_announced = not may_have_more and await self.group.wait(last)
             if time.monotonic() - self._last_takeover > self._settings.consumer_idle and self._lanes.buffer.free > 0:
                 # In this loop and not in another task: entries must be added in order.
                 await self._take_over(self._settings.consumer_idle)
-            self._beat(time.monotonic() - started)
+            self._report_alive(time.monotonic() - started)
             await asyncio.sleep(0)
 
     async def refill(self) -> bool:
         """Fetch entries that did not fit into the lanes' buffer. False if they need none."""
-        asked = self._lease_number
+        lease_number = self._lease_number
         try:
             return await self._refill()
         except GroupGone:
-            if asked == self._lease_number:
+            if lease_number == self._lease_number:
                 self._has_lease = False
             return False
 
@@ -212,8 +212,8 @@ class ShardReader:
         span = self._lanes.buffer.to_find(key)
         if span:
             first, last = span
-            pending = await self.group.pending(first, last, _MAX_READ)
-            if len(pending) == _MAX_READ:
+            pending = await self.group.pending(first, last, _MAX_ENTRIES_PER_READ)
+            if len(pending) == _MAX_ENTRIES_PER_READ:
                 # The span may have more. The next search begins after these.
                 last = pending[-1].id
             self._lanes.buffer.found(key, first, last, [(lane_of(stream, one), one) for one in pending])
@@ -223,12 +223,12 @@ class ShardReader:
         """Keep the lease and the member name, and report how far the consumer is behind."""
         reported = False
         while True:
-            await asyncio.sleep(self._pause)
+            await asyncio.sleep(self._poll_seconds)
             if not self.group.member:
                 continue
             if not await self.group.keep_name(self._token):
-                about = {**self._about, "member": self.group.member}
-                _log.warning("another process uses this consumer's member name; taking a new one", extra=about)
+                log_fields = {**self._log_fields, "member": self.group.member}
+                _log.warning("another process uses this consumer's member name; taking a new one", extra=log_fields)
                 await self._take_name()
             if not self._has_lease:
                 if reported:
@@ -253,13 +253,13 @@ class ShardReader:
     async def trim(self) -> None:
         """Delete old entries and member names. This queries the database, which must not block ``maintain``."""
         while True:
-            await asyncio.sleep(self._pause)
+            await asyncio.sleep(self._poll_seconds)
             if self._has_lease:
                 with contextlib.suppress(GroupGone):
                     await self.group.forget_names(10 * self._settings.consumer_idle)
                 if retention := self._store.retention_of(self._consumer.stream):
                     self._trimmed_after = await self._trim(retention)
-                await asyncio.sleep(_TRIM_INTERVAL)
+                await asyncio.sleep(_TRIM_INTERVAL_SECONDS)
 
     async def keep_bookmark(self) -> None:
         while True:
@@ -289,15 +289,16 @@ class ShardReader:
             if self._consumer.start == "end" and not was_lost:
                 was_lost = name in await self.group.lost_groups(await self._thread.run(self._store.known, key))
             if self._consumer.start == "end" and not was_lost:
-                self._began_behind = await self.group.ensure("$")
+                self._created_after = await self.group.ensure("$")
             elif await self.group.ensure() and was_lost:
                 _log.warning(
-                    "the consumer group was missing in Redis; reading the shard from the beginning", extra=self._about
+                    "the consumer group was missing in Redis; reading the shard from the beginning",
+                    extra=self._log_fields,
                 )
                 self._observe(GroupRestored(name, key))
-        if self._began_behind is not None:
-            await self._thread.run(self._store.note_start, name, key, self._began_behind)
-            self._began_behind = None
+        if self._created_after is not None:
+            await self._thread.run(self._store.record_start, name, key, self._created_after)
+            self._created_after = None
 
     async def _take_name(self) -> None:
         """Take a member name that no other running process uses."""
@@ -308,32 +309,32 @@ class ShardReader:
                 if await self.group.take_name(name, self._token):
                     self.group.member = name
                     return
-            about = {**self._about, "member": names[-1]}
-            _log.warning("another process uses this consumer's member name; waiting for it", extra=about)
-            self._beat()
-            await asyncio.sleep(self._pause)
+            log_fields = {**self._log_fields, "member": names[-1]}
+            _log.warning("another process uses this consumer's member name; waiting for it", extra=log_fields)
+            self._report_alive()
+            await asyncio.sleep(self._poll_seconds)
 
     async def _take_lease(self) -> bool:
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         lease = await self.group.take_lease(self._token, self._lease_number, self._number)
         self._has_lease = lease.ours
         self._should_read = lease.due
         if lease.ours:
-            self._loop_monitor.renewed(asked_at)
+            self._loop_monitor.renewed(requested_at)
         return lease.ours
 
     async def _keep_lease(self) -> None:
-        asked = self._lease_number
-        asked_at = time.monotonic()
-        lease = await self.group.keep_lease(self._token, asked, self._number)
-        if asked != self._lease_number or not self._has_lease:
+        lease_number = self._lease_number
+        requested_at = time.monotonic()
+        lease = await self.group.keep_lease(self._token, lease_number, self._number)
+        if lease_number != self._lease_number or not self._has_lease:
             return
         self._has_lease = lease.ours
         self._should_read = lease.due
         if lease.ours:
-            self._loop_monitor.renewed(asked_at)
+            self._loop_monitor.renewed(requested_at)
         else:
-            _log.warning("the lease on a shard ended too early; asking for a new one", extra=self._about)
+            _log.warning("the lease on a shard ended too early; asking for a new one", extra=self._log_fields)
 
     async def _take_over(self, idle: float) -> None:
         """Take over all entries that some process has read, but not acknowledged or touched for ``idle`` seconds."""
@@ -350,13 +351,15 @@ class ShardReader:
         # Within a lease, do not read the backlog of a waiting channel again and again.
         skipped = self._lanes.buffer.first_skipped(self.group.key) if idle else None
         while await self._wait_for_lanes():
-            cursor, received = await self.group.claim(cursor, idle, min(_MAX_READ, self._lanes.buffer.free), is_ours)
+            cursor, received = await self.group.claim(
+                cursor, idle, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free), is_ours
+            )
             # A restart of Redis costs no attempt.
             for index, one in enumerate(received):
                 if one.deliveries > self._deliveries.get(one.id, one.deliveries):
                     received[index] = dataclasses.replace(one, deliveries=self._deliveries[one.id])
             taken += self._add(received)
-            self._beat()
+            self._report_alive()
             if cursor == "0-0" or is_skipped(cursor):
                 break
         if taken:
@@ -365,13 +368,13 @@ class ShardReader:
     async def _wait_for_lanes(self) -> bool:
         """Wait until the lanes accept entries. Returns False if the lease has ended, or must end."""
         # An entry that was read counts as delivered, so a paused consumer reads none.
-        while self._may_go_on() and (self._lanes.buffer.free <= 0 or self._flow.is_paused()):
+        while self._may_continue() and (self._lanes.buffer.free <= 0 or self._flow.is_paused()):
             # The handlers may wait for the database. This loop is not stuck.
-            self._beat()
+            self._report_alive()
             await self._flow.wait_until_free()
-        return self._may_go_on()
+        return self._may_continue()
 
-    def _may_go_on(self) -> bool:
+    def _may_continue(self) -> bool:
         return self._has_lease and not self.bookmark.is_suspect
 
     def _add(self, received: list[Received]) -> int:
@@ -385,9 +388,9 @@ class ShardReader:
         if trimmed.by_time:
             _log.warning(
                 "a process declares this stream without groups=True, and trims entries that consumers have not read",
-                extra={**self._about, "seconds": trimmed.by_time},
+                extra={**self._log_fields, "seconds": trimmed.by_time},
             )
         return trimmed.by_time
 
-    def _beat(self, seconds: float = 0.0) -> None:
+    def _report_alive(self, seconds: float = 0.0) -> None:
         self._observe(LoopSucceeded(self.loop, seconds))

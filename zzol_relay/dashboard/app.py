@@ -21,7 +21,7 @@ from zzol_relay.dashboard.auth import Access, Sessions
 from zzol_relay.dashboard.clients import client_routes
 from zzol_relay.dashboard.events import EventPages
 from zzol_relay.dashboard.failure_lists import failure_routes
-from zzol_relay.dashboard.headers import HeadCheck, HostCheck, LastResort, SecurityHeaders
+from zzol_relay.dashboard.headers import ErrorFallback, HeadCheck, HostCheck, SecurityHeaders
 from zzol_relay.dashboard.job_pages import job_routes
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.login import Login
@@ -30,8 +30,8 @@ from zzol_relay.dashboard.pages import Site
 from zzol_relay.dashboard.pauses import PausePages
 from zzol_relay.dashboard.root_path import RestorePrefix
 from zzol_relay.dashboard.scheduled import ScheduledPages
-from zzol_relay.operations.deployment_state import Sampler
 from zzol_relay.operations.operator import Operator
+from zzol_relay.operations.sampler import Sampler
 
 _log = get_logger("zzol_relay.dashboard")
 
@@ -61,9 +61,9 @@ def make_dashboard(
     ``session_lifetime`` is in seconds. ``hosts`` are the host names that it answers to (None: all).
     """
     sessions = Sessions(
-        access, lifetime=session_lifetime, secret=lambda: site.ask(operator.parts.secret, "dashboard")
+        access, lifetime=session_lifetime, secret=lambda: site.fetch(operator.parts.secret, "dashboard")
     )  # fmt: skip
-    live = Live(Sampler(operator, hour=True).look)
+    live = Live(Sampler(operator, hour=True).sample)
     site = Site(operator, sessions, live, payloads=payloads, hidden_types=tuple(hidden_types))
     login, overview, events, pauses = Login(site), OverviewPages(site), EventPages(site), PausePages(site)
 
@@ -110,7 +110,7 @@ def make_dashboard(
             Middleware(HeadCheck),
             Middleware(HostCheck, hosts=None if hosts is None else frozenset(each.lower() for each in hosts)),
             Middleware(RestorePrefix),
-            Middleware(LastResort, answer=crashed),
+            Middleware(ErrorFallback, respond=crashed),
         ],
         exception_handlers=dict.fromkeys(errors, failed),
     )

@@ -15,9 +15,9 @@ from typing import Literal
 from itsdangerous import BadSignature, URLSafeTimedSerializer
 from starlette.requests import Request
 
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.parsing.key_forms import key_forms
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.spellings.key_forms import key_forms
 from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
 
 Role = Literal["admin", "readonly"]
@@ -27,8 +27,8 @@ SESSION = "zzol_relay_session"
 KNOWN_FOR = 30 * 86400
 """For how many seconds a browser stays known after a login, even if its session has ended."""
 
-_SHORTEST = {"password": 8, "readonly_password": 8, "token": 20}
-_LONGEST_NAME = 64
+_MIN_LENGTHS = {"password": 8, "readonly_password": 8, "token": 20}
+_MAX_NAME_LENGTH = 64
 _MAX_REVOKED = 10_000
 
 
@@ -64,17 +64,17 @@ class Access:
     def __post_init__(self) -> None:
         secrets_ = {"password": self.password, "readonly_password": self.readonly_password, "token": self.token}
         given = {name: value for name, value in secrets_.items() if value}
-        ways = bool(given) + (self.auth is not None) + self.open
-        if not ways:
+        login_methods = bool(given) + (self.auth is not None) + self.open
+        if not login_methods:
             raise ConfigurationError(
                 "the dashboard needs a password or a token: set ZZOL_DASHBOARD_PASSWORD(_FILE), or pass your"
                 " application's login as auth. To allow everybody, use no_auth=True (--no-auth)"
             )
-        if ways > 1:
+        if login_methods > 1:
             raise ConfigurationError("passwords, auth and no_auth exclude each other: use one of them")
         for name, value in given.items():
-            if len(value) < _SHORTEST[name]:
-                raise ConfigurationError(f"dashboard {name} has fewer than {_SHORTEST[name]} characters")
+            if len(value) < _MIN_LENGTHS[name]:
+                raise ConfigurationError(f"dashboard {name} has fewer than {_MIN_LENGTHS[name]} characters")
         if len(set(given.values())) < len(given):
             raise ConfigurationError("the dashboard's passwords and token must differ from each other")
         for name in given:
@@ -142,10 +142,10 @@ class Sessions:
         limit for its role, so an attacker on the same network or behind the same proxy cannot lock it out.
         """
         earlier = await self._session(request, KNOWN_FOR)
-        return self._limiter.book_attempt(network_of(client_of(request)) if earlier is None else earlier[1])
+        return self._limiter.reserve_attempt(network_of(client_of(request)) if earlier is None else earlier[1])
 
     async def begin(self, name: str, role: Role) -> str:
-        clean = "".join(char for char in name if char.isprintable()).strip()[:_LONGEST_NAME] or "operator"
+        clean = "".join(char for char in name if char.isprintable()).strip()[:_MAX_NAME_LENGTH] or "operator"
         return str((await self._signing()).dumps([clean, role, secrets.token_hex(8)]))
 
     async def end(self, request: Request) -> None:
@@ -169,7 +169,7 @@ class Sessions:
 
     async def _signing(self) -> URLSafeTimedSerializer:
         if self._serializer is None:
-            key = await OwnThreads("dashboard").run(_key, self.access, await self._secret())
+            key = await ThreadPool("dashboard").run(_key, self.access, await self._secret())
             self._serializer = URLSafeTimedSerializer(key, salt="zzol-relay session")
         return self._serializer
 
@@ -182,7 +182,7 @@ def client_of(request: Request) -> str:
 def _forms(access: Access, name: str) -> tuple[str, ...]:
     """What is accepted for ``password``, ``readonly_password`` or ``token``."""
     secret: str = getattr(access, name)
-    return key_forms(f"dashboard_{name}", secret, shortest=_SHORTEST[name], is_password=name != "token")
+    return key_forms(f"dashboard_{name}", secret, shortest=_MIN_LENGTHS[name], is_password=name != "token")
 
 
 def _same(secret: str, given: str) -> bool:

@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 from zzol_relay.operations.formatting import format_duration, format_rate
 from zzol_relay.operations.last_hour import LastHour, Minutes
 
-_LOWEST = 2.0
+_MIN_BAR_PERCENT = 2.0
 """A lower bar would be invisible."""
 
 
 class Bar(NamedTuple):
-    """One bar. ``place`` counts minutes from the left, and ``height`` is in per cent."""
+    """One bar. ``position`` counts minutes from the left, and ``height`` is in per cent."""
 
-    place: int
+    position: int
     height: float
     label: str
 
@@ -46,10 +46,10 @@ def _chart(title: str, minutes: Minutes, show: Callable[[Any], str], is_estimate
     top = max((value for value in minutes if value is not None), default=None)
     bars, unknown = [], []
     for ago, value in enumerate(minutes):
-        place = len(minutes) - 1 - ago
+        position = len(minutes) - 1 - ago
         if value is None:
-            unknown.append(place)
+            unknown.append(position)
         elif value and top:
-            height = round(max(_LOWEST, 100 * value / max(top, scale)), 1)
-            bars.append(Bar(place, height, f"{f'{ago} min ago' if ago else 'last minute'}: {show(value)}"))
+            height = round(max(_MIN_BAR_PERCENT, 100 * value / max(top, scale)), 1)
+            bars.append(Bar(position, height, f"{f'{ago} min ago' if ago else 'last minute'}: {show(value)}"))
     return Chart(title, "-" if top is None else show(top), bars, unknown, is_estimate)

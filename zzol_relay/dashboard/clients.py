@@ -19,8 +19,8 @@ from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.hub.redis.registry import transport_of
 from zzol_relay.operations.formatting import parse_number
 
-_PAGE = 30
-_SLOWEST = 10
+_PAGE_SIZE = 30
+_MAX_SLOWEST = 10
 _TRANSPORTS = {"websocket": "WebSocket", "http_stream": "HTTP stream", "sse": "SSE", "events": "EventSource"}
 _REASONS = {
     "left": "The client left, or its network broke",
@@ -59,28 +59,30 @@ class _ClientPages:
 
     async def overview(self, request: Request, viewer: Viewer) -> Response:
         site, first = self._site, _first(request)
-        hubs = sorted((await site.ask(site.parts.clients.hubs)).values(), key=lambda hub: hub.name)
-        total, rooms = await site.ask(site.parts.clients.rooms, first, _PAGE)
+        hubs = sorted((await site.fetch(site.parts.clients.hubs)).values(), key=lambda hub: hub.name)
+        total, rooms = await site.fetch(site.parts.clients.rooms, first, _PAGE_SIZE)
         closed = sum((Counter(hub.closed) for hub in hubs), Counter[str]())
         slowest = sorted(((hub, each) for hub in hubs for each in hub.slowest), key=lambda pair: -pair[1].unsent)
         return site.render(
-            request, "clients.html", viewer, hubs=hubs, rooms=rooms, total=total, first=first, page=_PAGE,
-            slowest=slowest[:_SLOWEST], closed=[(_REASONS.get(why, why), count) for why, count in closed.most_common()],
+            request, "clients.html", viewer, hubs=hubs, rooms=rooms, total=total, first=first, page=_PAGE_SIZE,
+            slowest=slowest[:_MAX_SLOWEST],
+            closed=[(_REASONS.get(why, why), count) for why, count in closed.most_common()],
             transport=_transport,
         )  # fmt: skip
 
     async def room(self, request: Request, viewer: Viewer) -> Response:
         site, channel, first = self._site, request.query_params.get("channel", "").strip(), _first(request)
         validate_channel(channel)
-        members, hubs = await site.ask(site.parts.clients.members, channel), await site.ask(site.parts.clients.hubs)
+        members, hubs = await site.fetch(site.parts.clients.members, channel), await site.fetch(site.parts.clients.hubs)
         return site.render(
-            request, "room.html", viewer, channel=channel, members=members[first : first + _PAGE], hubs=hubs,
-            total=len(members), first=first, page=_PAGE, done=request.query_params.get("done"), transport=_transport,
+            request, "room.html", viewer, channel=channel, members=members[first : first + _PAGE_SIZE], hubs=hubs,
+            total=len(members), first=first, page=_PAGE_SIZE, done=request.query_params.get("done"),
+            transport=_transport,
         )  # fmt: skip
 
     async def disconnect(self, request: Request, viewer: Viewer, form: Form) -> Response:
         disconnect, actor = self._site.parts.clients.disconnect, f"{viewer.name} (dashboard)"
-        await self._site.ask(disconnect, form.get("client"), reconnect=bool(form.get("reconnect")), actor=actor)
+        await self._site.fetch(disconnect, form.get("client"), reconnect=bool(form.get("reconnect")), actor=actor)
         return _back(request, form, "disconnect")
 
     async def publish(self, request: Request, viewer: Viewer, form: Form) -> Response:
@@ -90,7 +92,7 @@ class _ClientPages:
             text = f'The message must be JSON, such as {{"text": "hello"}} ({error.reason}).'
             raise HTTPException(400, text) from None
         publish = self._site.parts.clients.publish_test
-        await self._site.ask(publish, form.get("channel"), data, actor=f"{viewer.name} (dashboard)")
+        await self._site.fetch(publish, form.get("channel"), data, actor=f"{viewer.name} (dashboard)")
         return _back(request, form, "publish")
 
 

@@ -10,8 +10,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
-from zzol_relay.base.settings import Settings
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.disagreements import settings_among
@@ -19,13 +19,13 @@ from zzol_relay.operations.find import Found
 from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number
 from zzol_relay.outbox.sql.writer import OutboxRecord
 
-_PAGE = 50
-_AUDITED = 300
-_LONGEST_SEARCH = 300
-_FOUND = 25
-_SEARCH_TIME = 0.02
+_PAGE_SIZE = 50
+_MAX_AUDIT_ENTRIES = 300
+_MAX_QUERY_LENGTH = 300
+_MAX_RESULTS = 25
+_SEARCH_SECONDS = 0.02
 """The time limit of a search without an index. The page then offers to continue."""
-_FURTHER_TIME = 2.0
+_LONG_SEARCH_SECONDS = 2.0
 """The time limit once the viewer has chosen to continue."""
 
 
@@ -38,17 +38,17 @@ class EventPages:
     async def event(self, request: Request, viewer: Viewer) -> Response:
         event_id, parts = parse_event_id(request.path_params["id"]), self._site.parts
         entry_id = request.query_params.get("entry", "")
-        read = functools.partial(parts.events.history, audited=_AUDITED, entry_id=entry_id)
+        read = functools.partial(parts.events.history, audited=_MAX_AUDIT_ENTRIES, entry_id=entry_id)
         history = None
         if event_id is not None:
-            history = await self._site.ask(read, event_id, seconds=_SEARCH_TIME / 4)
-            history = history or await self._site.ask(read, event_id, seconds=_FURTHER_TIME)
+            history = await self._site.fetch(read, event_id, seconds=_SEARCH_SECONDS / 4)
+            history = history or await self._site.fetch(read, event_id, seconds=_LONG_SEARCH_SECONDS)
         if history is None:
             raise HTTPException(404, "This event was not found. The outbox and the streams delete old events.")
         record = history.record
-        before = await self._site.ask(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
+        before = await self._site.fetch(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
         shown = self._site.shows_payload(record.event_type or None)
-        settings = await self._site.ask(self._deployment_settings)
+        settings = await self._site.fetch(self._deployment_settings)
         return self._site.render(
             request, "event.html", viewer, history=history, record=record, before=before,
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
@@ -62,22 +62,24 @@ class EventPages:
     async def find(self, request: Request, viewer: Viewer) -> Response:
         """Search both kinds of events. ``only`` and ``after`` continue with one of them."""
         wanted, only, after = (request.query_params.get(name, "").strip() for name in ("q", "only", "after"))
-        wanted, events = wanted[:_LONGEST_SEARCH], self._site.parts.events
+        wanted, events = wanted[:_MAX_QUERY_LENGTH], self._site.parts.events
         event_id = parse_event_id(wanted)
-        is_known = event_id is not None and not only and await self._site.ask(self._has_row, event_id)
+        is_known = event_id is not None and not only and await self._site.fetch(self._has_row, event_id)
         if is_known:
             return RedirectResponse(f"{root(request)}/events/{event_id}", 303)
         found: dict[str, Found | None] = {}
         for kind, search in (("recorded", events.search), ("direct", events.search_direct)):
             if only in ("", "related", kind):
-                seconds = _FURTHER_TIME if "longer" in request.query_params else _SEARCH_TIME
+                seconds = _LONG_SEARCH_SECONDS if "longer" in request.query_params else _SEARCH_SECONDS
                 try:
-                    found[kind] = await self._site.ask(search, wanted, limit=_FOUND, after=after, seconds=seconds)
+                    found[kind] = await self._site.fetch(
+                        search, wanted, limit=_MAX_RESULTS, after=after, seconds=seconds
+                    )
                 except BrokerUnavailableError:
                     found[kind] = None
-        entries = await self._site.ask(self._site.parts.finder.dead_letters_of_entry, wanted)
+        entries = await self._site.fetch(self._site.parts.finder.dead_letters_of_entry, wanted)
         return self._site.render(
-            request, "find.html", viewer, entries=entries, wanted=wanted, found=found, limit=_FOUND
+            request, "find.html", viewer, entries=entries, wanted=wanted, found=found, limit=_MAX_RESULTS
         )
 
     def _has_row(self, event_id: uuid.UUID) -> bool:
@@ -86,10 +88,10 @@ class EventPages:
 
     async def audit(self, request: Request, viewer: Viewer) -> Response:
         below = parse_number(request.query_params.get("below", ""))
-        entries = await self._site.ask(self._site.parts.audit.page, below=below, limit=_PAGE)
+        entries = await self._site.fetch(self._site.parts.audit.page, below=below, limit=_PAGE_SIZE)
         return self._site.render(
             request, "audit.html", viewer, entries=[(entry, _what(entry.detail)) for entry in entries],
-            next=entries[-1].id if len(entries) == _PAGE else None, begins=below is None,
+            next=entries[-1].id if len(entries) == _PAGE_SIZE else None, begins=below is None,
         )  # fmt: skip
 
 

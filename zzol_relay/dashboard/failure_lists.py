@@ -42,20 +42,20 @@ RETRIES = "retries"
 UNDONE = "undone"
 """Events whose commits the database has lost."""
 _NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer dead letter", RETRIES: "failing event", UNDONE: "undone event"}
-_AGAIN = {EVENTS: "replay", CONSUMERS: "replay", RETRIES: "retry", UNDONE: None}
+_RETRY_ACTIONS = {EVENTS: "replay", CONSUMERS: "replay", RETRIES: "retry", UNDONE: None}
 """What an operator can do besides a discard."""
 
-_PAGE = 50
-_SCANNED = 10_000
+_PAGE_SIZE = 50
+_MAX_SCANNED_ROWS = 10_000
 """Dead letters that the search for one page reads at most."""
-_COUNTED = 100_000
+_MAX_COUNTED_ROWS = 100_000
 """Dead letters that the preview reads at most to count those that match."""
-_COUNTED_KEYLESS = 25_000
+_MAX_COUNTED_KEYLESS_ROWS = 25_000
 """The same for a group that ignores keys, whose condition is slower."""
-_GROUPS = 8
-_GROUPED = 5_000
+_MAX_GROUPS = 8
+_MAX_GROUPED_ROWS = 5_000
 """Events that are grouped by error at most. The preview of an action counts again."""
-_SELECTED = 500
+_MAX_SELECTED_ROWS = 500
 
 
 class Query:
@@ -102,7 +102,7 @@ class ListPages:
         self._site = site
         self._kind = kind
         self._by_consumer = kind in (CONSUMERS, RETRIES)
-        self._again = _AGAIN[kind]
+        self._again = _RETRY_ACTIONS[kind]
 
     @property
     def letters(self) -> Any:
@@ -133,7 +133,7 @@ class ListPages:
         return await self._show(request, viewer, values, text=text)
 
     async def _show(self, request: Request, viewer: Viewer, values: Mapping[str, str], *, text: str) -> Response:
-        ask = self._site.ask
+        fetch = self._site.fetch
         store = self.letters.store
         query = Query(values)
         order: Order = "oldest" if values.get("order") == "oldest" else "newest"
@@ -149,25 +149,29 @@ class ListPages:
             error = str(invalid)
         else:
             if text:
-                matches = await ask(self._payloads.search, text, wanted, order=order, after=after, scan_limit=_SCANNED)
-                letters = await ask(store.numbered, matches.numbers[offset : offset + _PAGE])
+                matches = await fetch(
+                    self._payloads.search, text, wanted, order=order, after=after, scan_limit=_MAX_SCANNED_ROWS
+                )
+                letters = await fetch(store.numbered, matches.numbers[offset : offset + _PAGE_SIZE])
                 page = Page(letters, matches.next, complete=matches.next is None)
             else:
-                page = await ask(store.page, wanted, order=order, after=after, limit=_PAGE, scan_limit=_SCANNED)
+                page = await fetch(
+                    store.page, wanted, order=order, after=after, limit=_PAGE_SIZE, scan_limit=_MAX_SCANNED_ROWS
+                )
                 has_errors = self._kind != UNDONE
                 if has_errors and page.letters and after is None and wanted.group is None:
-                    summary = await ask(store.summary, wanted, limit=_GROUPS, scan_limit=_GROUPED)
+                    summary = await fetch(store.summary, wanted, limit=_MAX_GROUPS, scan_limit=_MAX_GROUPED_ROWS)
         # These lists are sorted by consumer, so the scan limit can leave out whole consumers.
         may_miss_consumers = summary.unchecked and self._by_consumer and "consumer" not in query.given
-        by_consumer = await ask(store.count_by_consumer) if may_miss_consumers else {}
-        previews = await ask(self._payloads.previews, page.letters)
+        by_consumer = await fetch(store.count_by_consumer) if may_miss_consumers else {}
+        previews = await fetch(self._payloads.previews, page.letters)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
             request, "failure_list.html", viewer, status=400 if error else 200, path=self._kind,
-            again=self._again, page=page, query=query, order=order, error=error, scanned=_SCANNED,
-            summary=summary, grouped=_GROUPED, by_consumer=by_consumer, is_paused=_is_paused,
+            again=self._again, page=page, query=query, order=order, error=error, scanned=_MAX_SCANNED_ROWS,
+            summary=summary, grouped=_MAX_GROUPED_ROWS, by_consumer=by_consumer, is_paused=_is_paused,
             previews=previews, searchable=self._site.shows_payloads, text=text, matches=matches,
-            offset=offset, page_size=_PAGE, cursor=values.get("after", ""), next_cursor=next_,
+            offset=offset, page_size=_PAGE_SIZE, cursor=values.get("after", ""), next_cursor=next_,
             begins=after is None, first=query.address(order=order),
             next=query.address(order=order, after=next_) if next_ else None,
             other=query.address(order="newest" if order == "oldest" else "oldest"),
@@ -176,13 +180,13 @@ class ListPages:
     async def entry(self, request: Request, viewer: Viewer) -> Response:
         """One entry that a consumer could not handle."""
         id = request.path_params["id"]
-        entry = (await self._site.ask(self.letters.store.find, [id], payloads=True)).get(id)
+        entry = (await self._site.fetch(self.letters.store.find, [id], payloads=True)).get(id)
         if entry is None:
             raise HTTPException(404, "This entry does not exist. Settled entries are deleted after the retention.")
         shown = self._site.shows_payload(entry.event_type)
         fields = {name: value.decode(errors="replace") for name, value in entry.fields.items() if name != "data"}
         data = entry.fields.get("data")
-        failures = await self._site.ask(self._site.parts.events.failures, entry.event_id) if entry.event_id else []
+        failures = await self._site.fetch(self._site.parts.events.failures, entry.event_id) if entry.event_id else []
         return self._site.render(
             request, "entry.html", viewer, entry=entry, fields=fields if shown else None,
             failure=next((each for each in failures if each.consumer == entry.consumer), None),
@@ -192,7 +196,7 @@ class ListPages:
     async def undone(self, request: Request, viewer: Viewer) -> Response:
         """One undone event, with its data."""
         id = request.path_params["id"]
-        event = (await self._site.ask(self.letters.store.find, [id], payloads=True)).get(id)
+        event = (await self._site.fetch(self.letters.store.find, [id], payloads=True)).get(id)
         if event is None:
             raise HTTPException(404, "This undone event does not exist. The cleanup deletes discarded ones.")
         payload = format_payload(event.payload) if self._site.shows_payload(event.event_type) else None
@@ -201,21 +205,21 @@ class ListPages:
     async def preview(self, request: Request, viewer: Viewer, form: Form) -> Response:
         """Ask for confirmation: how many dead letters, and what will happen to them."""
         choice = await self._choice(form)
-        now = await self._site.ask(self.letters.store.now)
+        now = await self._site.fetch(self.letters.store.now)
         scan_limit = None if choice.selected or form.get("count") == "all" else self._count_limit(choice.query)
         if choice.selected:
             counted = Count(len(choice.ids), True)
         else:
-            counted = await self._site.ask(self.letters.store.count, choice.query.filter(), scan_limit=scan_limit)
+            counted = await self._site.fetch(self.letters.store.count, choice.query.filter(), scan_limit=scan_limit)
         example = None
         if not choice.selected and "group" in choice.query.given and counted.number:
             # The oldest match is among the counted rows, so this reads no more than the count.
-            page = await self._site.ask(self.letters.store.page, choice.query.filter(), order="oldest", limit=1)
+            page = await self._site.fetch(self.letters.store.page, choice.query.filter(), order="oldest", limit=1)
             example = page.letters[0].last_error if page.letters else None
         spared = choice.spared
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
             count_spared = self._site.parts.retries.store.count_spared
-            spared = await self._site.ask(count_spared, choice.query.filter(), scan_limit=scan_limit)
+            spared = await self._site.fetch(count_spared, choice.query.filter(), scan_limit=scan_limit)
             counted = dataclasses.replace(counted, number=max(0, counted.number - spared))
         await self._site.read_header(request)
         sample = await self._site.live.latest()
@@ -258,7 +262,7 @@ class ListPages:
 
         noun = _NOUNS[self._kind]
         title = f"{choice.action.capitalize()} {number:,} {noun}{'' if number == 1 else 's'}"
-        newest = await self._site.ask(self._site.parts.audit.last_id)
+        newest = await self._site.fetch(self._site.parts.audit.last_id)
         try:
             job = self._site.jobs.start(
                 title, kind=self._kind, actor=actor, expected=number, above=newest, work=work
@@ -275,7 +279,7 @@ class ListPages:
         is_indexed = self._kind != RETRIES and query.given.keys() <= {"consumer"}
         if is_indexed:
             return None
-        return _COUNTED_KEYLESS if (query.filter().group or 0) >= FIRST_KEYLESS_ID else _COUNTED
+        return _MAX_COUNTED_KEYLESS_ROWS if (query.filter().group or 0) >= FIRST_KEYLESS_ID else _MAX_COUNTED_ROWS
 
     async def _choice(self, form: Form) -> _Choice:
         action, _, scope = form.get("do").partition("-")
@@ -287,8 +291,8 @@ class ListPages:
         if scope == "matching" and form.get("payload"):
             raise HTTPException(400, "Search for the payload text first, then act on the results.")
         ids = form.all("id") if scope == "selected" else []
-        if len(ids) > _SELECTED:
-            raise HTTPException(400, f"You can select up to {_SELECTED}. To act on more, use a filter.")
+        if len(ids) > _MAX_SELECTED_ROWS:
+            raise HTTPException(400, f"You can select up to {_MAX_SELECTED_ROWS}. To act on more, use a filter.")
         try:
             parsed = [self.parse_id(id) for id in ids]
         except ValueError:
@@ -300,8 +304,8 @@ class ListPages:
         numbers = [parse_number(each) for each in found.split()]
         if None in numbers:
             raise HTTPException(400, "One of the ids is invalid.")
-        ids = await self._site.ask(self.letters.store.ids_of, numbers, action)
-        listed = await self._site.ask(self.letters.store.ids_of, numbers) if self._kind == RETRIES else ids
+        ids = await self._site.fetch(self.letters.store.ids_of, numbers, action)
+        listed = await self._site.fetch(self.letters.store.ids_of, numbers) if self._kind == RETRIES else ids
         return _Choice(action, selected=True, ids=ids, query=query, spared=max(0, len(listed) - len(ids)))
 
     def _position(self, text: str) -> ListCursor | None:
@@ -332,10 +336,10 @@ def failure_routes(site: Site) -> list[Route]:
 
 
 def _as_inbox(route: Route) -> Route:  # compat
-    async def answer(request: Request) -> Any:
+    async def respond(request: Request) -> Any:
         return await load("dashboard_routes.inbox")(route.endpoint, request)
 
-    return Route(route.path.replace(CONSUMERS, "inbox"), answer, methods=route.methods)
+    return Route(route.path.replace(CONSUMERS, "inbox"), respond, methods=route.methods)
 
 
 def _is_paused(retry: Retry, pauses: Sequence[Pause]) -> bool:

@@ -7,8 +7,8 @@ from urllib.parse import parse_qsl
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-_LARGEST = 256 * 1024
-_FIELDS = 1000
+_MAX_FORM_BYTES = 256 * 1024
+_MAX_FIELDS = 1000
 
 
 class Form:
@@ -34,10 +34,10 @@ async def read_form(request: Request) -> Form:
     body = b""
     async for chunk in request.stream():
         body += chunk
-        if len(body) > _LARGEST:
+        if len(body) > _MAX_FORM_BYTES:
             raise HTTPException(413, "the form is too large")
     try:
-        pairs = parse_qsl(body.decode("ascii"), keep_blank_values=True, max_num_fields=_FIELDS, errors="strict")
+        pairs = parse_qsl(body.decode("ascii"), keep_blank_values=True, max_num_fields=_MAX_FIELDS, errors="strict")
     except (ValueError, UnicodeDecodeError):
         raise HTTPException(400, "the form cannot be read") from None
     return Form(pairs)

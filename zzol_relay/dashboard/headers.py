@@ -28,7 +28,9 @@ _HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Permissions-Policy": "camera=(), geolocation=(), microphone=(), payment=()",
 }
-_BELIEVED = frozenset(("authorization", "cookie", "host", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"))
+_TRUSTED_HEADERS = frozenset(
+    ("authorization", "cookie", "host", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto")
+)
 """Headers that a proxy may set or delete, and by which the dashboard or its server decides."""
 
 
@@ -49,12 +51,12 @@ class SecurityHeaders:
         await self._app(scope, receive, sending if scope["type"] == "http" else send)
 
 
-class LastResort:
+class ErrorFallback:
     """Logs an unexpected error and sends a fallback response."""
 
-    def __init__(self, app: ASGIApp, answer: Callable[[Scope], Response]) -> None:
+    def __init__(self, app: ASGIApp, respond: Callable[[Scope], Response]) -> None:
         self._app = app
-        self._answer = answer
+        self._respond = respond
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         began = False
@@ -70,7 +72,7 @@ class LastResort:
             _log.exception("a page of the dashboard failed", extra={"path": scope.get("path", "")})
             if began:
                 raise
-            await self._answer(scope)(scope, receive, send)
+            await self._respond(scope)(scope, receive, send)
 
 
 class HeadCheck:
@@ -89,12 +91,12 @@ class HeadCheck:
         # A copy, because the server may add trailers to its own list at any time.
         fields = list(scope["headers"])
         fault = fault_of(scope["path"].encode(errors="replace") + scope["query_string"], fields)
-        answer = self._app
+        respond = self._app
         if fault is not None:
-            answer = PlainTextResponse(f"the request is refused: {fault}\n", 400)
-        elif possible_trailers(fields) & _BELIEVED:
-            answer = PlainTextResponse(f"{SEND_A_LENGTH}\n", 411)
-        await answer({**scope, "headers": fields}, receive, send)
+            respond = PlainTextResponse(f"the request is refused: {fault}\n", 400)
+        elif possible_trailers(fields) & _TRUSTED_HEADERS:
+            respond = PlainTextResponse(f"{SEND_A_LENGTH}\n", 411)
+        await respond({**scope, "headers": fields}, receive, send)
 
 
 class HostCheck:

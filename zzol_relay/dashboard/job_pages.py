@@ -25,7 +25,7 @@ from zzol_relay.operations.job_results import JobTracker
 from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome
 
 _BY_AUDIT_PREFIX = {"consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
-_PAGE = 50
+_PAGE_SIZE = 50
 _CACHED_TRACKERS = 50
 _IDLE_TIMEOUT_SECONDS = 600.0
 """A page stops updating itself if its counts have not changed for this long."""
@@ -48,22 +48,22 @@ class JobPages:
         # Copied before the audit is read: if the job is done by now, the audit has all its entries.
         job = copy.copy(self._site.jobs.get(id))
         tracker = self._tracker(id, above)
-        result = await self._site.ask(tracker.refresh)
+        result = await self._site.fetch(tracker.refresh)
         if job is None and result.is_complete and not result.action:
             raise HTTPException(404, "This process does not know the job, and the audit has no entry of it.")
         prefix, _, action = result.action.rpartition("-")
         kind = job.kind if job else _BY_AUDIT_PREFIX.get(prefix, EVENTS)
         total = result.counts[only] if only else result.selected
-        pages = max(1, -(-total // _PAGE))
+        pages = max(1, -(-total // _PAGE_SIZE))
         number = min(parse_number(request.query_params.get("page", "")) or 1, pages)
-        ids = await self._site.ask(tracker.ids, only, offset=(number - 1) * _PAGE, limit=_PAGE)
+        ids = await self._site.fetch(tracker.ids, only, offset=(number - 1) * _PAGE_SIZE, limit=_PAGE_SIZE)
         moved = max(job.moved if job else 0, result.moved)
         is_replay = result.action in REPLAY_ACTIONS
         is_running = job is not None and job.state == "running"
         # Another process may still add batches.
         may_change = job is None or not result.is_finished or result.oldest_count_at is not None
         is_idle = result.is_complete and time.time() - result.changed_at >= _IDLE_TIMEOUT_SECONDS
-        stopped = await self._site.ask(tracker.stopped_consumers, self._site.settings.heartbeat_interval)
+        stopped = await self._site.fetch(tracker.stopped_consumers, self._site.settings.heartbeat_interval)
         # Read last, so that the menu of the final update includes all that have failed again.
         await self._site.read_header(request)
         return self._site.render(
@@ -87,8 +87,8 @@ class JobPages:
         """For each id: the dead letter as it is now (None if it was deleted), and its error or its entry in Redis."""
         pages = ListPages(self._site, kind)
         parsed = [pages.parse_id(id) for id in ids]
-        found = await self._site.ask(pages.letters.store.find, parsed)
-        return [(id, found.get(id), _note(found.get(id))) for id in parsed]
+        found = await self._site.fetch(pages.letters.store.find, parsed)
+        return [(id, found.get(id), _detail(found.get(id))) for id in parsed]
 
 
 def job_routes(site: Site) -> list[Route]:
@@ -99,7 +99,7 @@ def job_routes(site: Site) -> list[Route]:
     ]
 
 
-def _note(letter: Any) -> str | None:
+def _detail(letter: Any) -> str | None:
     if letter is None:
         return None
     # A replay resets the attempts. Until one fails, the error is from before the replay.

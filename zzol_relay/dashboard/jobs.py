@@ -14,7 +14,7 @@ from zzol_relay.operations.job_results import new_tag
 
 _log = get_logger("zzol_relay.dashboard")
 
-_REMEMBERED = 50
+_MAX_KEPT_JOBS = 50
 
 Work = Callable[[str, Callable[[int], None]], int]
 """``work(tag, progress)`` tags its audit entries, reports how many rows have moved, and returns their total."""
@@ -64,7 +64,7 @@ class Jobs:
                     raise Busy(other.id)
             job = BulkAction(new_tag(above), title, kind, actor, expected, time.time())
             self._jobs[job.id] = job
-            while len(self._jobs) > _REMEMBERED:
+            while len(self._jobs) > _MAX_KEPT_JOBS:
                 self._jobs.popitem(last=False)
             self._stop.clear()
         threading.Thread(target=self._run, args=(job, work), name="zzol-relay-dashboard-job", daemon=True).start()

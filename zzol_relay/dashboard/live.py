@@ -6,13 +6,13 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
 
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.log import get_logger
 from zzol_relay.operations.sample import Sample
 
 _log = get_logger("zzol_relay.dashboard")
 
-_SHARE = 0.05
+_MAX_DUTY_CYCLE = 0.05
 """Sampling takes at most this share of the time, so slow samples are taken less often, but at least every 10 s."""
 
 
@@ -21,18 +21,18 @@ class Crowded(Exception):  # noqa: N818 - not an error
 
 
 class Live:
-    """Calls ``look`` on a thread, at most every ``interval`` seconds, for up to ``most`` viewers."""
+    """Calls ``take_sample`` on a thread, at most every ``interval`` seconds, for up to ``max_viewers`` viewers."""
 
-    def __init__(self, look: Callable[[], Sample], *, interval: float = 3.0, most: int = 50) -> None:
-        self._look = look
+    def __init__(self, take_sample: Callable[[], Sample], *, interval: float = 3.0, max_viewers: int = 50) -> None:
+        self._take_sample = take_sample
         self._interval = interval
-        self._most = most
+        self._max_viewers = max_viewers
         self._latest: Sample | None = None
         self._taken = float("-inf")
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Condition()
         self._lock = asyncio.Lock()
-        self._thread = OwnThreads("dashboard")
+        self._thread = ThreadPool("dashboard")
         self.watching = 0
         """The number of viewers."""
 
@@ -40,18 +40,18 @@ class Live:
         """The newest sample if it is fresh enough, or else a new one."""
         async with self._lock:
             if self._latest is None or time.monotonic() - self._taken >= self._interval:
-                self._latest = await self._thread.run(self._look)
+                self._latest = await self._thread.run(self._take_sample)
                 self._taken = time.monotonic()
             return self._latest
 
     async def watch(self) -> AsyncGenerator[Sample]:
         """Yields the newest sample and then each new one. A slow viewer skips some. Raises ``Crowded``."""
-        if self.watching >= self._most:
+        if self.watching >= self._max_viewers:
             raise Crowded
         self.watching += 1
         try:
             # If nobody has watched for a while, the newest sample is old: wait for the next one.
-            outdated = time.monotonic() - self._taken > self.pause() + 1.0
+            outdated = time.monotonic() - self._taken > self.sample_interval() + 1.0
             seen = self._latest if outdated else None
             if self._task is None or self._task.done():
                 self._task = asyncio.create_task(self._run(), name="zzol-relay-dashboard")
@@ -75,9 +75,9 @@ class Live:
                 _log.exception("the dashboard could not take a sample; it tries again")
             async with self._changed:
                 self._changed.notify_all()
-            await asyncio.sleep(self.pause())
+            await asyncio.sleep(self.sample_interval())
 
-    def pause(self) -> float:
+    def sample_interval(self) -> float:
         """Seconds between two samples."""
         took = self._latest.took if self._latest is not None else 0.0
-        return min(10.0, max(self._interval, took / _SHARE))
+        return min(10.0, max(self._interval, took / _MAX_DUTY_CYCLE))

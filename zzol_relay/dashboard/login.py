@@ -17,7 +17,7 @@ from zzol_relay.dashboard.pages import Site, root
 
 _log = get_logger("zzol_relay.dashboard")
 
-_LONGEST_PASSWORD = 1024
+_MAX_PASSWORD_LENGTH = 1024
 
 
 class Login:
@@ -38,11 +38,11 @@ class Login:
         wait = await sessions.login_delay(request)
         if wait is None:
             _log.warning("refused a login to the dashboard: too many attempts", extra={"client": client})
-            answer = self._render(request, wanted, "Too many login attempts from your network. Try again.", 429)
-            answer.headers["Retry-After"] = "1"
-            return answer
+            refusal = self._render(request, wanted, "Too many login attempts from your network. Try again.", 429)
+            refusal.headers["Retry-After"] = "1"
+            return refusal
         await asyncio.sleep(wait)
-        role = sessions.access.role_of(form.get("password")[:_LONGEST_PASSWORD])
+        role = sessions.access.role_of(form.get("password")[:_MAX_PASSWORD_LENGTH])
         if role is None:
             _log.warning("wrong password for the dashboard", extra={"client": client})
             return self._render(request, wanted, "Wrong password.", 401)

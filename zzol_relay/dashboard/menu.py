@@ -40,7 +40,7 @@ class DeadLetterCounts:
         return self.outbox + self.consumers
 
     @property
-    def entrance(self) -> str:
+    def default_path(self) -> str:
         """The path of the list that the menu leads to: the longer one."""
         return "/consumer-dead-letters" if self.consumers > self.outbox else "/dead-letters"
 

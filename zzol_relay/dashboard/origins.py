@@ -26,8 +26,8 @@ def check_sender(request: Request, *, scripts: bool) -> None:
     # Compare without ports, because proxies drop them. No other site can add X-Forwarded-Host.
     # Each proxy on the way may add its own to that header.
     hosts = (request.headers.get("host", ""), *request.headers.get("x-forwarded-host", "").split(","))
-    asked = {_host(f"http://{host.strip()}") for host in hosts}
-    if site is not None or _host(origin or "") not in asked - {None}:
+    requested_hosts = {_host(f"http://{host.strip()}") for host in hosts}
+    if site is not None or _host(origin or "") not in requested_hosts - {None}:
         raise HTTPException(
             403,
             f"This form was sent by a page of {origin or 'another site'}, not by this dashboard."

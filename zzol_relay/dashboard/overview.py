@@ -48,7 +48,7 @@ class OverviewPages:
         """Server-sent events until the session ends. Each one is the changing part of the overview as a JSON string."""
         if request.scope.get(NO_STREAMING):
             update = self._update(await self._site.live.latest(), request)
-            again = b"event: again\nretry: %d\ndata: \n\n" % (self._site.live.pause() * 1000)
+            again = b"event: again\nretry: %d\ndata: \n\n" % (self._site.live.sample_interval() * 1000)
             return Response(update + again, media_type="text/event-stream")
         watching = self._site.live.watch()
         try:
@@ -77,7 +77,7 @@ class OverviewPages:
         return Response(orjson.dumps(body), media_type="application/json")
 
     async def loss(self, request: Request, viewer: Viewer) -> Response:
-        loss = await self._site.ask(self._site.parts.republish.loss)
+        loss = await self._site.fetch(self._site.parts.republish.loss)
         settings = deployment_settings(await self._site.live.latest(), self._site.settings)
         return self._site.render(request, "loss.html", viewer, loss=loss, retention=settings.retention)
 
@@ -87,7 +87,7 @@ class OverviewPages:
             until = datetime.fromisoformat(form.get("found_at")).replace(tzinfo=UTC)
         except ValueError:
             raise HTTPException(400, "This form does not say which loss it means. Reload the page.") from None
-        await self._site.ask(self._site.parts.republish.dismiss, until, actor=f"{viewer.name} (dashboard)")
+        await self._site.fetch(self._site.parts.republish.dismiss, until, actor=f"{viewer.name} (dashboard)")
         return RedirectResponse(f"{root(request)}/loss", 303)
 
     async def _events(self, request: Request, sample: Sample, watching: AsyncGenerator[Sample]) -> AsyncIterator[bytes]:
@@ -135,8 +135,8 @@ class OverviewPages:
 
 def _shown_shards(shards: Sequence[StreamLength]) -> list[StreamLength]:
     """The shards with the highest consumer lag, in the given order."""
-    by_delay = sorted(shards, key=lambda shard: -max((group.behind for group in shard.groups), default=0.0))
-    shown = {shard.key for shard in by_delay[:_MAX_SHARDS_SHOWN]}
+    by_lag = sorted(shards, key=lambda shard: -max((group.behind for group in shard.groups), default=0.0))
+    shown = {shard.key for shard in by_lag[:_MAX_SHARDS_SHOWN]}
     return [shard for shard in shards if shard.key in shown]
 
 

@@ -36,8 +36,8 @@ Page = Callable[[Request, Viewer], Awaitable[Response]]
 Action = Callable[[Request, Viewer, Form], Awaitable[Response]]
 Endpoint = Callable[[Request], Awaitable[Response]]
 
-_CONCURRENT_QUERIES = 2
-_WAITING_QUERIES = 30
+_MAX_CONCURRENT_QUERIES = 2
+_MAX_WAITING_QUERIES = 30
 
 
 class Site:
@@ -80,10 +80,10 @@ class Site:
             return self.shows_payloads and not self._hidden
         return self.shows_payloads and not any(fnmatch.fnmatchcase(event_type, each) for each in self._hidden)
 
-    async def ask(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def fetch(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a query of the database or Redis on a thread. Two run at once, 30 wait, and more are refused."""
-        self._limiter = self._limiter or anyio.CapacityLimiter(_CONCURRENT_QUERIES)
-        if self._limiter.statistics().tasks_waiting >= _WAITING_QUERIES:
+        self._limiter = self._limiter or anyio.CapacityLimiter(_MAX_CONCURRENT_QUERIES)
+        if self._limiter.statistics().tasks_waiting >= _MAX_WAITING_QUERIES:
             raise HTTPException(503, "The dashboard is busy. Try again in a moment.")
         return await anyio.to_thread.run_sync(lambda: work(*args, **kwargs), limiter=self._limiter)
 
@@ -93,7 +93,7 @@ class Site:
         async def endpoint(request: Request) -> Response:
             viewer = await self.sessions.viewer(request)
             if viewer is None:
-                return self._ask_to_log_in(request)
+                return self._require_login(request)
             if pauses:
                 await self.read_header(request)
             return await page(request, viewer)
@@ -102,8 +102,8 @@ class Site:
 
     async def read_header(self, request: Request) -> None:
         """Load the data for the page header: the dead letter counts and the active pauses."""
-        request.state.pauses = await self.ask(self.parts.pauses.list)
-        request.state.dead_letters = await self.ask(DeadLetterCounts.read, self.parts)
+        request.state.pauses = await self.fetch(self.parts.pauses.list)
+        request.state.dead_letters = await self.fetch(DeadLetterCounts.read, self.parts)
 
     def action(self, action: Action, *, readers: bool = False) -> Endpoint:
         """The endpoint of a form for admins; with ``readers=True`` also for read-only viewers."""
@@ -111,7 +111,7 @@ class Site:
         async def endpoint(request: Request) -> Response:
             viewer = await self.sessions.viewer(request)
             if viewer is None:
-                return self._ask_to_log_in(request)
+                return self._require_login(request)
             if viewer.role != "admin" and not readers:
                 raise HTTPException(403, "You are logged in as read-only, so you cannot change anything.")
             check_sender(request, scripts=self.sessions.has_token(request))
@@ -119,7 +119,7 @@ class Site:
 
         return endpoint
 
-    def _ask_to_log_in(self, request: Request) -> Response:
+    def _require_login(self, request: Request) -> Response:
         wants_page = request.method == "GET" and "text/html" in request.headers.get("accept", "")
         if not (self.sessions.access.has_login and wants_page):
             raise HTTPException(401, "Log in first.")

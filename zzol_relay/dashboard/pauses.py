@@ -21,16 +21,16 @@ class PausePages:
 
     async def list(self, request: Request, viewer: Viewer) -> Response:
         names = self._site.parts.pauses.names
-        consumers, streams = await self._site.ask(names, "consumer"), await self._site.ask(names, "stream")
+        consumers, streams = await self._site.fetch(names, "consumer"), await self._site.fetch(names, "stream")
         return self._site.render(request, "pauses.html", viewer, consumers=consumers, streams=streams)
 
     async def pause(self, request: Request, viewer: Viewer, form: Form) -> Response:
         pause, actor = self._site.parts.pauses.pause, f"{viewer.name} (dashboard)"
-        await self._site.ask(pause, *_subject(form), reason=form.get("reason"), actor=actor)
+        await self._site.fetch(pause, *_subject(form), reason=form.get("reason"), actor=actor)
         return RedirectResponse(f"{root(request)}/pauses", 303)
 
     async def resume(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        await self._site.ask(self._site.parts.pauses.resume, *_subject(form), actor=f"{viewer.name} (dashboard)")
+        await self._site.fetch(self._site.parts.pauses.resume, *_subject(form), actor=f"{viewer.name} (dashboard)")
         return RedirectResponse(f"{root(request)}/pauses", 303)
 
 

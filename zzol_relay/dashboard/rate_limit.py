@@ -7,35 +7,35 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable
 
-_REMEMBERED = 10_000
+_MAX_TRACKED_CLIENTS = 10_000
 
 
 class LoginLimiter:
-    """A rate limiter. Each client may try ``burst`` passwords at once, and then one every ``pause`` seconds.
+    """A rate limiter. Each client may try ``burst`` passwords at once, and then one every ``interval`` seconds.
 
-    A further attempt is delayed, or refused if the delay would exceed ``longest`` seconds. Right
+    A further attempt is delayed, or refused if the delay would exceed ``max_wait`` seconds. Right
     passwords count too: otherwise somebody who knows one password could guess another without a limit.
     """
 
     def __init__(
-        self, burst: int = 10, pause: float = 1.0, longest: float = 5.0, clock: Callable[[], float] = time.monotonic
+        self, burst: int = 10, interval: float = 1.0, max_wait: float = 5.0, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._burst = burst * pause
-        self._pause = pause
-        self._longest = longest
+        self._burst = burst * interval
+        self._interval = interval
+        self._max_wait = max_wait
         self._clock = clock
         self._used_until: OrderedDict[str, float] = OrderedDict()
 
-    def book_attempt(self, client: str) -> float | None:
+    def reserve_attempt(self, client: str) -> float | None:
         """Seconds to wait before the password may be checked, or None if the attempt is refused."""
         now = self._clock()
-        until = max(now, self._used_until.get(client, now)) + self._pause
+        until = max(now, self._used_until.get(client, now)) + self._interval
         wait = max(0.0, until - self._burst - now)
-        if wait > self._longest:
+        if wait > self._max_wait:
             return None
         self._used_until[client] = until
         self._used_until.move_to_end(client)
-        while len(self._used_until) > _REMEMBERED:
+        while len(self._used_until) > _MAX_TRACKED_CLIENTS:
             self._used_until.popitem(last=False)
         return wait
 

@@ -14,7 +14,7 @@ from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.formatting import parse_event_id, parse_number
 
-_PAGE = 50
+_PAGE_SIZE = 50
 
 
 class ScheduledPages:
@@ -26,13 +26,13 @@ class ScheduledPages:
     async def list(self, request: Request, viewer: Viewer) -> Response:
         search = request.query_params.get("q", "").strip()
         offset = parse_number(request.query_params.get("from", "")) or 0
-        rows = await self._site.ask(self._site.parts.scheduled.waiting, search, offset, _PAGE + 1)
-        events = [(str(uuid.UUID(bytes=bytes(row.event_id))), row) for row in rows[:_PAGE]]
-        later = urlencode({"q": search, "from": offset + _PAGE}) if len(rows) > _PAGE else ""
+        rows = await self._site.fetch(self._site.parts.scheduled.waiting, search, offset, _PAGE_SIZE + 1)
+        events = [(str(uuid.UUID(bytes=bytes(row.event_id))), row) for row in rows[:_PAGE_SIZE]]
+        later = urlencode({"q": search, "from": offset + _PAGE_SIZE}) if len(rows) > _PAGE_SIZE else ""
         return self._site.render(request, "scheduled.html", viewer, events=events, q=search, offset=offset, later=later)
 
     async def cancel(self, request: Request, viewer: Viewer, form: Form) -> Response:
         cancel, event_id = self._site.parts.scheduled.cancel_as, parse_event_id(form.get("id"))
-        if event_id is None or not await self._site.ask(cancel, f"{viewer.name} (dashboard)", event_id):
+        if event_id is None or not await self._site.fetch(cancel, f"{viewer.name} (dashboard)", event_id):
             raise HTTPException(409, "This event does not wait any more. It was recorded, or cancelled before.")
         return RedirectResponse(f"{root(request)}/scheduled", 303)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import time
 
-_WINDOW = 0.1
+_WINDOW_SECONDS = 0.1
 """The sampling window. In a shorter one, a few inputs that happen to come together would look like load."""
-_BUSY = 0.75
+_BUSY_CPU_SHARE = 0.75
 """The CPU utilization from which the loop counts as busy."""
 
 
@@ -28,10 +28,10 @@ class LoopLoad:
     def is_busy(self, now: float) -> bool:
         """Whether the loop was busy in the last window. ``now`` is the ``time.monotonic()``."""
         length = now - self._window_began
-        if length >= _WINDOW:
+        if length >= _WINDOW_SECONDS:
             worked = self.work_clock()
             share = (worked - self._worked_before) / length
-            self._is_busy = share >= _BUSY
+            self._is_busy = share >= _BUSY_CPU_SHARE
             self._window_began = now
             self._worked_before = worked
         return self._is_busy

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
 from zzol_relay.base.background.tasks import wait_for_event
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import (
     BrokerUnavailableError,
     InvalidEventError,
@@ -26,11 +27,10 @@ from zzol_relay.base.errors import (
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.retry_policy import backoff
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import LateAnswer, Observer, RequestAnswered, RequestFailed
-from zzol_relay.subscriptions.subscription import Listener, Loss, Subscription, is_doubt
+from zzol_relay.subscriptions.subscription import Listener, Loss, Subscription, is_suspected_loss
 
-_MAX_PAUSE = 0.5
+_MAX_BACKOFF_SECONDS = 0.5
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -68,14 +68,14 @@ class Requests:
         self._shards_of = shards_of
         self._limit = settings.request_limit
         self._base = settings.reconnect_delay
-        self._cap = min(settings.reconnect_delay_max, _MAX_PAUSE)
+        self._cap = min(settings.reconnect_delay_max, _MAX_BACKOFF_SECONDS)
         self._publish = publish
         self._new_subscription = subscribe
         self._complete = complete
         self._observe = observe
         self._random = random.Random()
         self._waiting: dict[str, _Request] = {}
-        self._given_up: dict[str, _Request] = {}
+        self._abandoned: dict[str, _Request] = {}
         self._subscriptions: dict[str, Subscription] = {}
         self._starts: dict[str, asyncio.Task[Subscription]] = {}
         self._closed = False
@@ -154,7 +154,7 @@ class Requests:
             if isinstance(request.problem, RequestError):
                 raise request.problem
             request.changed.clear()
-            pause = None
+            delay = None
             if request.entry_id is None:
                 try:
                     sent_as = await self._publish(event)
@@ -172,19 +172,19 @@ class Requests:
                     # Try again: the event is added only once. If only Redis's reply was lost, the answer may come
                     # anyway.
                     failures += 1
-                    pause = backoff(failures, self._random.random(), base=self._base, cap=self._cap)
+                    delay = backoff(failures, self._random.random(), base=self._base, cap=self._cap)
                     if not self._closed:
                         request.problem = error
-            await wait_for_event(request.changed, pause)
+            await wait_for_event(request.changed, delay)
         return request.answer
 
     def _give_up(self, event_id: str, request: _Request) -> None:
-        self._given_up[event_id] = request
-        if len(self._given_up) > self._limit:
-            del self._given_up[next(iter(self._given_up))]
+        self._abandoned[event_id] = request
+        if len(self._abandoned) > self._limit:
+            del self._abandoned[next(iter(self._abandoned))]
 
     def _on_entries(self, stream: str, entries: Sequence[Entry]) -> None:
-        if not self._waiting and not self._given_up:
+        if not self._waiting and not self._abandoned:
             return
         for entry in entries:
             cause = entry.causation_id
@@ -196,15 +196,15 @@ class Requests:
                     request.answer = entry
                     request.changed.set()
                 continue
-            late = self._given_up.get(cause)
+            late = self._abandoned.get(cause)
             if late is not None and late.accepts(stream, entry):
-                del self._given_up[cause]
+                del self._abandoned[cause]
                 self._observe(LateAnswer(stream))
 
     def _on_loss(self, loss: Loss) -> None:
         # The requests may be lost, too, so send them again. If Redis still has one, it recognises the event's id.
         for request in self._waiting.values():
-            is_probably_there = is_doubt(loss) and request.entry_id is not None
+            is_probably_there = is_suspected_loss(loss) and request.entry_id is not None
             if is_probably_there and request.shards != self._shards_of(request.stream):
                 # After a change of shards it would not: the id is remembered in the old shard.
                 continue

@@ -9,7 +9,7 @@ from django.core import checks, signals
 from django.db.models.signals import pre_migrate
 
 from zzol_relay.django.checks import check_relay
-from zzol_relay.django.config import SETTING, configs, note_databases
+from zzol_relay.django.config import SETTING, configs, store_database_names
 from zzol_relay.django.logins import watch_logins
 from zzol_relay.django.relays import reset_relays, running_relay
 from zzol_relay.django.replicas import forget_routers
@@ -22,7 +22,7 @@ class RelayConfig(AppConfig):
     verbose_name = "zzol_relay"
 
     def ready(self) -> None:
-        note_databases()
+        store_database_names()
         checks.register(check_relay, "zzol_relay")
         # Before the project's migrations, so that they can record events.
         pre_migrate.connect(create_tables, sender=self)

@@ -17,17 +17,17 @@ from msgspec import Meta
 
 from zzol_relay.app import Relay
 from zzol_relay.base.background.loops import LoopHealth, repeat
-from zzol_relay.base.background.own_threads import run_to_its_end
 from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.thread_pool import run_to_completion
+from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.spellings.values import read
 from zzol_relay.django.config import alias_of
 from zzol_relay.django.daphne import waiting_send
 from zzol_relay.django.data import plain
 from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_handshake, read_request
-from zzol_relay.django.hub_users import Login, Users, at_one_moment, with_user
+from zzol_relay.django.hub_users import Login, Users, with_consistent_sequence, with_user
 from zzol_relay.django.relays import get_relay, reset_relays, running_relay
 from zzol_relay.hub import Forward, Hub
 from zzol_relay.hub.http.paths import PATHS
@@ -96,7 +96,7 @@ def with_hub(
     options |= {
         "origins": checked_origins(origins),
         "subscribe": subscribe and with_user(subscribe),
-        "snapshot": snapshot and with_user(at_one_moment(alias, snapshot)),
+        "snapshot": snapshot and with_user(with_consistent_sequence(alias, snapshot)),
         "publish": with_user(publish) if callable(publish) else publish,
         "rpc": rpc and (with_user(rpc) if options.get("binary") else _with_plain_result(with_user(rpc))),
     }
@@ -191,9 +191,11 @@ class HubApplication:
         return await asyncio.shield(task)
 
     async def _start(self) -> tuple[Hub, Users]:
-        hub = await self._make_hub(await run_to_its_end("start", lambda: running_relay(self._alias))).start()
+        hub = await self._make_hub(await run_to_completion("start", lambda: running_relay(self._alias))).start()
         users = self._make_users()
-        health = LoopHealth("hub logins", _log, lambda event: None, pauses=(1.0, self._recheck), explain=outage_text)
+        health = LoopHealth(
+            "hub logins", _log, lambda event: None, retry_delays=(1.0, self._recheck), explain=outage_text
+        )
         checking = repeat(lambda: users.check_again(hub.clients), self._recheck, health)
         self._checking = [asyncio.create_task(checking, name="zzol-relay-hub logins")]
         # Without a handler of the server to call after the drain, the signal would no longer end the process.
@@ -209,7 +211,7 @@ class HubApplication:
         users.close()
         # uvicorn ends by raising its signal again, so nothing would run at the exit.
         await get_relay(self._alias).__aexit__()
-        await run_to_its_end("stop", reset_relays)
+        await run_to_completion("stop", reset_relays)
 
     async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         """Handle the ASGI lifespan, and forward it if the application supports it. Django's own does not."""

@@ -23,7 +23,7 @@ from zzol_relay.django.replicas import CHECK_ID, find_replica_reads
 
 _SERVERS = ("database", "redis")
 """The lines of the report that fail if a server cannot be reached."""
-_NOTES = ("settings",)
+_ADVISORY_CHECKS = ("settings",)
 """A sound rollout gets a warning in these lines. That must not stop it at ``check --fail-level WARNING``."""
 _NEVER_FAILS = checks.DEBUG - 1
 """Django prints a message of this level, but it is below every ``--fail-level``."""
@@ -58,8 +58,8 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
             report = check_all(relay.settings, engine=engine_of(alias))
             messages += _messages(alias, report)
             # Django would wait without a limit for a server that is silent.
-            is_away = any(line.name == "database" and line.verdict == "fail" for line in report)
-            if router.routers and not is_away:
+            is_unavailable = any(line.name == "database" and line.verdict == "fail" for line in report)
+            if router.routers and not is_unavailable:
                 messages += _check_routers(alias)
         return messages
     except ConfigurationError as error:
@@ -82,7 +82,7 @@ def _check_routers(alias: str) -> list[checks.CheckMessage]:
     except db.Error as error:
         return [checks.Info(f"routers: not checked: {error}", obj=alias, id="zzol_relay.not_checked")]
     # A project may not rely on these reads, so this must not stop it at ``check --fail-level WARNING``.
-    return [] if finding is None else [checks.Info(finding.text, hint=finding.cure, obj=alias, id=CHECK_ID)]
+    return [] if finding is None else [checks.Info(finding.text, hint=finding.fix, obj=alias, id=CHECK_ID)]
 
 
 def _messages(alias: str, report: Sequence[Check]) -> list[checks.CheckMessage]:
@@ -105,8 +105,8 @@ def _messages(alias: str, report: Sequence[Check]) -> list[checks.CheckMessage]:
 
 def _message(alias: str, line: Check) -> checks.CheckMessage:
     level = checks.ERROR if line.verdict == "fail" else checks.WARNING
-    is_note = line.verdict == "warn" and line.name in _NOTES
-    if is_note or isinstance(line, Caution):
+    is_advisory = line.verdict == "warn" and line.name in _ADVISORY_CHECKS
+    if is_advisory or isinstance(line, Caution):
         level = _NEVER_FAILS
     hint = _in_django_words(line.fix, alias)
     if line.verdict == "fail" and line.name in _SERVERS:

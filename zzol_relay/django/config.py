@@ -15,9 +15,9 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.utils.module_loading import import_string
 
+from zzol_relay.base.config.parsing.values import read, suggestion
+from zzol_relay.base.config.settings import Settings, Stream, by_name
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.settings import Settings, Stream, by_name
-from zzol_relay.base.spellings.values import read, suggestion
 from zzol_relay.base.telemetry import Observer
 
 SETTING = "ZZOL_RELAY"
@@ -43,7 +43,7 @@ def in_tests() -> bool:
     return hasattr(getattr(utils, "_TestState", None), "saved_data")
 
 
-def note_databases() -> None:
+def store_database_names() -> None:
     """Store the database names, before Django replaces them with those of test databases."""
     _real_names.update({alias: each["NAME"] for alias, each in connections.settings.items()})
 

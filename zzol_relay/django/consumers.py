@@ -13,7 +13,7 @@ from asgiref.sync import iscoroutinefunction
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer, UnknownPolicy, known_types
-from zzol_relay.consumers.sequence_check import GapPolicy, ReplayPolicy
+from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.django.config import SETTING, alias_of, configs
 from zzol_relay.django.handler_transaction import handler_transaction
 from zzol_relay.django.relays import event_types

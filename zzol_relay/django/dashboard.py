@@ -29,7 +29,7 @@ Role = Literal["admin", "readonly"]
 
 _VIEWER = "zzol_relay.viewer"
 _FORM = "application/x-www-form-urlencoded"
-_TIMEOUT = 60.0
+_TIMEOUT_SECONDS = 60.0
 
 
 def _role_of_staff(user: Any) -> Role | None:
@@ -51,14 +51,14 @@ def dashboard_urls(
     logged in and active, and returns ``"admin"``, ``"readonly"``, or None to refuse. ``Relay.dashboard`` explains
     ``payloads`` and ``hidden_types``.
     """
-    served = _Served(using, payloads, hidden_types)
+    served = _DashboardBridge(using, payloads, hidden_types)
 
     def view(request: HttpRequest, zzol_page: str = "", **captured: Any) -> HttpResponse:
         user: Any = request.user
         logged_in = user.is_authenticated and getattr(user, "is_active", True)
         granted = role(user) if logged_in else None
         if granted is not None and granted in ("admin", "readonly"):
-            return served.answer(request, zzol_page, user.get_username(), granted)
+            return served.respond(request, zzol_page, user.get_username(), granted)
         if request.headers.get("Accept") == "text/event-stream":
             # The overview then loads itself again, and so gets to the login.
             return HttpResponse("event: over\ndata: \n\n", content_type="text/event-stream")
@@ -85,16 +85,16 @@ def _to_login(request: HttpRequest) -> HttpResponse:
     return redirect_to_login(request.get_full_path(), login_url)
 
 
-class _Served:
+class _DashboardBridge:
     """One dashboard on its event loop. A forked child makes its own."""
 
     def __init__(self, using: str | None, payloads: bool, hidden_types: Collection[str]) -> None:
         self._using = using
         self._options: dict[str, Any] = {"payloads": payloads, "hidden_types": hidden_types}
         self._lock = threading.Lock()
-        self._made: tuple[int, Relay, ASGIApp] | None = None
+        self._cached: tuple[int, Relay, ASGIApp] | None = None
 
-    def answer(self, request: HttpRequest, page: str, name: str, role: Role) -> HttpResponse:
+    def respond(self, request: HttpRequest, page: str, name: str, role: Role) -> HttpResponse:
         if _has_greenlets_for_threads():
             text = "The dashboard cannot run under gevent or eventlet. Serve it with 'manage.py zzol dashboard'.\n"
             return HttpResponse(text, status=501, content_type="text/plain")
@@ -118,18 +118,18 @@ class _Served:
             NO_STREAMING: True,
         }
         body = request.body if request.content_type == _FORM else b""
-        return asyncio.run_coroutine_threadsafe(_ask(app, scope, body), _loop()).result()
+        return asyncio.run_coroutine_threadsafe(_call_asgi(app, scope, body), _loop()).result()
 
     def _app(self) -> ASGIApp:
         relay = get_relay(self._using)
         with self._lock:
-            if self._made is None or self._made[:2] != (os.getpid(), relay):
+            if self._cached is None or self._cached[:2] != (os.getpid(), relay):
                 app = relay.dashboard(auth=lambda request: request.scope[_VIEWER], **self._options)
-                self._made = os.getpid(), relay, app
-            return self._made[2]
+                self._cached = os.getpid(), relay, app
+            return self._cached[2]
 
 
-async def _ask(app: ASGIApp, scope: Scope, body: bytes) -> HttpResponse:
+async def _call_asgi(app: ASGIApp, scope: Scope, body: bytes) -> HttpResponse:
     response = HttpResponse()
     incoming: asyncio.Queue[Message] = asyncio.Queue(1)
     incoming.put_nowait({"type": "http.request", "body": body})
@@ -142,7 +142,7 @@ async def _ask(app: ASGIApp, scope: Scope, body: bytes) -> HttpResponse:
         else:
             response.write(message.get("body", b""))
 
-    async with asyncio.timeout(_TIMEOUT):
+    async with asyncio.timeout(_TIMEOUT_SECONDS):
         await app(scope, incoming.get, send)
     # Middleware may change the body, as Django's debug toolbar does.
     del response["Content-Length"]

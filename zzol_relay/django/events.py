@@ -13,8 +13,8 @@ from typing import Any
 from django.conf import settings
 from django.utils import timezone
 
-from zzol_relay.app.entrance import process_of
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.interrupted import discarding_if_interrupted
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError
 from zzol_relay.base.events.data import encode_data
@@ -28,7 +28,7 @@ from zzol_relay.django.transactions import joined, statements
 from zzol_relay.hub.sql.positions import Position
 from zzol_relay.outbox.recorder import listed_events
 
-_publishers = OwnThreads("publish", 16)
+_publishers = ThreadPool("publish", 16)
 _NO_ENTRY = "0-0"
 """What ``publish`` returns in a test that has no Redis."""
 

@@ -17,8 +17,8 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.handler_calls import keep_thread_alive
-from zzol_relay.consumers.savepoint import Ending
 from zzol_relay.consumers.sessions import Scope
+from zzol_relay.consumers.transactions.savepoint import Ending
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.replicas import warn_of_replica_reads
 from zzol_relay.django.threads import close, like_a_request

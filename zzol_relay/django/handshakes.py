@@ -14,7 +14,7 @@ from django.core.handlers.asgi import ASGIRequest
 from django.utils.http import is_same_domain
 
 from zzol_relay.hub.client import Client
-from zzol_relay.hub.http.request import TRUSTED_ORIGIN, cookies_count
+from zzol_relay.hub.http.request import TRUSTED_ORIGIN, cookies_are_trusted
 from zzol_relay.hub.wire.asgi import header
 from zzol_relay.hub.wire.codes import CloseCode
 
@@ -23,8 +23,8 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 _TOO_BIG = 1009
-_OWN_CODES = 3000
-_STAY_AWAY = (range(3500, 4000), range(4500, 5000))
+_MIN_APPLICATION_CODE = 3000
+_TERMINAL_CLOSE_CODES = (range(3500, 4000), range(4500, 5000))
 
 
 def read_handshake(scope: Message) -> tuple[Message, str | None] | None:
@@ -42,7 +42,7 @@ def read_handshake(scope: Message) -> tuple[Message, str | None] | None:
 
 def read_request(scope: Message) -> tuple[Message, str | None] | None:
     """Like ``read_handshake``, for an HTTP transport. If a page of any site may have caused it, it has no session."""
-    if not cookies_count(scope):
+    if not cookies_are_trusted(scope):
         scope = _without(scope, b"cookie", b"authorization")
     request = _request_of(scope)
     if request is None:
@@ -90,12 +90,12 @@ def _is_trusted(origin: str) -> bool:
     return False
 
 
-def _own_code(code: int) -> int:
+def _application_code(code: int) -> int:
     """Map a close code to the application range.
 
     Daphne refuses the standard's own close codes. Only a message that is too big proves that the client is wrong.
     """
-    if code >= _OWN_CODES:
+    if code >= _MIN_APPLICATION_CODE:
         return code
     return CloseCode.BAD_REQUEST.value if code == _TOO_BIG else CloseCode.SERVER_ERROR.value
 
@@ -119,8 +119,8 @@ class Socket:
             self._is_open = True
         elif message["type"] == "websocket.close" and self._is_open and self._is_old:
             self._is_open = False
-            code = _own_code(message["code"])
-            if self.client is not None and any(code in codes for codes in _STAY_AWAY):
+            code = _application_code(message["code"])
+            if self.client is not None and any(code in codes for codes in _TERMINAL_CLOSE_CODES):
                 # These servers drop the reason, and without one centrifuge-js always reconnects.
                 codec = self.client.codec
                 push = codec.encode({"push": {"disconnect": {"code": code, "reason": message["reason"]}}})

@@ -13,7 +13,7 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django import db
 from django.db import connections, transaction
 
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.django.data import plain
@@ -31,8 +31,8 @@ from zzol_relay.hub.wire.codes import try_again
 T = TypeVar("T")
 
 _THREADS = 8
-_SESSIONS_AT_ONCE = 50
-_SHARE = 0.1
+_SESSION_BATCH_SIZE = 50
+_MAX_RECHECK_DUTY_CYCLE = 0.1
 """Checking the sessions again takes at most this share of the time."""
 
 
@@ -63,7 +63,7 @@ class Users:
             if client.user:
                 by_session.setdefault(_login(client).session_key, []).append(client)
         keys, failure = list(by_session), None
-        for some in batched(keys, _SESSIONS_AT_ONCE):
+        for some in batched(keys, _SESSION_BATCH_SIZE):
             began = time.monotonic()
             for key, user in zip(some, await self.on_thread(functools.partial(_users_of, some)), strict=True):
                 if isinstance(user, Exception):
@@ -74,7 +74,7 @@ class Users:
                         _login(client).user = user
                     else:
                         client.close(CloseCode.FORCE_RECONNECT, LOGIN_CHANGED)
-            await asyncio.sleep(min(1.0, (time.monotonic() - began) / _SHARE))
+            await asyncio.sleep(min(1.0, (time.monotonic() - began) / _MAX_RECHECK_DUTY_CYCLE))
         if failure is not None:
             raise failure
 
@@ -128,7 +128,9 @@ def with_user(callback: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
     return call
 
 
-def at_one_moment(alias: str, read: Callable[[Any, Member], Any]) -> Callable[[Any, Member], Snapshot | None]:
+def with_consistent_sequence(
+    alias: str, read: Callable[[Any, Member], Any]
+) -> Callable[[Any, Member], Snapshot | None]:
     """Wrap ``read``, so that the state and the channel's sequence come from one consistent database snapshot."""
 
     def snapshot(user: Any, member: Member) -> Snapshot | None:

@@ -13,7 +13,7 @@ from django.contrib import auth
 from django.db import connections, router
 from django.db.models.signals import class_prepared, post_delete, post_save
 
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.base.log import get_logger
 from zzol_relay.django.config import configs, in_tests
@@ -49,13 +49,13 @@ def _has_users(model: Any) -> bool:
     return issubclass(model, table_of_users) or issubclass(table_of_users, model._meta.concrete_model)
 
 
-def _hubs_are_told() -> bool:
+def _should_notify_hubs() -> bool:
     """Whether to notify the hubs. Tests skip that unless ``autostart`` is on, so that they need no Redis."""
     return not in_tests() or any(config.autostart for config in configs().values())
 
 
 def _logged_out(user: Any, request: Any = None, **signal: Any) -> None:
-    if getattr(user, "pk", None) is None or not _hubs_are_told():
+    if getattr(user, "pk", None) is None or not _should_notify_hubs():
         return
     session = getattr(request, "session", None)
     reconnect = functools.partial(_reconnect_after_logout, session, str(user.pk))
@@ -100,7 +100,7 @@ def _reconnect_after_logout(session: Any, user: str) -> None:
 def _saved(instance: Any, created: bool, using: str, **signal: Any) -> None:
     # The new row of a child model can belong to an old user.
     is_new_user = created and instance._meta.concrete_model is auth.get_user_model()._meta.concrete_model
-    if is_new_user or not _hubs_are_told():
+    if is_new_user or not _should_notify_hubs():
         return
     try:
         is_shut_out = not _is_accepted(instance) or _is_hidden(instance, using)
@@ -114,7 +114,7 @@ def _saved(instance: Any, created: bool, using: str, **signal: Any) -> None:
 
 
 def _deleted(instance: Any, using: str, **signal: Any) -> None:
-    if _hubs_are_told():
+    if _should_notify_hubs():
         after_commit(connections[using], _reconnect, _name(instance))
 
 
@@ -149,7 +149,7 @@ def _reconnect(users: list[str]) -> None:
     with _logging_failure():
         for alias in configs():
             with _logging_failure():
-                _tell_hubs(alias, users)
+                _notify_hubs(alias, users)
 
 
 @contextmanager
@@ -164,7 +164,7 @@ def _logging_failure() -> Iterator[None]:
         )
 
 
-def _tell_hubs(alias: str, users: list[str]) -> None:
+def _notify_hubs(alias: str, users: list[str]) -> None:
     """Send a disconnect command per user, and stop at the first error.
 
     Otherwise each of a thousand deleted users would wait for ``redis_timeout``.

@@ -16,15 +16,15 @@ from django.db import connections
 # A relay is often made in the middle of a request. Its parts are loaded now, so that this request does not wait.
 import zzol_relay.app.process  # noqa: F401
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
-from zzol_relay.app.forks import notice_fork
+from zzol_relay.app.forks import detect_fork
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.django.config import Config, alias_of, configs, forget_configs, in_tests
 from zzol_relay.django.databases import engine_of, is_closed_to_tests
 from zzol_relay.typed.declarations import EventTypes
 
 
-class _Made(NamedTuple):
+class _CachedRelay(NamedTuple):
     """A cached relay with the configuration that it was created from.
 
     ``name`` is the NAME of the database. Django changes it when tests begin, and in each process of tests.
@@ -39,7 +39,7 @@ class _Made(NamedTuple):
 event_types = EventTypes()
 """What the project has declared. Each relay gets the types of its streams."""
 
-_made: dict[str, _Made] = {}
+_made: dict[str, _CachedRelay] = {}
 _locks: dict[tuple[int, str], Any] = {}
 
 
@@ -60,7 +60,7 @@ def new_relay(using: str | None = None, *, worker: bool | None = None) -> Relay:
 
 def running_relay(alias: str) -> Relay:
     """Like ``get_relay``, and start it unless ``autostart`` is off. That waits briefly for unavailable servers."""
-    notice_fork()
+    detect_fork()
     relay, config, *_ = _current(alias)
     if config.autostart and (process_of(relay).is_new or _lock(f"start {alias}").locked()) and _may_start(alias):
         _start(relay, _lock(f"start {alias}"))
@@ -83,14 +83,16 @@ def reset_relays() -> None:
     forget_configs()
 
 
-def _forget_values_of_test(made: _Made) -> None:
+def _forget_values_of_test(made: _CachedRelay) -> None:
     """Delete the settings that a test has stored.
 
     The relay stores them on its own connection, so the rollback of a ``TestCase`` leaves them for the next test.
     """
     database = process_of(made.relay).database
-    agreement = database.agreement
-    may_have_stored = bool(agreement.stored or agreement.to_store() or agreement.renewed_pending())
+    effective_settings = database.effective_settings
+    may_have_stored = bool(
+        effective_settings.stored or effective_settings.to_store() or effective_settings.renewed_pending()
+    )
     if may_have_stored:
         from zzol_relay.testing.sql import forget_stored_values
 
@@ -109,7 +111,7 @@ def _declare_types(relay: Relay) -> None:
         process_of(relay).event_types.adopt(stream, event_types)
 
 
-def _current(alias: str) -> _Made:
+def _current(alias: str) -> _CachedRelay:
     config = configs()[alias]
     if (made := _if_current(config)) is None:
         with _lock("make"):
@@ -119,13 +121,13 @@ def _current(alias: str) -> _Made:
     return made
 
 
-def _if_current(config: Config) -> _Made | None:
+def _if_current(config: Config) -> _CachedRelay | None:
     made = _made.get(config.database)
     name = connections.settings[config.database]["NAME"]
     return made if made is not None and made.config == config and made.name == name else None
 
 
-def _make(config: Config, worker: bool | None) -> _Made:
+def _make(config: Config, worker: bool | None) -> _CachedRelay:
     alias = config.database
     if alias in _made:
         _made.pop(alias).relay.stop()
@@ -138,7 +140,7 @@ def _make(config: Config, worker: bool | None) -> _Made:
     )
     _declare_types(relay)
     has_test_database = in_tests() and not is_closed_to_tests(alias)
-    made = _made[alias] = _Made(relay, config, connections.settings[alias]["NAME"], has_test_database)
+    made = _made[alias] = _CachedRelay(relay, config, connections.settings[alias]["NAME"], has_test_database)
     return made
 
 

@@ -18,8 +18,8 @@ CHECK_ID = "zzol_relay.replica"
 
 _log = get_logger("zzol_relay.django")
 
-_NAMED_MODELS = 3
-_TRIES = 8
+_MAX_LISTED_MODELS = 3
+_ROUTER_SAMPLES = 8
 """A router may choose at random among the replicas and the primary."""
 
 _wants_primary: ContextVar[bool] = ContextVar("wants_primary", default=False)
@@ -28,7 +28,7 @@ _examined: set[tuple[str, str]] = set()
 
 class Finding(NamedTuple):
     text: str
-    cure: str
+    fix: str
 
 
 class _PrimaryRouter:
@@ -96,14 +96,14 @@ def find_replica_reads(alias: str) -> Finding | None:
     if not labels:
         return None
     # The project's own models are usually the last.
-    models = ", ".join(labels[-_NAMED_MODELS:])
-    if len(labels) > _NAMED_MODELS:
-        models += f" and {len(labels) - _NAMED_MODELS} more"
+    models = ", ".join(labels[-_MAX_LISTED_MODELS:])
+    if len(labels) > _MAX_LISTED_MODELS:
+        models += f" and {len(labels) - _MAX_LISTED_MODELS} more"
     aliases = ", ".join(repr(each) for each in sorted(set().union(*replicas.values())))
     return Finding(
         text=f"inside a transaction of {alias!r}, your routers read {models} from {aliases}. If a replica lags, a"
         " handler can overwrite newer rows, and a client can miss events after a snapshot or a position",
-        cure="in your router, write 'from django.db import connections, router', and begin db_for_read() with"
+        fix="in your router, write 'from django.db import connections, router', and begin db_for_read() with"
         f" 'if connections[\"{alias}\"].in_atomic_block: return router.db_for_write(model, **hints)'. If no handler,"
         f' snapshot or position relies on these reads, add "{CHECK_ID}" to SILENCED_SYSTEM_CHECKS',
     )
@@ -111,7 +111,7 @@ def find_replica_reads(alias: str) -> Finding | None:
 
 def _replicas_of(model: Any, alias: str) -> set[str]:
     try:
-        others = {router.db_for_read(model) for _ in range(_TRIES)} - {alias}
+        others = {router.db_for_read(model) for _ in range(_ROUTER_SAMPLES)} - {alias}
         return {read for read in others if _primary_of(read, model, {}) == alias}
     except Exception as error:
         if is_interruption(error):
@@ -134,7 +134,7 @@ def warn_of_replica_reads(alias: str, reader: str) -> None:
     if finding is not None:
         _log.warning(
             "db_for_read() of your routers sends reads of a transaction to a replica",
-            extra={"reader": reader, "problem": finding.text, "fix": finding.cure},
+            extra={"reader": reader, "problem": finding.text, "fix": finding.fix},
         )
 
 

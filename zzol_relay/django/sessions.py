@@ -64,12 +64,12 @@ def _load(session_key: str) -> dict[str, Any]:
     if data or raises_by_itself:
         return data
     # Other stores, such as the cache, swallow their errors and return an empty session.
-    _require_answer(store, session_key)
+    _require_available(store, session_key)
     # The store may have recovered since the first read.
     return dict(new_store(session_key).items())
 
 
-def _require_answer(store: Any, session_key: str) -> None:
+def _require_available(store: Any, session_key: str) -> None:
     try:
         # Unlike load(), this lets the errors of a cache through. It also checks that the key is safe as a file's name.
         store.exists(session_key)

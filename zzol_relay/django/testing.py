@@ -46,7 +46,7 @@ def recorded_events(using: str | None = None) -> Iterator[ProjectEvents]:
             listener = RecordingListener(partial(events._add_from, alias), events._commit)
             stack.enter_context(listening(get_relay(alias), listener))
         stack.callback(events._connections.clear)
-        stack.callback(events._look)
+        stack.callback(events._detect_commits)
         yield events
 
 
@@ -65,15 +65,15 @@ class ProjectEvents(RecordedEvents):
         if wrapper.in_atomic_block and wrapper.atomic_blocks[0]._from_testcase:
             self._connections.add(wrapper)
 
-    def _look(self) -> None:
+    def _detect_commits(self) -> None:
         """Detect finished blocks on demand. In a ``TestCase``, no hook runs when a block without a savepoint ends."""
         for wrapper in tuple(self._connections):
             commit_in_test(wrapper)
 
     def _filtered(self, wanted: Callable[[Event], object]) -> RecordedEvents:
-        self._look()
+        self._detect_commits()
         return super()._filtered(wanted)
 
     def __repr__(self) -> str:
-        self._look()
+        self._detect_commits()
         return super().__repr__()

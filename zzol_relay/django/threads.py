@@ -12,7 +12,7 @@ from django import db
 from django.db import connections
 
 _local = threading.local()
-_of_parents: list[object] = []
+_inherited_connections: list[object] = []
 
 
 @contextmanager
@@ -68,7 +68,7 @@ class _Closer:
     def __del__(self) -> None:
         if self._pid != os.getpid():
             # A fork has ended the thread in the child. The parent still uses the connections.
-            _of_parents.append(self.wrappers)
+            _inherited_connections.append(self.wrappers)
             return
         for wrapper in self.wrappers:
             wrapper.inc_thread_sharing()

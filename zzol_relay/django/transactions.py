@@ -100,10 +100,10 @@ class _Watch:
         self.callbacks: dict[Callable[[list[Any]], None], dict[Hashable, None]] = {}
         is_in_test_case = wrapper.in_atomic_block and wrapper.atomic_blocks[0]._from_testcase
         self._block_in_test = _outermost_own_block(wrapper) if is_in_test_case else None
-        self._stand_ins: dict[str, Any] = {_KEY: self, "commit": self._commit, "rollback": self._rollback}
+        self._overrides: dict[str, Any] = {_KEY: self, "commit": self._commit, "rollback": self._rollback}
         if is_in_test_case:
-            self._stand_ins |= {"savepoint": self._begin_block, "savepoint_commit": self._end_block}
-        vars(wrapper).update(self._stand_ins)
+            self._overrides |= {"savepoint": self._begin_block, "savepoint_commit": self._end_block}
+        vars(wrapper).update(self._overrides)
 
     @property
     def is_connected(self) -> bool:
@@ -184,7 +184,7 @@ class _Watch:
             callback(list(items))
 
     def _end(self) -> None:
-        for name in self._stand_ins:
+        for name in self._overrides:
             vars(self._wrapper).pop(name, None)
 
 

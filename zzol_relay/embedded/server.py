@@ -16,7 +16,7 @@ from typing import IO, Self
 from zzol_relay.base.errors import EmbeddedServiceError
 from zzol_relay.embedded.process import ChildProcess, Watchdog, free_port, tail
 
-_STOP_TIMEOUT = 20.0
+_STOP_TIMEOUT_SECONDS = 20.0
 
 
 class _Resources:
@@ -126,7 +126,7 @@ class Server(ABC):
         if keep_data and self.running:
             self.resume()
             self._save()
-        self._resources.end_process(_STOP_TIMEOUT)
+        self._resources.end_process(_STOP_TIMEOUT_SECONDS)
         if not keep_data:
             self._resources.delete_directory()
 

@@ -13,9 +13,9 @@ from flask_sqlalchemy import SQLAlchemy
 
 from zzol_relay import migrations
 from zzol_relay.app import Relay
+from zzol_relay.base.config.settings import ENV_PREFIX, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.event import Event
-from zzol_relay.base.settings import ENV_PREFIX, Settings, Stream
 from zzol_relay.consumers.consumer import Handler, timeout_needs_async
 from zzol_relay.flask.contexts import in_app_context, session_class_of
 from zzol_relay.flask.lifecycle import DeclaredListener, Lifecycle

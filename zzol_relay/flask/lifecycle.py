@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import Engine
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
-from zzol_relay.app.forks import notice_fork
+from zzol_relay.app.forks import detect_fork
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.subscriptions.subscription import Listener, Loss
@@ -120,7 +120,7 @@ class Lifecycle:
         self.relay.stop()
 
     def _start(self) -> None:
-        notice_fork()
+        detect_fork()
         process = process_of(self.relay)
         if process.is_new:
             if os.getpid() != self._created_pid:

@@ -18,18 +18,18 @@ from zzol_relay.hub.refusals import SILENT, Closing
 from zzol_relay.hub.rooms.publication import Publication, publication_in, pushes
 from zzol_relay.hub.rooms.repairs import State, news
 from zzol_relay.hub.rules import Rules
-from zzol_relay.hub.turns import DEPARTURE, Turns
+from zzol_relay.hub.scheduler import DISCONNECT_COST_BYTES, FairScheduler
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
 from zzol_relay.hub.wire.connection import Connection, Frames, join_frames
 from zzol_relay.hub.wire.protocol import Codec, Reply
 
 _log = get_logger("zzol_relay.hub")
 
-_BACKLOG_INTERVAL = 0.02
-_FIRST_WAIT = 0.001
-_MAX_JOINED = 64 * 1024
+_BACKLOG_INTERVAL_SECONDS = 0.02
+_MIN_BACKOFF_SECONDS = 0.001
+_MAX_JOINED_BYTES = 64 * 1024
 """Copying more bytes than this into one write costs more than it saves."""
-_NOBODY = Grant("")
+_ANONYMOUS = Grant("")
 _NO_HEADERS: Mapping[str, str] = {}
 _NO_RULES = Rules()
 
@@ -41,14 +41,14 @@ class Client:
     """One connection. ``id`` is unique among all servers. ``members`` has its subscriptions by channel. Keep in
     ``state`` whatever you like. ``transport`` is ``websocket``, ``http_stream``, ``sse`` or ``events``."""
 
-    def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits, turns: Turns) -> None:
+    def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits, scheduler: FairScheduler) -> None:
         self.id = id
         self.state: Any = None
         self.members: dict[str, Member] = {}
         self.connection = connection
         self.codec = codec
         self.transport = "websocket"
-        self.grant = _NOBODY
+        self.grant = _ANONYMOUS
         self.identify: Identify | None = None
         # The headers and metadata that are sent with its calls to the backend.
         self.passed_headers = _NO_HEADERS
@@ -70,12 +70,12 @@ class Client:
         # Unix time, because other hubs compare it with theirs.
         self.opened_at = time.time()
         self._limits = limits
-        self._backlog: _HeldBack | None = None
-        self._turns = turns
+        self._backlog: _Backlog | None = None
+        self._scheduler = scheduler
         self._queued: list[Frames] = []
         self._queued_bytes = 0
         self._flush_is_due = False
-        self._waits_for_room = False
+        self._has_scheduled_flush = False
         self._waiting: asyncio.Lock | None = None
         # A single message above this size, such as the presence of a full room, is allowed on top of max_buffered.
         self._large = limits.max_buffered // 2
@@ -145,8 +145,8 @@ class Client:
         """Acknowledge a publish after a short delay, so that the reply can share a system call with the event."""
         frames = Frames((self.codec.encode(reply),), self.codec.binary)
         # A pending flush would include the reply, but the scheduled flush of a big room may come too late.
-        if not self._queued or self._waits_for_room:
-            self._turns.shortly(self.flush)
+        if not self._queued or self._has_scheduled_flush:
+            self._scheduler.shortly(self.flush)
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
 
@@ -156,20 +156,20 @@ class Client:
         This is backpressure: the replies for many channels together would get the client closed as too slow, so they
         wait until it has read the earlier ones. Raises a temporary ``RefusedError`` after a timeout.
         """
-        await self._turns.take(channel, size)
+        await self._scheduler.take(channel, size)
         if self._has_space():
             return
         self._waiting = self._waiting or asyncio.Lock()
         try:
             async with asyncio.timeout(self._limits.command_timeout / 2), self._waiting:
-                pause = _FIRST_WAIT
+                backoff = _MIN_BACKOFF_SECONDS
                 while True:
                     if self._has_space():
-                        await self._turns.take(channel, size)
+                        await self._scheduler.take(channel, size)
                         if self._has_space():
                             return
-                    await asyncio.sleep(pause)
-                    pause = min(2 * pause, _BACKLOG_INTERVAL)
+                    await asyncio.sleep(backoff)
+                    backoff = min(2 * backoff, _BACKLOG_INTERVAL_SECONDS)
         except TimeoutError:
             raise try_again("the client has not read the earlier messages yet") from None
 
@@ -178,12 +178,12 @@ class Client:
 
     def write(self, frames: Frames) -> None:
         """Write at the end of this loop iteration, batched with the client's other messages."""
-        if self._queued_bytes > _MAX_JOINED:
+        if self._queued_bytes > _MAX_JOINED_BYTES:
             self.flush()
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
         if not self._flush_is_due:
-            self._turns.at_end(self.flush)
+            self._scheduler.at_end(self.flush)
             self._flush_is_due = True
 
     def write_in_turn(self, channel: str, frames: Frames) -> None:
@@ -191,14 +191,14 @@ class Client:
         if self._queued_bytes > self._large:
             self.flush()
         # One step is enough, also if another write has emptied the queue since. More would pile up in a busy room.
-        if not self._queued and not self._waits_for_room:
-            self._turns.call(channel, self._flush_in_turn)
-            self._waits_for_room = True
+        if not self._queued and not self._has_scheduled_flush:
+            self._scheduler.call(channel, self._scheduled_flush)
+            self._has_scheduled_flush = True
         self._queued.append(frames)
         self._queued_bytes += len(frames.wire)
 
-    def _flush_in_turn(self) -> int:
-        self._waits_for_room = False
+    def _scheduled_flush(self) -> int:
+        self._has_scheduled_flush = False
         return self.flush()
 
     def flush(self) -> int:
@@ -210,7 +210,7 @@ class Client:
             return 0
         self._queued = []
         self._queued_bytes = 0
-        if len(queued) > 1 and size <= _MAX_JOINED:
+        if len(queued) > 1 and size <= _MAX_JOINED_BYTES:
             queued = [join_frames(queued)]
         for frames in queued:
             self._send(frames)
@@ -234,7 +234,7 @@ class Client:
                 if largest > self._large:
                     self._allowed = max(self._allowed, limits.max_buffered + largest)
             if self._backlog is not None or (frames.kinds and buffered > limits.lag_bytes):
-                self._hold_back(frames)
+                self._add_to_backlog(frames)
             elif too_slow:
                 self.close(CloseCode.SLOW, "too slow", abort=True)
             else:
@@ -243,10 +243,10 @@ class Client:
             _log.warning("writing to a connection failed", exc_info=True)
             self.close(CloseCode.WRITE_ERROR, "write failed", abort=True)
 
-    def _hold_back(self, frames: Frames) -> None:
+    def _add_to_backlog(self, frames: Frames) -> None:
         if self._backlog is None:
-            self._backlog = _HeldBack()
-            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
+            self._backlog = _Backlog()
+            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL_SECONDS, self._send_backlog)
         self._backlog.add(frames)
         if self.unsent > self._allowed:
             self.close(CloseCode.SLOW, "too slow", abort=True)
@@ -255,7 +255,7 @@ class Client:
         if self._backlog is None or self.closed:
             return
         if self.connection.buffered > self._limits.lag_bytes:
-            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL, self._send_backlog)
+            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL_SECONDS, self._send_backlog)
         else:
             backlog = self._backlog
             self._backlog = None
@@ -269,10 +269,10 @@ def send_backlog(client: Client) -> None:
 
 async def wait_to_leave(client: Client) -> None:
     """Spread a mass disconnect over several loop iterations. As a method this would be public."""
-    await client._turns.take("", DEPARTURE)
+    await client._scheduler.take("", DISCONNECT_COST_BYTES)
 
 
-class _HeldBack:
+class _Backlog:
     """The messages for a client that lags, in order. A "latest only" message removes the older one of its kind."""
 
     def __init__(self) -> None:

@@ -41,7 +41,7 @@ def model_of(request: Request, limit: int, read: Callable[[bytes], Any]) -> Any:
     return _read(text, read)
 
 
-def as_its_model_writes_it(request: Request, limit: int, read: Callable[[bytes], Any]) -> Request:
+def normalized_by_model(request: Request, limit: int, read: Callable[[bytes], Any]) -> Request:
     """Normalize an input through its model, for other clients: ``{"x": "4", "junk": 1}`` becomes ``{"x": 4}``."""
     model = model_of(request, limit, read)
     try:

@@ -18,7 +18,7 @@ from zzol_relay.hub.auth.tokens import ClientAuthenticator, Grant, MissingKeyErr
 from zzol_relay.hub.backend.calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
-from zzol_relay.hub.client_data import as_its_model_writes_it, data_of, model_of
+from zzol_relay.hub.client_data import data_of, model_of, normalized_by_model
 from zzol_relay.hub.control.server_subscriptions import Connecting, ServerSubscriptions
 from zzol_relay.hub.forwarding import Forwarded, Forwarder, OnEnd
 from zzol_relay.hub.limits import Limits
@@ -32,10 +32,10 @@ from zzol_relay.hub.rules import is_among
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
 from zzol_relay.hub.wire.protocol import Reply, Request
 
-Answer = Callable[[Reply | msgspec.Raw], None]
+SendReply = Callable[[Reply | msgspec.Raw], None]
 """Sends the result of a command."""
 
-_MAX_TTL = 24 * 24 * 3600
+_MAX_TTL_SECONDS = 24 * 24 * 3600
 """Timers of JavaScript cannot wait longer."""
 
 
@@ -71,20 +71,20 @@ class Commands:
         self._inputs = callbacks.inputs
         self._limits = limits
 
-    def connect(self, client: Client, request: Request, answer: Answer) -> Connecting | None:
+    def connect(self, client: Client, request: Request, send_reply: SendReply) -> Connecting | None:
         if client.identify is None and (request.token or "connect" not in self._backend):
             with suppress(MissingKeyError):
-                return self._admit(client, self._authenticator.connection(request.token), request, answer)
-        return functools.partial(self._connect_later, client, request, answer)
+                return self._admit(client, self._authenticator.connection(request.token), request, send_reply)
+        return functools.partial(self._connect_later, client, request, send_reply)
 
-    async def _connect_later(self, client: Client, request: Request, answer: Answer) -> None:
+    async def _connect_later(self, client: Client, request: Request, send_reply: SendReply) -> None:
         """The slow path of ``connect``, which waits for the JWKS URL, the backend, or ``identify``."""
 
         data: dict[str, msgspec.Raw] = {}
 
-        def answer_of_backend(result: Any) -> None:
+        def reply_without_expiry(result: Any) -> None:
             # Leave out the expiry, or the client would try to refresh a token that it does not have.
-            answer({name: value for name, value in result.items() if name not in ("expires", "ttl")} | data)
+            send_reply({name: value for name, value in result.items() if name not in ("expires", "ttl")} | data)
 
         async with asyncio.timeout(max(self._limits.command_timeout, self._limits.handshake_timeout)):
             if client.identify is not None:
@@ -97,12 +97,12 @@ class Commands:
         if client.closed:
             return
         is_known_by_token = request.token and client.identify is None
-        reply = answer if is_known_by_token else answer_of_backend
+        reply = send_reply if is_known_by_token else reply_without_expiry
         rest = self._admit(client, grant, request, reply)
         if rest is not None:
             await rest()
 
-    def _admit(self, client: Client, grant: Grant, request: Request, answer: Answer) -> Connecting | None:
+    def _admit(self, client: Client, grant: Grant, request: Request, send_reply: SendReply) -> Connecting | None:
         result = {
             "client": client.id,
             "version": "zzol-relay",
@@ -110,24 +110,24 @@ class Commands:
             "pong": True,
         }
         return self._server_subscriptions.connect(
-            client, grant, request, lambda subs: answer(result | _expiry(client.grant) | subs)
+            client, grant, request, lambda subs: send_reply(result | _expiry(client.grant) | subs)
         )
 
-    async def refresh(self, client: Client, request: Request, answer: Answer) -> None:
+    async def refresh(self, client: Client, request: Request, send_reply: SendReply) -> None:
         if client.identify is not None:
             raise RefusedError("this connection needs no token", ErrorCode.NOT_AVAILABLE)
         check = functools.partial(self._authenticator.connection, request.token, user=client.user)
         grant = await self._authenticator.with_new_keys(check)
         old_info = client.info
         client.grant = grant
-        answer({"client": client.id, "version": "zzol-relay", **_expiry(client.grant)})
+        send_reply({"client": client.id, "version": "zzol-relay", **_expiry(client.grant)})
         for member in tuple(client.members.values()):
             if member.revoked:
                 member.unsubscribe("the new token does not allow the channel", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
             elif client.info != old_info:
                 self._presence.changed(member)
 
-    async def subscribe(self, client: Client, request: Request, answer: Answer) -> None:
+    async def subscribe(self, client: Client, request: Request, send_reply: SendReply) -> None:
         name = request.channel
         channel = self._rules.channel(request.channel)
         self._rooms.shard_of(channel)
@@ -148,24 +148,24 @@ class Commands:
             rules=rules,
             channel_name=name,
         )
-        await self._membership.enter(member, request, lambda result: answer(result | _expiry(grant)))
+        await self._membership.enter(member, request, lambda result: send_reply(result | _expiry(grant)))
 
-    async def sub_refresh(self, client: Client, request: Request, answer: Answer) -> None:
+    async def sub_refresh(self, client: Client, request: Request, send_reply: SendReply) -> None:
         member = self._member(client, request, "sub_refresh")
         grant = await self._subscription_grant(client, request, member.channel_name, member.user)
         if not member.subscribed:
             raise RefusedError("permission denied: subscribe to the channel first")
         member.take_grant(grant)
         self._membership.refreshed(member)
-        answer(_expiry(grant))
+        send_reply(_expiry(grant))
 
-    async def unsubscribe(self, client: Client, request: Request, answer: Answer) -> None:
+    async def unsubscribe(self, client: Client, request: Request, send_reply: SendReply) -> None:
         member = client.members.get(self._rules.channel(request.channel))
         if member is not None and member.channel_name == request.channel:
             member.end()
-        answer({})
+        send_reply({})
 
-    async def publish(self, client: Client, request: Request, answer: Answer) -> None:
+    async def publish(self, client: Client, request: Request, send_reply: SendReply) -> None:
         # The backend may replace the data, and may add what a client must not send.
         sent = request
         if self._backend_decides(request.channel):
@@ -179,7 +179,7 @@ class Commands:
                 member = self._publisher(client, sent)
                 request = self._to_forward(member, request, from_backend=request is not sent)
                 await self._forwarder.forward_and_wait(member, request, tags)
-                answer({})
+                send_reply({})
                 return
         if not callable(self._callbacks.publish):
             raise RefusedError("permission denied: clients may not publish here")
@@ -190,7 +190,7 @@ class Commands:
         else:
             data = model_of(request, self._limits.max_data, read)
         await result_of(self._callbacks.publish, member, data)
-        answer({})
+        send_reply({})
 
     def forward(self, client: Client, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
         assert self._forwarder is not None
@@ -200,15 +200,15 @@ class Commands:
             request = self._to_forward(member, request)
         return self._forwarder.forward(member, request, id_, on_end)
 
-    async def rpc(self, client: Client, request: Request, answer: Answer) -> None:
+    async def rpc(self, client: Client, request: Request, send_reply: SendReply) -> None:
         if "rpc" in self._backend:
-            answer(await self._backend.rpc(client, request))
+            send_reply(await self._backend.rpc(client, request))
             return
         if self._callbacks.rpc is None:
             raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
         data = data_of(request, self._limits.max_data, self._rules.binary)
         result = await result_of(self._callbacks.rpc, client, request.method, data)
-        answer({"data": publication_of(result, self._rules.binary).data_for(client.codec.binary)})
+        send_reply({"data": publication_of(result, self._rules.binary).data_for(client.codec.binary)})
 
     def send(self, client: Client, request: Request) -> None:
         if self._callbacks.send is None:
@@ -216,17 +216,17 @@ class Commands:
         else:
             self._callbacks.send(client, data_of(request, self._limits.max_data, self._rules.binary))
 
-    async def presence(self, client: Client, request: Request, answer: Answer) -> None:
+    async def presence(self, client: Client, request: Request, send_reply: SendReply) -> None:
         roster = await self._roster(client, request)
         await client.wait_for_turn(request.channel, len(roster.result(client.codec)))
-        answer(roster.result(client.codec))
+        send_reply(roster.result(client.codec))
 
-    async def presence_stats(self, client: Client, request: Request, answer: Answer) -> None:
+    async def presence_stats(self, client: Client, request: Request, send_reply: SendReply) -> None:
         roster = await self._roster(client, request)
-        await self._rooms.turns.take(request.channel)
-        answer(roster.stats())
+        await self._rooms.scheduler.take(request.channel)
+        send_reply(roster.stats())
 
-    async def history(self, client: Client, request: Request, answer: Answer) -> None:
+    async def history(self, client: Client, request: Request, send_reply: SendReply) -> None:
         since = None if request.since is None else (request.since.offset, request.since.epoch)
         member = self._member(client, request, "history")
         if member.rules.history == 0:
@@ -238,7 +238,7 @@ class Commands:
                 with suppress(BrokerError):
                     await room.reach_end()
             read = functools.partial(room.history, protobuf=client.codec.binary, user=member.user)
-            answer(await read(request.limit, since, request.reverse, client.wait_for_turn))
+            send_reply(await read(request.limit, since, request.reverse, client.wait_for_turn))
 
     async def _roster(self, client: Client, request: Request) -> Roster:
         if not self._rules.of(self._rules.channel(request.channel)).presence:
@@ -261,7 +261,7 @@ class Commands:
         read = self._input_reader(member, from_backend=from_backend)
         if read is None:
             return request
-        request = as_its_model_writes_it(request, self._limits.max_data, read)
+        request = normalized_by_model(request, self._limits.max_data, read)
         field = member.rules.per_user
         if field is None or from_backend:
             return request
@@ -315,4 +315,4 @@ def _expiry(grant: Grant | None) -> Reply:
     """When the client must bring a new token."""
     if grant is None or grant.expires == math.inf:
         return {}
-    return {"expires": True, "ttl": min(_MAX_TTL, max(1, int(grant.expires - time.time())))}
+    return {"expires": True, "ttl": min(_MAX_TTL_SECONDS, max(1, int(grant.expires - time.time())))}

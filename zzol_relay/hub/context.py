@@ -9,7 +9,7 @@ from typing import Protocol
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.hub.forwarding import PublishJson
 from zzol_relay.hub.presence.visits import Visits
-from zzol_relay.hub.rooms.shard import NotedEpoch
+from zzol_relay.hub.rooms.shard import ReadStoredEpoch
 from zzol_relay.hub.sql.channel_log import ChannelLog
 
 
@@ -33,7 +33,7 @@ class HubContext:
     relay_name: str
     observe: Observer
     forward: PublishJson
-    read_stored_epoch: NotedEpoch
+    read_stored_epoch: ReadStoredEpoch
     channel_log: ChannelLog
     durable_streams: Collection[str]
     """The hub's streams that this process declares as durable."""

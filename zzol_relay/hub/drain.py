@@ -16,7 +16,7 @@ from zzol_relay.hub.wire.codes import CloseCode
 
 _log = get_logger("zzol_relay.hub")
 
-_CHECK_INTERVAL = 0.02
+_POLL_SECONDS = 0.02
 
 
 async def close_all(clients: Collection[Client], *, deadline: float, batch: int, pause: float) -> int:
@@ -28,7 +28,7 @@ async def close_all(clients: Collection[Client], *, deadline: float, batch: int,
                 if number % batch == 0:
                     await asyncio.sleep(pause)
             while clients:
-                await asyncio.sleep(_CHECK_INTERVAL)
+                await asyncio.sleep(_POLL_SECONDS)
     left = tuple(clients)
     for client in left:
         client.close(CloseCode.SHUTDOWN, "the server restarts", abort=True)

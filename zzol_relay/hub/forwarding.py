@@ -11,14 +11,14 @@ from collections.abc import Callable
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError
 from zzol_relay.base.events.direct_fields import Fields, sender_fields
 from zzol_relay.base.events.event import MAX_TYPE, validate_name
-from zzol_relay.direct.redis.commands import Answer
+from zzol_relay.direct.redis.commands import Completion
 from zzol_relay.hub.client import Member
 from zzol_relay.hub.client_data import stored_data_of
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.hub.wire.protocol import Request
 
-PublishJson = Callable[[str, str, bytes, Answer, Fields], None]
+PublishJson = Callable[[str, str, bytes, Completion, Fields], None]
 """``DirectPublisher.forward``."""
 
 
@@ -45,7 +45,7 @@ class Forward:
 
 
 class Forwarded:
-    """The command ``id`` of a client, while it waits for Redis. It is the ``Answer`` of its event.
+    """The command ``id`` of a client, while it waits for Redis. It is the ``Completion`` of its event.
 
     ``on_end`` is called once: with None, a ``BrokerError``, or a ``TimeoutError``.
     """

@@ -45,7 +45,7 @@ from zzol_relay.hub.keepalive import Maintenance
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.overload.watch import Overload
-from zzol_relay.hub.per_user_slips import Slips
+from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.presence.presence import Presence, PresenceListener
 from zzol_relay.hub.redis.registry import HubRegistry
 from zzol_relay.hub.rooms.positions import offset_of
@@ -118,8 +118,8 @@ class Hub:
         self._observe = observe
         self._backend = backend
         renderer = Renderer(callbacks.render, observe, rules)
-        self._slips = renderer.slips
-        self._calls = BackendCalls(backend, rules, limits, observe, self._slips)
+        self._per_user_validator = renderer.per_user_validator
+        self._calls = BackendCalls(backend, rules, limits, observe, self._per_user_validator)
         self._authenticator = authenticator
         self._key_set = authenticator.key_set
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
@@ -129,7 +129,7 @@ class Hub:
             renderer=renderer,
             limits=limits,
             observe=observe,
-            noted_epoch=context.read_stored_epoch,
+            stored_epoch=context.read_stored_epoch,
             log=context.channel_log,
             durable=context.durable_streams,
             rules=rules,
@@ -146,7 +146,7 @@ class Hub:
             blocks=self._registry.blocks,
             backend=self._calls,
             unconfirmed=self._unconfirmed,
-            slips=self._slips,
+            per_user_validator=self._per_user_validator,
         )
         self._by_server = ServerSubscriptions(self._rooms, membership, self._registry.subscriptions, limits, observe)
         self._directives = directives.Directives(
@@ -220,10 +220,10 @@ class Hub:
         await _try_to("register the hub", self._register)
         loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
             ("hub", self._maintenance.check, self._maintenance.interval),
-            ("hub positions", self._maintenance.note_quiet_rooms, self.limits.position_interval),
+            ("hub positions", self._maintenance.record_quiet_rooms, self.limits.position_interval),
             ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL),
             ("hub presence", self._presence.wait_and_write, 0.0),
-            ("hub announcements", functools.partial(self._presence.follow, self._directives.heard), 0.0),
+            ("hub announcements", functools.partial(self._presence.follow, self._directives.received), 0.0),
             ("hub orders", self._directives.check, directives.CHECK_INTERVAL),
         ]
         if self._forwarder is not None:
@@ -236,7 +236,9 @@ class Hub:
             loops.append(("hub sessions", self._http_sessions.write, 0.0))
             loops.append(("hub inbox", self._http_sessions.read, 0.0))
         for name, step, interval in loops:
-            loop = repeat(step, interval, LoopHealth(name, _log, self._observe, pauses=(0.5, 0.5), explain=_outage))
+            loop = repeat(
+                step, interval, LoopHealth(name, _log, self._observe, retry_delays=(0.5, 0.5), explain=_outage)
+            )
             self._tasks.append(asyncio.create_task(loop, name=f"zzol-relay-{name}"))
         return self
 
@@ -265,7 +267,7 @@ class Hub:
         await end_tasks(tasks)
         await self._directives.stop()
         await _try_to("note the unconfirmed orders", functools.partial(self._unconfirmed.write, stopping=True))
-        await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
+        await _try_to("note the quiet rooms", self._maintenance.record_quiet_rooms)
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         await self._rooms.stop()
@@ -295,7 +297,7 @@ class Hub:
         self.draining = True
         if self._running:
             self._lifecycle.on_drain()
-        await _try_to("note the quiet rooms", self._maintenance.note_quiet_rooms)
+        await _try_to("note the quiet rooms", self._maintenance.record_quiet_rooms)
         if batch is None:
             # 10,000 clients, a deadline of 10 s and a pause of 0.1 s: 50 batches of 200 take half of the time.
             needed = math.ceil(2 * len(self) * pause / deadline) if deadline > 0 else len(self)
@@ -338,7 +340,7 @@ class Hub:
             headers = iter(list(websocket.request.headers.raw_items()))
         connection = WebSocketConnection(websocket)
         query = websocket.request.path.partition("?")[2] if websocket.request else ""
-        await self.serve(connection, websocket.subprotocol or _asked_in(query), headers=headers)
+        await self.serve(connection, websocket.subprotocol or _subprotocol_from_query(query), headers=headers)
         await connection.finish()
 
     @property
@@ -361,7 +363,7 @@ class Hub:
         try:
             await self.serve(
                 connection,
-                subprotocol or _asked_in(socket.scope.get("query_string", b"").decode("latin-1")),
+                subprotocol or _subprotocol_from_query(socket.scope.get("query_string", b"").decode("latin-1")),
                 headers=asgi.headers(socket.scope),
                 identify=identify,
             )
@@ -396,7 +398,7 @@ class Hub:
         headers: Iterable[tuple[str, str]],
         identify: Identify | None,
     ) -> Client:
-        client = Client(self._registry.new_client_id(transport), connection, codec, self.limits, self._rooms.turns)
+        client = Client(self._registry.new_client_id(transport), connection, codec, self.limits, self._rooms.scheduler)
         client.transport = transport
         client.identify = identify
         if self._backend is not None:
@@ -440,7 +442,7 @@ class Hub:
         self._refused(reason)
         return status.value, text
 
-    def _note_overload(self) -> None:
+    def _record_overload(self) -> None:
         """Count a handshake that the web server has refused without calling ``admission``."""
         self._overload.refuse()
         self._refused("overload")
@@ -512,7 +514,7 @@ class Hub:
             async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel, epoch) as room:
                 # The caller may just have published an event.
                 await room.reach_end()
-                return await room.history(limit, since, reverse, self._rooms.turns.take, protobuf=False, user="")
+                return await room.history(limit, since, reverse, self._rooms.scheduler.take, protobuf=False, user="")
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
@@ -531,7 +533,7 @@ class Hub:
             return offset_of(entry_id), known_epoch
         try:
             async with asyncio.timeout(self.limits.command_timeout):
-                return await durable.position(channel) or (offset_of(entry_id), await shard.ask_epoch())
+                return await durable.position(channel) or (offset_of(entry_id), await shard.fetch_epoch())
         except TimeoutError:
             raise BrokerUnavailableError(f"the epoch of {channel} could not be read in time") from None
 
@@ -610,14 +612,14 @@ def is_overloaded(hub: Hub) -> bool:
     return hub._overload.is_recent
 
 
-def slips_of(hub: Hub) -> Slips:
+def per_user_validator_of(hub: Hub) -> PerUserValidator:
     """The validator of the hub's ``per_user`` rules."""
-    return hub._slips
+    return hub._per_user_validator
 
 
-def note_overload(hub: Hub) -> None:
+def record_overload(hub: Hub) -> None:
     """Count a handshake that the web server has refused without calling ``Hub.admission``."""
-    hub._note_overload()
+    hub._record_overload()
 
 
 def full_channel_name(hub: Hub, name: str) -> str:
@@ -630,12 +632,12 @@ def check_channel(hub: Hub, name: str) -> None:
     hub._rooms.shard_of(full_channel_name(hub, name))
 
 
-def _asked_in(query: str) -> str | None:
+def _subprotocol_from_query(query: str) -> str | None:
     """The subprotocol that the query string requests. Older clients choose Protobuf there."""
     if "protobuf" not in query:
         return None
-    asked = urllib.parse.parse_qsl(query)
-    wants_protobuf = ("format", "protobuf") in asked or ("cf_protocol", "protobuf") in asked
+    parameters = urllib.parse.parse_qsl(query)
+    wants_protobuf = ("format", "protobuf") in parameters or ("cf_protocol", "protobuf") in parameters
     return PROTOBUF_SUBPROTOCOL if wants_protobuf else None
 
 

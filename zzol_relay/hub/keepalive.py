@@ -13,7 +13,7 @@ from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rooms.shard import Shard
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode
 
-_CLIENTS_AT_ONCE = 32
+_CLIENTS_PER_ITERATION = 32
 """Yield to the event loop after this many. An input needs several loop iterations, and waits in each."""
 
 
@@ -42,22 +42,22 @@ class Maintenance:
     async def check(self) -> None:
         began = time.monotonic()
         # After a process stall, a connect may wait unread. Its client must not be refused permanently.
-        has_stood_still = began - self._checked_at > self._limits.handshake_timeout / 2
+        has_stalled = began - self._checked_at > self._limits.handshake_timeout / 2
         self._checked_at = began
         clients = tuple(self._clients.values())
-        for batch in batched(clients, _CLIENTS_AT_ONCE):
+        for batch in batched(clients, _CLIENTS_PER_ITERATION):
             now = time.monotonic()
             expired = time.time() - self._limits.refresh_grace
             for client in batch:
                 if client.connected:
                     self._check_pings(client, now)
-                elif not has_stood_still:
+                elif not has_stalled:
                     close_if_late(client, self._limits)
                 _check_tokens(client, expired)
             await asyncio.sleep(0)
         await self._rooms.remove_unused(began)
 
-    async def note_quiet_rooms(self) -> None:
+    async def record_quiet_rooms(self) -> None:
         """Record in Redis up to where each room got nothing new. Its clients can then recover at any server, even if
         the last entry that they got was trimmed long ago.
         """
@@ -68,7 +68,7 @@ class Maintenance:
                 spans.setdefault(room.shard, {})[room.key] = since
         # Take all positions before the first await, because the rooms may get entries then.
         for shard, epoch, position in [(shard, shard.epoch, shard.position) for shard in spans]:
-            await shard.note_quiet(epoch, spans[shard], position)
+            await shard.record_quiet(epoch, spans[shard], position)
 
     def _check_pings(self, client: Client, now: float) -> None:
         limits = self._limits

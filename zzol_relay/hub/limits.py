@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 
+from zzol_relay.base.config.parsing.values import read_limit
 from zzol_relay.base.early.lazy_adapters import with_old_names
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.spellings.values import read_limit
 
-_LONGEST_DELAY = 15.0
+_MAX_BACKLOG_SECONDS = 15.0
 """How long a client's commands may queue in a lagging hub without counting as strikes."""
 
 
@@ -119,7 +119,7 @@ class CommandLimiter:
         self._inputs = TokenBucket(rate, max(1.0, rate), now)
         self._others = TokenBucket(rate, self._burst, now)
         self._strikes = TokenBucket(limits.strikes / 20.0, limits.strikes, now)
-        self._piled_up = TokenBucket(rate, _LONGEST_DELAY * rate, now)
+        self._backlog = TokenBucket(rate, _MAX_BACKLOG_SECONDS * rate, now)
 
     def allows(self, is_input: bool, unanswered: int, now: float) -> bool:
         bucket = self._inputs if is_input else self._others
@@ -128,6 +128,6 @@ class CommandLimiter:
     def has_room_for(self, waiting: int) -> bool:
         return waiting <= self._burst
 
-    def forgives(self, now: float, *, hub_is_late: bool = False) -> bool:
+    def tolerates_refusal(self, now: float, *, hub_is_late: bool = False) -> bool:
         """Whether the client may stay after one more refusal. A lagging hub reads queued commands in a burst."""
-        return (hub_is_late and self._piled_up.take(now)) or self._strikes.take(now)
+        return (hub_is_late and self._backlog.take(now)) or self._strikes.take(now)

@@ -20,7 +20,7 @@ from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member, pushes_for
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.per_user_slips import Slips
+from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.redis.user_table import UserTable
 from zzol_relay.hub.rooms.room import Room
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -53,7 +53,7 @@ class Membership:
         blocks: UserTable,
         backend: BackendCalls,
         unconfirmed: Unconfirmed,
-        slips: Slips,
+        per_user_validator: PerUserValidator,
     ) -> None:
         self.blocks = blocks
         self._rooms = rooms
@@ -61,7 +61,7 @@ class Membership:
         self._callbacks = callbacks
         self._backend = backend
         self._unconfirmed = unconfirmed
-        self._slips = slips
+        self._per_user_validator = per_user_validator
         self._limits = limits
         self._observe = observe
         self._entering: dict[str, set[Member]] = {}
@@ -69,7 +69,7 @@ class Membership:
         self._of_anonymous: dict[str, set[Member]] = {}
         """The members of anonymous clients, by the user of their own token."""
 
-    async def enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
+    async def enter(self, member: Member, request: Request, send_reply: Callable[[Reply], None]) -> None:
         """Authorize a member and add it to its room. Raises ``RefusedError`` or ``BrokerError``.
 
         A client that may not enter does not even open the room, unless the backend decides: then the room must see what
@@ -77,11 +77,11 @@ class Membership:
         """
         self._entering.setdefault(member.channel, set()).add(member)
         try:
-            await self._enter(member, request, answer)
+            await self._enter(member, request, send_reply)
         finally:
             _discard(self._entering, member.channel, member)
 
-    def ask_again(self, channel: str, user: str, client: str) -> None:
+    def invalidate_pending_joins(self, channel: str, user: str, client: str) -> None:
         """Make matching joins in progress retry after an unsubscribe, because their authorization may be stale."""
         for member in tuple(self._entering.get(channel, ())):
             # Server-side subscriptions are already queued in order with the directive.
@@ -92,7 +92,7 @@ class Membership:
         """The anonymous clients that have subscribed with a token of this user."""
         return {member.client for member in self._of_anonymous.get(user, ())}
 
-    async def _enter(self, member: Member, request: Request, answer: Callable[[Reply], None]) -> None:
+    async def _enter(self, member: Member, request: Request, send_reply: Callable[[Reply], None]) -> None:
         subscribe = self._callbacks.subscribe
         await self._wait_for_turn(member)
         self.check_not_barred(member)
@@ -115,7 +115,7 @@ class Membership:
                     snapshot=None if self._callbacks.snapshot is None else self._snapshot,
                     wait_for_turn=functools.partial(self._wait_for_turn, member),
                 )
-                await self._join(room, joining, answer)
+                await self._join(room, joining, send_reply)
         finally:
             if not member.subscribed:
                 member.end()
@@ -169,7 +169,7 @@ class Membership:
             else:
                 _discard(self._of_anonymous, member.user, member)
 
-    async def _join(self, room: Room, joining: Joining, answer: Callable[[Reply], None]) -> None:
+    async def _join(self, room: Room, joining: Joining, send_reply: Callable[[Reply], None]) -> None:
         member = joining.member
         client = member.client
         start = await room.start_for(joining)
@@ -180,7 +180,7 @@ class Membership:
             member.goes_on_from = joining.goes_on_from
             if self._unconfirmed.has_missed_unsubscribe(member):
                 raise RefusedError("permission denied: the server has unsubscribed the client while it was away")
-        answer({
+        send_reply({
             "recoverable": True,
             "positioned": True,
             "was_recovering": joining.request.recover,
@@ -202,7 +202,7 @@ class Membership:
         assert self._callbacks.snapshot is not None
         snapshot: Snapshot | None = await result_of(self._callbacks.snapshot, member)
         if isinstance(snapshot, Snapshot):
-            self._slips.look_at_snapshot(member.channel, snapshot.data)
+            self._per_user_validator.sample_snapshot(member.channel, snapshot.data)
         return snapshot
 
     async def _wait_for_turn(self, member: Member, size: int = 0) -> None:
@@ -210,7 +210,7 @@ class Membership:
             await member.client.wait_for_turn(member.channel, size)
         else:
             # It can read nothing before the reply to its connect.
-            await self._rooms.turns.take(member.channel, size)
+            await self._rooms.scheduler.take(member.channel, size)
 
     def _check_still_allowed(self, member: Member) -> None:
         if member.ended or member.client.closed:

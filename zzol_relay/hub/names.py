@@ -8,9 +8,9 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.context import HubContext
 from zzol_relay.hub.drain import DrainSignal
 from zzol_relay.hub.forwarding import Forward
-from zzol_relay.hub.hub import Hub, is_overloaded, slips_of
+from zzol_relay.hub.hub import Hub, is_overloaded, per_user_validator_of
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.per_user_slips import doubt_about_name
+from zzol_relay.hub.per_user_validation import field_name_warning
 from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.rooms.publication import NotRecoverableError, Render
 from zzol_relay.hub.rooms.snapshot import Snapshot
@@ -50,7 +50,7 @@ __all__ = [
     "TokenExpiredError",
     "Tokens",
     "Visits",
-    "doubt_about_name",
+    "field_name_warning",
     "is_overloaded",
-    "slips_of",
+    "per_user_validator_of",
 ]

@@ -8,8 +8,8 @@ from typing import Annotated, Literal, get_type_hints
 
 from msgspec import Meta
 
+from zzol_relay.base.config.parsing.values import choice, read
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.spellings.values import choice, read
 
 Subscribers = Literal["nobody", "token", "user", "anyone", "backend"]
 Publishers = Literal["nobody", "user", "anyone", "backend"]

@@ -155,7 +155,7 @@ class Session:
     def _refuse_as_too_many(self, command: Command) -> None:
         if command.id:
             self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
-        if not self._limiter.forgives(time.monotonic(), hub_is_late=self._overload.is_late):
+        if not self._limiter.tolerates_refusal(time.monotonic(), hub_is_late=self._overload.is_late):
             self._client.close(CloseCode.FLOOD, "far too many messages")
 
     def _on_early_or_faulty(self, command: Command, name: str, request: Request) -> None:

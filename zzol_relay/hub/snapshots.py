@@ -11,14 +11,14 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from zzol_relay import hub as hubs
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.pools import protect_pool
 from zzol_relay.base.database.connections.tcp_limits import checking_out, prepare_pool
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import key_among
-from zzol_relay.base.settings import Settings
 from zzol_relay.hub.redis.history import handled_until
 from zzol_relay.hub.sql.snapshots import Reading, read_at_one_moment
 
@@ -33,7 +33,7 @@ class Snapshots:
         self._tables = tables
         self._settings = settings
         self._share = share
-        self._threads = OwnThreads("snapshot", _THREADS)
+        self._threads = ThreadPool("snapshot", _THREADS)
 
     async def take(
         self, keys: Sequence[str], channel: str, read: Callable[[Session], Any], consumer: str | None
@@ -64,13 +64,13 @@ class Snapshots:
         protect_pool(engine)
         if isinstance(engine, AsyncEngine):
             prepare_pool(engine.sync_engine)
-            async with self._share.async_place(for_snapshot=True), AsyncExitStack() as stack:
+            async with self._share.async_slot(for_snapshot=True), AsyncExitStack() as stack:
                 with checking_out(timeout):
                     connection = await stack.enter_async_context(engine.connect())
                 return await connection.run_sync(work)
 
         def on_thread() -> Reading:
-            with self._share.place(for_snapshot=True):
+            with self._share.slot(for_snapshot=True):
                 with checking_out(timeout):
                     connection = engine.connect()
                 with connection:

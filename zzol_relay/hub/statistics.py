@@ -13,7 +13,7 @@ from zzol_relay.hub.redis.registry import HubReport, SlowClient
 from zzol_relay.version import __version__
 
 _RATE_SAMPLES = 6
-_SLOWEST = 10
+_MAX_SLOW_CLIENTS_REPORTED = 10
 
 
 class Statistics:
@@ -61,7 +61,7 @@ class Statistics:
             subscriptions=sum(len(each.members) for each in clients),
             deliveries_per_second=(self._deliveries - deliveries_then) / max(1.0, now - then),
             slow=len(slow),
-            slowest=heapq.nlargest(_SLOWEST, slow, key=lambda each: each.unsent),
+            slowest=heapq.nlargest(_MAX_SLOW_CLIENTS_REPORTED, slow, key=lambda each: each.unsent),
             closed=dict(self._closed),
             users=users,
             channels=channels,

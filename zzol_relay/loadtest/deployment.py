@@ -15,7 +15,7 @@ from typing import IO, NamedTuple
 
 import orjson
 
-from zzol_relay.base.settings import ENV_PREFIX, Settings
+from zzol_relay.base.config.settings import ENV_PREFIX, Settings
 from zzol_relay.embedded import RedisServer, Server
 from zzol_relay.embedded.process import HOST, ChildProcess, tail
 from zzol_relay.loadtest.errors import PlanError
@@ -88,7 +88,7 @@ class Deployment(NamedTuple):
         """The servers that have ended by themselves, each with the end of its log."""
         return [each.crash for each in self.servers if each.crash]
 
-    def last_words(self) -> list[str]:
+    def log_tails(self) -> list[str]:
         """The end of the log of each server that runs."""
         return [f"The log of the {each.name} ends:\n{tail(each.log)}" for each in self.servers if each.running]
 

@@ -37,7 +37,7 @@ DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentag
 """With these settings Redis loses no acknowledged write when it is killed, because it hands each write to the kernel
 before it replies. With ``everysec`` a write may wait in the process for two seconds."""
 
-_POLL = 0.005
+_POLL_INTERVAL_SECONDS = 0.005
 _FAULT = re.compile(r"^([a-z-]+)@(\d+(?:\.\d+)?)(?::(\d+(?:\.\d+)?))?$")
 
 
@@ -204,11 +204,11 @@ class FaultRunner:
             over.set()
         self._after(occurrence)
 
-    def _delay_until(self, look: Callable[[], int], seconds: float) -> int:
+    def _delay_until(self, poll: Callable[[], int], seconds: float) -> int:
         """Poll until the result is truthy, the timeout expires or the load ends. Returns the last result."""
         began = time.monotonic()
-        while not (found := look()):
-            if time.monotonic() > began + seconds or self._stopping.wait(_POLL):
+        while not (found := poll()):
+            if time.monotonic() > began + seconds or self._stopping.wait(_POLL_INTERVAL_SECONDS):
                 break
         self._delay += time.monotonic() - began
         return found

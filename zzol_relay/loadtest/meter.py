@@ -6,9 +6,9 @@ import dataclasses
 import math
 from collections import Counter, defaultdict
 
-_STEPS = 100
+_BUCKETS_PER_LOG_UNIT = 100
 """Histogram buckets per factor of e, so a latency is exact to half a percent."""
-_MOST_ERRORS = 100
+_MAX_ERROR_TEXTS = 100
 """Further texts of errors are counted together."""
 
 
@@ -16,7 +16,7 @@ class Latencies(Counter[int]):
     """A histogram."""
 
     def add(self, seconds: float) -> None:
-        self[round(_STEPS * math.log(max(seconds * 1000, 0.001)))] += 1
+        self[round(_BUCKETS_PER_LOG_UNIT * math.log(max(seconds * 1000, 0.001)))] += 1
 
     def percentile(self, share: float) -> float:
         """The milliseconds that ``share`` (0 to 1) of the samples do not exceed. There must be one."""
@@ -24,7 +24,7 @@ class Latencies(Counter[int]):
         for step in sorted(self):
             left -= self[step]
             if left < 0:
-                return math.exp(step / _STEPS)
+                return math.exp(step / _BUCKETS_PER_LOG_UNIT)
         raise ValueError("there are no samples")
 
 
@@ -36,17 +36,17 @@ class Meter:
     took: defaultdict[str, Latencies] = dataclasses.field(default_factory=lambda: defaultdict(Latencies))
     errors: Counter[str] = dataclasses.field(default_factory=Counter)
 
-    def note_error(self, text: str, count: int = 1) -> None:
+    def record_error(self, text: str, count: int = 1) -> None:
         # The text may come from the server. Control characters must not reach the terminal.
         text = "".join(char if char.isprintable() else " " for char in text[:200])
-        self.errors[text if text in self.errors or len(self.errors) < _MOST_ERRORS else "other errors"] += count
+        self.errors[text if text in self.errors or len(self.errors) < _MAX_ERROR_TEXTS else "other errors"] += count
 
     def add(self, other: Meter) -> None:
         self.counts.update(other.counts)
-        for way, latencies in other.took.items():
-            self.took[way].update(latencies)
+        for metric, latencies in other.took.items():
+            self.took[metric].update(latencies)
         for text, count in other.errors.items():
-            self.note_error(text, count)
+            self.record_error(text, count)
 
     def take(self) -> Meter:
         """Return the measurements so far, and reset the meter."""
@@ -67,7 +67,7 @@ class Meter:
         total = max(errors, self.requests)
         return 100 * errors / total if total else None
 
-    def percentile(self, way: str, share: float) -> float | None:
+    def percentile(self, metric: str, share: float) -> float | None:
         """A latency percentile in milliseconds. None without samples."""
-        latencies = self.took.get(way)
+        latencies = self.took.get(metric)
         return round(latencies.percentile(share), 2) if latencies else None

@@ -15,7 +15,7 @@ from zzol_relay.loadtest.result import Result
 from zzol_relay.version import __version__
 
 PAGES = Environment(loader=FileSystemLoader(TEMPLATES), autoescape=True, trim_blocks=True, lstrip_blocks=True)
-_MOST_POINTS = 300
+_MAX_POINTS = 300
 
 
 def footer() -> str:
@@ -24,7 +24,7 @@ def footer() -> str:
 
 def render(result: Result) -> str:
     seconds = result.whole_seconds
-    step = max(1, -(-seconds // _MOST_POINTS))
+    step = max(1, -(-seconds // _MAX_POINTS))
     spans = [range(first, min(seconds, first + step)) for first in range(0, seconds, step)]
     meters = [Meter() for _ in spans]
     for meter, span in zip(meters, spans, strict=True):
@@ -36,8 +36,8 @@ def render(result: Result) -> str:
         values = [(span, value(meter, span)) for meter, span in zip(meters, spans, strict=True)]
         return [(float(x), y) for span, y in values for x in (span.start, span.stop)]
 
-    def latency(way: str, share: float) -> list[tuple[float, float | None]]:
-        return over_time(lambda meter, _: meter.percentile(way, share))
+    def latency(metric: str, share: float) -> list[tuple[float, float | None]]:
+        return over_time(lambda meter, _: meter.percentile(metric, share))
 
     def rates(**names: str) -> dict[str, list[tuple[float, float | None]]]:
         def of(name: str) -> list[tuple[float, float | None]]:
@@ -47,8 +47,10 @@ def render(result: Result) -> str:
 
     marks = [FaultMark(kind, at, over) for kind, at, over in result.faults]
     took = result.total.took
-    latencies = {f"{label} p{p}": latency(way, p / 100) for label, way in result.plotted.items() for p in (50, 99)}
-    ways = {label: took[way].percentile for label, way in result.distributed.items() if took.get(way)}
+    latencies = {
+        f"{label} p{p}": latency(metric, p / 100) for label, metric in result.plotted.items() for p in (50, 99)
+    }
+    distributions = {label: took[metric].percentile for label, metric in result.distributed.items() if took.get(metric)}
     inputs = rates(
         acknowledged=result.input_name, refused="refused", uncertain="uncertain", committed="commits", failed="failed"
     )
@@ -60,7 +62,7 @@ def render(result: Result) -> str:
         footer=footer(),
         plots=[
             ("Latency in each second, ms", log_chart(latencies, marks)),
-            ("Latency as a distribution, ms", distribution_chart(ways)),
+            ("Latency as a distribution, ms", distribution_chart(distributions)),
             ("Sent in each second", linear_chart(inputs, marks)),
             ("Delivered in each second", linear_chart(rates(delivered="deliveries"), marks)),
             ("Players in their rooms", linear_chart(rates(inside="players"), marks)),

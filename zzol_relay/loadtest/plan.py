@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import jwt
 
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import Fault
 from zzol_relay.loadtest.thresholds import Threshold

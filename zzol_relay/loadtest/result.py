@@ -15,10 +15,10 @@ from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:
-    from zzol_relay.loadtest.crowd import Second
+    from zzol_relay.loadtest.player_group import Second
 
 
-WAYS = {
+LATENCY_LABELS = {
     "tap": "tap, to each player",
     "recorded": "recorded event, to each player",
     "commit": "transaction",
@@ -47,7 +47,7 @@ _REFUSALS = {
     "HTTP 429": "there were more calls than its limit api_calls",
 }
 _LOSES_UNREAD = ("flush-redis", "redis-restart", "redis-down")
-_IN_DOUBT = 3.0
+_IN_DOUBT_SECONDS = 3.0
 """Seconds before and after such a fault, in which a hub may not have read Redis, or not be connected again."""
 _SHARES = {"p50": 0.5, "p95": 0.95, "p99": 0.99, "max": 1.0}
 
@@ -141,7 +141,7 @@ class Result:
     def in_doubt(self, began: float) -> list[tuple[float, float]]:
         """When Redis may have lost what the hubs had not read. ``began`` is the start of the load."""
         spans = [(at, over) for kind, at, over in self.faults if kind in _LOSES_UNREAD]
-        return [(began + at - _IN_DOUBT, began + over + _IN_DOUBT) for at, over in spans]
+        return [(began + at - _IN_DOUBT_SECONDS, began + over + _IN_DOUBT_SECONDS) for at, over in spans]
 
     @property
     def disturbances(self) -> list[Disturbance]:
@@ -188,10 +188,12 @@ class Result:
 
     @property
     def samples(self) -> Samples:
-        rows = {way: self.measured.took.get(way, Latencies()) for way in WAYS}
+        rows = {metric: self.measured.took.get(metric, Latencies()) for metric in LATENCY_LABELS}
         # Players join before the measured time.
         rows["join"] = self.total.took.get("join", Latencies())
-        aliases = {name: way for way, label in WAYS.items() for name in (label, label.partition(",")[0])}
+        aliases = {
+            name: metric for metric, label in LATENCY_LABELS.items() for name in (label, label.partition(",")[0])
+        }
         return Samples(self.measured.error_percent, rows, ("tap", "recorded", "commit"), aliases)
 
     @property
@@ -285,27 +287,27 @@ class Result:
 
     @property
     def latencies(self) -> dict[str, dict[str, Any]]:
-        return {way: self.figures(way) for way in WAYS if self.total.took.get(way)}
+        return {metric: self.figures(metric) for metric in LATENCY_LABELS if self.total.took.get(metric)}
 
-    def figures(self, way: str) -> dict[str, Any]:
+    def figures(self, metric: str) -> dict[str, Any]:
         """The number of samples, and their percentiles. These are None without samples."""
-        took = self.total.took.get(way)
-        percentiles = {name: self.total.percentile(way, share) for name, share in _SHARES.items()}
+        took = self.total.took.get(metric)
+        percentiles = {name: self.total.percentile(metric, share) for name, share in _SHARES.items()}
         return {"count": took.total() if took else 0, **percentiles}
 
     @property
     def rows(self) -> list[Row]:
-        return [Row(WAYS[way], figures) for way, figures in self.latencies.items()]
+        return [Row(LATENCY_LABELS[metric], figures) for metric, figures in self.latencies.items()]
 
     @property
     def plotted(self) -> dict[str, str]:
         """The latencies to show over time, the most important first: their labels, and their names in the meter."""
-        return {way: way for way in ("tap", "recorded") if way != "tap" or self.plan.publishers}
+        return {metric: metric for metric in ("tap", "recorded") if metric != "tap" or self.plan.publishers}
 
     @property
     def distributed(self) -> dict[str, str]:
         """The same for the chart of distributions."""
-        return {way: way for way in ("tap", "recorded", "commit", "join", "return")}
+        return {metric: metric for metric in ("tap", "recorded", "commit", "join", "return")}
 
     @property
     def remarks(self) -> list[str]:
@@ -455,15 +457,18 @@ class Result:
             )
         return [*lines, *self._summary_of_deliveries()]
 
-    def _deliveries_a_second(self) -> float:
+    def _deliveries_per_second(self) -> float:
         return self.total.counts["delivered"] / self.seconds
 
     def _summary_of_deliveries(self) -> list[tuple[str, str]]:
         counts, verdict = self.total.counts, self.verdict
         missed = [(verdict["announced"], "missed and announced"), (verdict["live_only"], "missed and live only")]
-        a_second = round(self._deliveries_a_second()), "a second"
+        per_second = round(self._deliveries_per_second()), "a second"
         return [
-            ("deliveries", counted((verdict["expected"], "expected"), a_second, *(each for each in missed if each[0]))),
+            (
+                "deliveries",
+                counted((verdict["expected"], "expected"), per_second, *(each for each in missed if each[0])),
+            ),
             ("came back", counted((counts["recovered"], "recovered"), (counts["not_recovered"], "told to load again"))),
             ("verdict", counted(*((count, self.flaw_names[name]) for name, count in self.flaws.items()))),
         ]

@@ -17,22 +17,22 @@ from multiprocessing import resource_tracker
 from multiprocessing.util import get_temp_dir
 from pathlib import Path
 
-from zzol_relay.loadtest.crowd import READY, STOP, Second, Verdict, allow_open_files
 from zzol_relay.loadtest.deployment import Deployment
 from zzol_relay.loadtest.errors import EntryError, OpenFilesError, PlanError
 from zzol_relay.loadtest.faults import FaultRunner
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
+from zzol_relay.loadtest.player_group import READY, STOP, Second, Verdict, allow_open_files
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.temporary import deleted_after_a_kill
 
-SLACK = 120.0
+GRACE_SECONDS = 120.0
 """Seconds that a process gets beyond each deadline, to compute its results."""
 NO_ANSWER = "a process of the players does not answer"
 
-_TIME_TO_START = 120.0
+_START_TIMEOUT_SECONDS = 120.0
 _OTHER_FILES = 64
-_POLL = 0.05
+_POLL_INTERVAL_SECONDS = 0.05
 _STOPPING = "Stopping, and waiting for what is on its way. Press Ctrl-C again to end without a verdict."
 
 
@@ -55,7 +55,7 @@ class Watcher:
 class Scenario(abc.ABC):
     """One kind of load, in the parent process. It waits only through the ``Load``, so that Ctrl-C is handled."""
 
-    longest_silence = math.inf
+    report_timeout = math.inf
     """A process that reports nothing for this many seconds plus the grace period ends the run."""
     no_answer = NO_ANSWER
     """The error if a process is silent or late."""
@@ -65,7 +65,7 @@ class Scenario(abc.ABC):
         """The players have begun. Return when the load is over."""
 
     @abc.abstractmethod
-    def judge(self, load: Load) -> None:
+    def verify(self, load: Load) -> None:
         """Determine the expected deliveries, and call ``load.collect_verdicts``.
 
         All faults are in the result by now.
@@ -87,7 +87,7 @@ class Load:
     def __init__(
         self,
         result: Result,
-        crowds: Processes,
+        groups: Processes,
         watcher: Watcher,
         scenario: Scenario,
         deployment: Deployment | None = None,
@@ -95,7 +95,7 @@ class Load:
         self.began = time.monotonic()
         self._unix_began = time.time()
         self._result = result
-        self._crowds = crowds
+        self._groups = groups
         self._watcher = watcher
         self._scenario = scenario
         self._deployment = deployment
@@ -103,11 +103,11 @@ class Load:
         faults_from = self._unix_began + result.plan.measured_from
         self._faults = deployment and FaultRunner(deployment.targets, private.faults, faults_from, private.seed)
         self._faults_shown = 0
-        self._has_noted_faults = False
+        self._has_recorded_faults = False
         self.is_stopped = False
         """The load has ended early."""
         self._interrupted = threading.Event()
-        self._heard_at = dict.fromkeys(range(result.plan.processes), self.began)
+        self._reported_at = dict.fromkeys(range(result.plan.processes), self.began)
         """The last report time of each process that has not sent its verdict yet. Processes report every second."""
 
     def run(self) -> None:
@@ -115,23 +115,23 @@ class Load:
         faults = self._faults
         with contextlib.ExitStack() as exits, _interruption(self._interrupted):
             self._watcher.load_begins(self._deployment)
-            self._crowds.send(self.began)
+            self._groups.send(self.began)
             if faults:
                 exits.callback(faults.finish)
                 exits.callback(faults.hurry)
                 faults.start()
             self._scenario.play(self)
             self.wait_for_faults()
-            self._scenario.judge(self)
+            self._scenario.verify(self)
         if self._deployment:
             self._result.problems += self._deployment.crashes()
 
     def wait_until(self, is_done: Callable[[], bool], *, within: float = math.inf) -> None:
         """Poll until ``is_done()``.
 
-        Raises ``TimeoutError`` after ``within`` seconds and ``SLACK``, or if a process has fallen silent.
+        Raises ``TimeoutError`` after ``within`` seconds and ``GRACE_SECONDS``, or if a process has fallen silent.
         """
-        deadline = time.monotonic() + within + SLACK
+        deadline = time.monotonic() + within + GRACE_SECONDS
         while not is_done():
             self._poll()
             is_late = time.monotonic() > deadline or self._one_is_silent()
@@ -141,10 +141,10 @@ class Load:
     def wait_for_faults(self) -> None:
         """Return when the last fault is over, and all are in the result."""
         faults = self._faults
-        if faults and not self._has_noted_faults:
+        if faults and not self._has_recorded_faults:
             self.wait_until(lambda: not faults.running)
-            self._note_faults(faults)
-            self._has_noted_faults = True
+            self._record_faults(faults)
+            self._has_recorded_faults = True
 
     @property
     def elapsed(self) -> float:
@@ -155,31 +155,31 @@ class Load:
         """Show a status message."""
         self._watcher.say(text)
 
-    def tell_players(self, order: object) -> None:
+    def send_command(self, command: object) -> None:
         """Send each process a control command of the scenario."""
-        self._crowds.send(order)
+        self._groups.send(command)
 
     def pause(self, seconds: float) -> None:
         """Wait about ``seconds``, and keep polling the players."""
-        for _ in range(round(seconds / _POLL)):
+        for _ in range(round(seconds / _POLL_INTERVAL_SECONDS)):
             self._poll()
 
-    def collect_verdicts(self, order: object, *, within: float) -> None:
+    def collect_verdicts(self, command: object, *, within: float) -> None:
         """Send each process the command to verify, and add their verdicts to the result."""
-        self._crowds.send(order)
-        self.wait_until(lambda: not self._heard_at, within=within)
+        self._groups.send(command)
+        self.wait_until(lambda: not self._reported_at, within=within)
 
     def stop(self) -> None:
         """End the load now. What was sent until now is still verified."""
         self.is_stopped = True
         self._result.seconds = min(self._result.seconds, self.elapsed)
-        self._crowds.send(STOP)
+        self._groups.send(STOP)
         self._scenario.on_stop()
         if self._faults:
             self._faults.hurry()
 
     def _poll(self) -> None:
-        time.sleep(_POLL)
+        time.sleep(_POLL_INTERVAL_SECONDS)
         if self._interrupted.is_set() and not self._result.interrupted:
             self._watcher.say(_STOPPING)
             self._result.interrupted = True
@@ -187,18 +187,18 @@ class Load:
         self._scenario.on_poll(self)
         if self._faults:
             self._show_new_faults(self._faults)
-        for process, message in self._crowds.received():
+        for process, message in self._groups.received():
             self._receive(process, message)
 
     def _receive(self, process: int, message: object) -> None:
         result = self._result
         match message:
             case Second():
-                self._heard_at[process] = time.monotonic()
+                self._reported_at[process] = time.monotonic()
                 if result.add_second(process, message):
                     self._watcher.second(result, message.number)
             case Verdict():
-                del self._heard_at[process]
+                del self._reported_at[process]
                 result.verdict.update(message.counts)
                 result.examples += message.examples
                 result.durable |= message.durable
@@ -211,15 +211,15 @@ class Load:
                 self._scenario.on_message(self, message)
 
     def _one_is_silent(self) -> bool:
-        too_long_ago = time.monotonic() - self._scenario.longest_silence - SLACK
-        return any(heard_at < too_long_ago for heard_at in self._heard_at.values())
+        too_long_ago = time.monotonic() - self._scenario.report_timeout - GRACE_SECONDS
+        return any(reported_at < too_long_ago for reported_at in self._reported_at.values())
 
     def _show_new_faults(self, faults: FaultRunner) -> None:
         for occurrence in faults.occurrences[self._faults_shown :]:
             self._faults_shown += 1
             self._watcher.say(f"Fault: {occurrence.fault}")
 
-    def _note_faults(self, faults: FaultRunner) -> None:
+    def _record_faults(self, faults: FaultRunner) -> None:
         self._result.backlogs_at_kills = faults.backlogs_at_kills
         # A run that was stopped during the wait has killed nothing.
         self._result.found_no_work = faults.found_no_work and bool(faults.backlogs_at_kills)
@@ -245,16 +245,16 @@ def check_open_files(plan: LoadPlan) -> None:
 
 
 @contextlib.contextmanager
-def gather(plan: LoadPlan, crowd: Callable[..., None], watcher: Watcher, *, patience: float) -> Iterator[Processes]:
-    """Processes that run ``crowd``, with the players of the initial rooms inside. Leaving the block ends them."""
+def gather(plan: LoadPlan, run_group: Callable[..., None], watcher: Watcher, *, timeout: float) -> Iterator[Processes]:
+    """Processes that run ``run_group``, with the players of the initial rooms inside. Leaving the block ends them."""
     # That directory has the socket of the fork server.
-    with deleted_after_a_kill(Path(get_temp_dir())), Processes() as crowds:
-        _start(plan, crowds, crowd)
-        _enter(plan, crowds, watcher, patience=patience)
-        yield crowds
+    with deleted_after_a_kill(Path(get_temp_dir())), Processes() as groups:
+        _start(plan, groups, run_group)
+        _enter(plan, groups, watcher, timeout=timeout)
+        yield groups
 
 
-def _start(plan: LoadPlan, crowds: Processes, process: Callable[..., None]) -> None:
+def _start(plan: LoadPlan, groups: Processes, process: Callable[..., None]) -> None:
     """Start the processes with SIGINT blocked.
 
     Ctrl-C reaches the new processes too. It must wait until they ignore it, or each prints a traceback.
@@ -263,29 +263,29 @@ def _start(plan: LoadPlan, crowds: Processes, process: Callable[..., None]) -> N
     resource_tracker.ensure_running()
     before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     try:
-        crowds.start(plan.processes, process, dataclasses.replace(plan, settings=None))
+        groups.start(plan.processes, process, dataclasses.replace(plan, settings=None))
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _enter(plan: LoadPlan, crowds: Processes, watcher: Watcher, *, patience: float) -> None:
-    """Wait until the initial rooms have joined. Each process must report within ``patience``."""
-    inside, heard_at = 0, time.monotonic()
+def _enter(plan: LoadPlan, groups: Processes, watcher: Watcher, *, timeout: float) -> None:
+    """Wait until the initial rooms have joined. Each process must report within ``timeout``."""
+    inside, reported_at = 0, time.monotonic()
     ready = 0
     while ready < plan.processes:
-        time.sleep(_POLL)
-        for _, entered in crowds.received():
+        time.sleep(_POLL_INTERVAL_SECONDS)
+        for _, entered in groups.received():
             if isinstance(entered, PlanError):
                 raise entered
             if entered == READY:
                 ready += 1
                 continue
-            inside, heard_at = inside + entered.players, time.monotonic()
+            inside, reported_at = inside + entered.players, time.monotonic()
             if inside:
                 watcher.joined(inside, plan.clients)
             if entered.problem:
                 raise EntryError(f"{entered.problem}; {inside:,} of {plan.clients:,} players got in")
-        if time.monotonic() > heard_at + patience + _TIME_TO_START:
+        if time.monotonic() > reported_at + timeout + _START_TIMEOUT_SECONDS:
             raise TimeoutError(NO_ANSWER)
 
 

@@ -15,7 +15,7 @@ from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
 
-LONGEST_PAUSE = 2.0
+MAX_BACKOFF_SECONDS = 2.0
 """The max backoff between two attempts to connect or to subscribe."""
 OVERLOAD_CODES = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, HTTPStatus.TOO_MANY_REQUESTS)
 """Refusals that count as errors. All others come from a rule of the game."""
@@ -31,7 +31,7 @@ class Trouble(Exception):  # noqa: N818
         """The command certainly had no effect."""
 
 
-def trouble_of(what: str, error: BaseException) -> Trouble:
+def failure_of(what: str, error: BaseException) -> Trouble:
     if isinstance(error, centrifuge.ReplyError):
         refused = error.temporary or error.code != ErrorCode.INTERNAL
         return Trouble(f"{what}: {error.code} {error.message}", error.code, refused=refused)
@@ -46,15 +46,15 @@ def trouble_of(what: str, error: BaseException) -> Trouble:
 
 
 class ConnectionEvents(centrifuge.ClientEventHandler):
-    def __init__(self, note: Callable[[Trouble, bool], None]) -> None:
-        self._note = note
+    def __init__(self, on_failure: Callable[[Trouble, bool], None]) -> None:
+        self._record_failure = on_failure
 
     async def on_error(self, ctx: centrifuge.ErrorContext) -> None:
-        self._note(trouble_of("connect", ctx.error), False)
+        self._record_failure(failure_of("connect", ctx.error), False)
 
     async def on_disconnected(self, ctx: centrifuge.DisconnectedContext) -> None:
         if ctx.code:
-            self._note(Trouble(f"disconnected: {ctx.code} {ctx.reason}", ctx.code), True)
+            self._record_failure(Trouble(f"disconnected: {ctx.code} {ctx.reason}", ctx.code), True)
 
 
 def new_client(
@@ -74,7 +74,7 @@ def new_client(
         # It passes them on to websockets, which takes any mapping. A copy would miss later cookies.
         headers=cast("dict[str, str] | None", headers),
         timeout=timeout,
-        max_reconnect_delay=LONGEST_PAUSE,
+        max_reconnect_delay=MAX_BACKOFF_SECONDS,
         proxy=None,
         name="zzol-relay loadtest",
     )
@@ -95,45 +95,47 @@ class ChannelClient(centrifuge.SubscriptionEventHandler, abc.ABC):
         channel_token: str = "",
     ) -> None:
         self.target = target
-        self.trouble: Trouble | None = None
+        self.failure: Trouble | None = None
         """The last failure of its connection or subscription."""
-        self.sent_away = False
+        self.is_rejected = False
         """The server has ended the connection or the subscription, and the SDK does not try again."""
         self._plan = plan
         self._meter = meter
-        self._news = asyncio.Event()
-        self._knocked_at = 0.0
-        self._client = new_client(target, ConnectionEvents(self._note), token, protobuf=plan.protobuf, timeout=timeout)
+        self._changed = asyncio.Event()
+        self._connect_started_at = 0.0
+        self._client = new_client(
+            target, ConnectionEvents(self._record_failure), token, protobuf=plan.protobuf, timeout=timeout
+        )
         self._subscription = self._client.new_subscription(
-            channel, self, channel_token, max_resubscribe_delay=LONGEST_PAUSE
+            channel, self, channel_token, max_resubscribe_delay=MAX_BACKOFF_SECONDS
         )
 
     @abc.abstractmethod
-    def _went_away(self) -> None:
+    def _mark_disconnected(self) -> None:
         """The player is not in its channel now."""
 
     async def _connect(self) -> None:
-        self._knocked_at = time.monotonic()
+        self._connect_started_at = time.monotonic()
         await self._client.connect()
 
-    async def _next_news(self) -> None:
-        self._news.clear()
-        await self._news.wait()
+    async def _wait_for_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
 
-    def _note(self, trouble: Trouble, for_good: bool) -> None:
-        self._meter.note_error(str(trouble))
-        self.trouble = trouble
-        if for_good:
-            self.sent_away = True
-            self._went_away()
-        self._news.set()
+    def _record_failure(self, failure: Trouble, is_terminal: bool) -> None:
+        self._meter.record_error(str(failure))
+        self.failure = failure
+        if is_terminal:
+            self.is_rejected = True
+            self._mark_disconnected()
+        self._changed.set()
 
     async def on_subscribing(self, ctx: centrifuge.SubscribingContext) -> None:
-        self._knocked_at = time.monotonic()
-        self._went_away()
+        self._connect_started_at = time.monotonic()
+        self._mark_disconnected()
 
     async def on_unsubscribed(self, ctx: centrifuge.UnsubscribedContext) -> None:
-        self._note(Trouble(f"unsubscribed: {ctx.code} {ctx.reason}", ctx.code), True)
+        self._record_failure(Trouble(f"unsubscribed: {ctx.code} {ctx.reason}", ctx.code), True)
 
     async def on_error(self, ctx: centrifuge.SubscriptionErrorContext) -> None:
-        self._note(trouble_of("subscribe", ctx.error), False)
+        self._record_failure(failure_of("subscribe", ctx.error), False)

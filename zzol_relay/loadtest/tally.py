@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple
 
-Excuse = Literal["announced", "live_only", "overdue"]
+GapReason = Literal["announced", "live_only", "overdue"]
 
 
 @dataclasses.dataclass(slots=True)
@@ -29,54 +29,54 @@ class Sent:
         return len(self.times) - 1
 
 
-class ExcusedSpan(NamedTuple):
+class AllowedGap(NamedTuple):
     """A receiver need not get the messages with a number ``above`` this, that were sent from ``since`` to ``until``."""
 
-    excuse: Excuse
+    gap_reason: GapReason
     above: int
     until: float
     since: float = 0.0
 
 
 @dataclasses.dataclass(slots=True)
-class Heard:
+class Received:
     """What one receiver has got from one sender."""
 
     numbers: array[int] = dataclasses.field(default_factory=lambda: array("I"))
     highest: int = -1
-    gaps: list[ExcusedSpan] = dataclasses.field(default_factory=list)
+    gaps: list[AllowedGap] = dataclasses.field(default_factory=list)
 
     def add(self, number: int) -> None:
         self.numbers.append(number)
         self.highest = max(self.highest, number)
 
-    def begin_again(self, excuse: Excuse, now: float) -> None:
+    def allow_gap(self, gap_reason: GapReason, now: float) -> None:
         """Allow a gap up to now, after a reconnect. It covers no message that a later one had already overtaken."""
-        self.gaps.append(ExcusedSpan(excuse, self.highest, now))
+        self.gaps.append(AllowedGap(gap_reason, self.highest, now))
 
-    def excuse(self, number: int, sent: float) -> Excuse | None:
-        return next((gap.excuse for gap in self.gaps if number > gap.above and gap.since <= sent < gap.until), None)
+    def gap_reason(self, number: int, sent: float) -> GapReason | None:
+        return next((gap.gap_reason for gap in self.gaps if number > gap.above and gap.since <= sent < gap.until), None)
 
 
-def is_complete(sent: Sent, heard: Heard) -> bool:
+def is_complete(sent: Sent, received: Received) -> bool:
     """Whether the receiver has nothing more to wait for."""
     for number in reversed(sent.acknowledged):
-        if not heard.excuse(number, sent.times[number]):
-            return number in reversed(heard.numbers)
+        if not received.gap_reason(number, sent.times[number]):
+            return number in reversed(received.numbers)
     return True
 
 
-def judge(sent: Sent, heard: Heard, *, present: bool = True) -> Counter[str]:
+def verify(sent: Sent, received: Received, *, present: bool = True) -> Counter[str]:
     """Like ``tally``, but only what is missing without a reason is ``lost``.
 
     The rest is counted by its gap reason, or as ``unreached`` if the receiver is not ``present`` any more. A message is
     ``invented`` if it has come although it was refused, rolled back or never sent.
     """
-    counts, got = tally(sent.acknowledged, heard.numbers), set(heard.numbers)
+    counts, got = tally(sent.acknowledged, received.numbers), set(received.numbers)
     counts["invented"] = len(got.intersection(sent.refused)) + sum(number >= len(sent.times) for number in got)
     for number in set(sent.acknowledged) - got if counts["lost"] else ():
-        is_gone = not present and number > heard.highest
-        if reason := heard.excuse(number, sent.times[number]) or ("unreached" if is_gone else ""):
+        is_gone = not present and number > received.highest
+        if reason := received.gap_reason(number, sent.times[number]) or ("unreached" if is_gone else ""):
             counts["lost"] -= 1
             counts[reason] += 1
     return counts

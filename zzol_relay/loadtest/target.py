@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.plan import SOCKET_PATH
 from zzol_relay.server.config import Config

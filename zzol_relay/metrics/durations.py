@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.reporting.histogram import Histogram
 
 

@@ -76,7 +76,12 @@ COUNTED: dict[type, dict[str, str]] = {
 event's fields too."""
 
 
-_EVERY_TURN = {telemetry.DirectPublished, telemetry.SubscriptionRead, telemetry.HubDelivered, telemetry.LoopSucceeded}
+_HOT_PATH_EVENTS = {
+    telemetry.DirectPublished,
+    telemetry.SubscriptionRead,
+    telemetry.HubDelivered,
+    telemetry.LoopSucceeded,
+}
 """A busy hub reports these in each loop iteration. ``COUNTED`` has all their metrics."""
 
 
@@ -134,7 +139,7 @@ class Samples:
                 values.pop(key, None)
             else:
                 values[key] = float(value)
-        if type(event) not in _EVERY_TURN:
+        if type(event) not in _HOT_PATH_EVENTS:
             self._count_changes(event)
 
     def _count_changes(self, event: telemetry.TelemetryEvent) -> None:

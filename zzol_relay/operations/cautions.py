@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.requirements.server_requirements import Caution, Check
-from zzol_relay.base.settings import Settings
-from zzol_relay.cleanup.sql.store import longest_hold
+from zzol_relay.cleanup.sql.store import max_hold_seconds
 from zzol_relay.operations.disagreements import deployment_agreement, deployment_settings
 from zzol_relay.operations.formatting import first_five, format_duration
 from zzol_relay.operations.sample import Sample
@@ -23,24 +23,24 @@ def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
     return [Caution("workers", "warn", "processes run, but none of them is a worker", fix)]
 
 
-def short_memory(sample: Sample, settings: Settings, has_sent: Callable[[Sequence[str]], bool]) -> list[Check]:
+def retention_mismatch(sample: Sample, settings: Settings, has_sent: Callable[[Sequence[str]], bool]) -> list[Check]:
     """Warn if Redis retains events for longer than the outbox or the inbox does.
 
     ``has_sent`` says whether these shards get recorded events. A stream with ``retention=0`` is left out: it is meant
     to outlast the outbox, and no ``keep`` would be long enough.
     """
-    holding = deployment_settings(sample, settings)
-    agreement = deployment_agreement(sample, settings)
+    effective = deployment_settings(sample, settings)
+    effective_settings = deployment_agreement(sample, settings)
     running = _running(sample, settings)
     consumed = {consumer.stream for each in running for consumer in each.heartbeat.declared.consumers.values()}
     problems = []
     for stream, keys in sorted(_shards_by_stream(sample).items()):
-        trimming = agreement.trimming_of(stream)
+        trimming = effective_settings.trimming_of(stream)
         if trimming is None:
             continue
         keep = sample.keeps.get(stream, 0.0)
-        in_outbox = max(holding.retention, keep)
-        in_inbox = longest_hold(holding, keep)
+        in_outbox = max(effective.retention, keep)
+        in_inbox = max_hold_seconds(effective, keep)
         if trimming.retention > in_outbox and has_sent(keys):
             harm = f"the outbox only for {format_duration(in_outbox)}, so a loss of older ones cannot be repaired"
         elif trimming.retention > in_inbox and stream in consumed:

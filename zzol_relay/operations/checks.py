@@ -9,25 +9,25 @@ from contextlib import closing
 from sqlalchemy import Engine
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.requirements.server_requirements import Check, not_checked
-from zzol_relay.base.settings import Settings
-from zzol_relay.operations.cautions import missing_worker, short_memory
-from zzol_relay.operations.deployment_state import Sampler
+from zzol_relay.operations.cautions import missing_worker, retention_mismatch
 from zzol_relay.operations.diagnosis import diagnose
 from zzol_relay.operations.formatting import first_five
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.operations.redis.diagnostics import RedisState, early_shards, unknown_formats
 from zzol_relay.operations.sample import Sample
+from zzol_relay.operations.sampler import Sampler
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
 DELIVERY_LINES = ("formats", "old shards", "stream keys", "shared streams", "settings", "waiting events")
 
-_LET_IT_SEARCH = "check again with a user who may run SCAN, and if Redis has many keys, with a longer redis_timeout"
+_SCAN_ADVICE = "check again with a user who may run SCAN, and if Redis has many keys, with a longer redis_timeout"
 _CAUSES = (
     "paused", "no-worker", "circuit", "health", "stalled", "blocked", "retries", "late", "setback", "redis-move",
     "redis-retired", "redis-split",
@@ -42,7 +42,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         operator = Operator(lambda: DashboardTools(source, settings, publisher, lambda: None), settings)
         with closing(operator):
             # In a deployment without consumers, an application's user may not read consumer groups.
-            sample = Sampler(operator, groups=False).look()
+            sample = Sampler(operator, groups=False).sample()
     if sample.overview is None or sample.redis is None:
         error = sample.schema_fault or sample.database_error or sample.redis_error
         *others, last = not_checked(DELIVERY_LINES, str(error))
@@ -73,7 +73,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         line("waiting events", causes, _intended_waits(sample) or "nothing holds them up"),
         # If events wait, the line above names a missing worker.
         *([] if waiting else missing_worker(sample, settings)),
-        *short_memory(sample, settings, functools.partial(_has_sent, source, settings)),
+        *retention_mismatch(sample, settings, functools.partial(_has_sent, source, settings)),
     ]
 
 
@@ -108,7 +108,7 @@ def _formats(settings: Settings, redis: RedisState) -> Check:
             "formats", "fail", first_five(unknown, ". "), "upgrade all processes, and do not delete these keys"
         )
     if search.cut_short:
-        return not_checked(["formats"], f"{search.cut_short}; the shards in use are fine", _LET_IT_SEARCH)[0]
+        return not_checked(["formats"], f"{search.cut_short}; the shards in use are fine", _SCAN_ADVICE)[0]
     return Check("formats", "ok", "none that this release does not know")
 
 
@@ -118,5 +118,5 @@ def check_old_shards(settings: Settings, *, say_if_unsure: bool = False) -> list
     if search.found:
         return [load("conversion.left_behind.check")(settings, search.found)]  # compat
     if search.cut_short and say_if_unsure:
-        return not_checked(["old shards"], search.cut_short, _LET_IT_SEARCH)
+        return not_checked(["old shards"], search.cut_short, _SCAN_ADVICE)
     return []

@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
+from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.errors import ConfigurationError, PausedError
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.events.event import Event, validate_text
 from zzol_relay.base.events.event_defaults import complete
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.direct.redis.publisher import SyncDirectPublisher
 from zzol_relay.hub.redis.announcements import Disconnect
 from zzol_relay.hub.redis.directory import HubDirectory
@@ -49,7 +49,7 @@ class Clients:
         """Close one connection. The client reconnects only with ``reconnect``. Its token stays valid."""
         validate_text("client", client)
         code = CloseCode.FORCE_RECONNECT if reconnect else CloseCode.FORCE_DISCONNECT
-        self._note("reconnect" if reconnect else "disconnect", actor, client=client)
+        self._write_audit("reconnect" if reconnect else "disconnect", actor, client=client)
         self._directory.announce(Disconnect(None, client, code.value, "closed by an operator"))
 
     def publish_test(self, channel: str, data: Any, *, actor: str | None = None) -> None:
@@ -61,11 +61,11 @@ class Clients:
         for pause in self._pauses.list():
             if pause.covers("stream", event.stream):
                 raise PausedError(f"{pause}. The test message was not published")
-        self._note("test-message", actor, channel=channel, event_ids=[event.event_id])
+        self._write_audit("test-message", actor, channel=channel, event_ids=[event.event_id])
         streams = {event.stream: Stream(name=event.stream, shards=shards[event.stream])}
         with closing(SyncDirectPublisher(self._settings, streams, complete)) as publisher:
             publisher.publish(event)
 
-    def _note(self, action: str, actor: str | None, **detail: Any) -> None:
+    def _write_audit(self, action: str, actor: str | None, **detail: Any) -> None:
         # Write the entry before the action, so that none goes unrecorded.
         self._audit.write(actor=actor or process_user(), action=action, affected=1, detail=detail)

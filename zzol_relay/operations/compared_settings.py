@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
-from zzol_relay.base.agreement import SETTINGS, Value, key_of
+from zzol_relay.base.config.settings import Settings, Stream
+from zzol_relay.base.effective_settings.rules import SETTINGS, Value, key_of
 from zzol_relay.base.reporting.masking import mask_value
-from zzol_relay.base.settings import Settings, Stream
 
 if TYPE_CHECKING:
     from zzol_relay.consumers.consumer import Consumer
@@ -23,7 +23,7 @@ class Among(Enum):
     """Those that declare the stream, and name the setting."""
     SAME_CONSUMER = auto()
     REMEMBERED = auto()
-    """Those that set it explicitly. The others use the stored value: see ``base/agreement.py``."""
+    """Those that set it explicitly. The others use the stored value: see ``base/effective_settings/rules.py``."""
 
 
 MUST_AGREE: Mapping[Among, tuple[str, ...]] = {

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.failures.failed_attempts import Wait, WaitingEvent
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
 from zzol_relay.base.deployment.sql.instances import MAX_INSTANCES, Instance
 from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.keys import logical_stream
-from zzol_relay.base.settings import Settings
 from zzol_relay.operations.disagreements import deployment_settings, disagreements
 from zzol_relay.operations.formatting import first_five, format_count, format_duration
 from zzol_relay.operations.redis_connections import connection_advice
@@ -32,22 +32,22 @@ Level = Literal["critical", "warning", "notice"]
 ProcessState = Literal["live", "not ready", "hung", "silent"]
 
 _LEVELS: tuple[Level, ...] = ("critical", "warning", "notice")
-_LATE = 30.0
-_VERY_LATE = 300.0
-_CONSUMER_BEHIND = 60.0
-_UNVERIFIED = 60.0
-_CLEANUP_OVERDUE = 26 * 3600.0
-_CLEANUP_BUSY = 0.5
+_LATE_WARNING_SECONDS = 30.0
+_LATE_CRITICAL_SECONDS = 300.0
+_CONSUMER_LAG_SECONDS = 60.0
+_MAX_UNVERIFIED_SECONDS = 60.0
+_CLEANUP_OVERDUE_SECONDS = 26 * 3600.0
+_CLEANUP_BUSY_RATIO = 0.5
 """A cleanup that is busy for this fraction of its period would fall behind at twice the event rate."""
-_MEMORY_FULL = 0.9
-_CLIENTS_FULL = 0.9
-_LONGEST_MOVE = 15 * 60.0
+_MEMORY_WARNING_RATIO = 0.9
+_CLIENTS_WARNING_RATIO = 0.9
+_MAX_REDIS_MOVE_SECONDS = 15 * 60.0
 """A rolling deploy is over by then. Processes that still disagree about their Redis are a mistake."""
-_WORKER_LEFT_BEHIND = 60.0
+_RETIRED_WORKER_GRACE_SECONDS = 60.0
 """A retired Redis has no worker. If it has one again, the move was probably a mistake."""
-_CLOCKS_DIFFER = 60.0
+_MAX_CLOCK_SKEW_SECONDS = 60.0
 """``republish`` goes by the clock of the database, and the id of an entry by that of Redis."""
-_FAILURES_IN_A_ROW = 3
+_MIN_REPORTED_FAILURES = 3
 """Fewer failures of a consumer are not reported, because they often go away on their own."""
 
 
@@ -82,7 +82,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_client_limit(sample, settings),
         *_procedures(sample),
         *_streams(sample),
-        *_setbacks(sample, settings),
+        *_lossy_failovers(sample, settings),
         *_other_redis(sample, settings),
         *_redis_move(sample, settings),
         *_pauses(sample, settings),
@@ -93,7 +93,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
         *_cleanup(sample),
         *_losses(sample, settings),
         *_retries(sample),
-        *_asked_waits(sample),
+        *_retry_later_waits(sample),
         *_interruptions(sample),
         *_stopped_consumers(sample),
         *_slow_handlers(sample, settings),
@@ -160,7 +160,7 @@ def _servers(sample: Sample) -> Iterator[Finding]:
             "eviction", "warning", f"Redis may delete keys when its memory is full (maxmemory-policy {redis.policy}).",
             "Set maxmemory-policy to noeviction. Otherwise events can get lost, doubled or out of order.",
         )  # fmt: skip
-    if redis is not None and redis.limit and redis.memory > _MEMORY_FULL * redis.limit:
+    if redis is not None and redis.limit and redis.memory > _MEMORY_WARNING_RATIO * redis.limit:
         yield Finding(
             "memory", "warning", f"Redis uses {redis.memory / redis.limit:.0%} of its maxmemory.",
             "Give Redis more memory, or shorten the retention of your streams. When its memory is full, Redis refuses"
@@ -174,7 +174,7 @@ def _client_limit(sample: Sample, settings: Settings) -> Iterator[Finding]:
         problem = f"Redis does not answer: {sample.redis_error.rstrip('.')}."
         yield Finding("redis", "critical", problem, connection_advice(running))
     redis = sample.redis
-    if redis is not None and redis.max_clients and redis.clients > _CLIENTS_FULL * redis.max_clients:
+    if redis is not None and redis.max_clients and redis.clients > _CLIENTS_WARNING_RATIO * redis.max_clients:
         yield Finding(
             "maxclients", "warning",
             f"Redis has {redis.clients:,} connections, and refuses new ones at maxclients {redis.max_clients:,}.",
@@ -266,7 +266,7 @@ def _streams(sample: Sample) -> Iterator[Finding]:
         yield Finding("shared-streams", "warning", conflict.problem, conflict.advice)
 
 
-def _setbacks(sample: Sample, settings: Settings) -> Iterator[Finding]:
+def _lossy_failovers(sample: Sample, settings: Settings) -> Iterator[Finding]:
     """Report that the database has lost commits in a failover or restore (a "setback"), or may have."""
     running = [each for each in sample.instances if not is_silent(each, settings)]
     reasons = {each.heartbeat.setback_waits for each in running} - {""}
@@ -309,7 +309,7 @@ def _by_redis(processes: Iterable[Instance]) -> str:
     return "; ".join(f"{redis}: {first_five(some)}" for redis, some in names.items())
 
 
-def _disagreement(running: Sequence[Instance], now: float) -> float:
+def _redis_split_seconds(running: Sequence[Instance], now: float) -> float:
     """For how many seconds at least some of these processes have used the current Redis, and some another one."""
     current = [each.started_at for each in running if each.redis_standing == "current"]
     others = [each.started_at for each in running if each.redis_standing != "current"]
@@ -320,15 +320,15 @@ def _disagreement(running: Sequence[Instance], now: float) -> float:
 
 def _redis_move(sample: Sample, settings: Settings) -> Iterator[Finding]:
     running = [each for each in sample.instances if not is_silent(each, settings)]
-    disagreement = _disagreement(running, sample.at)
+    split_seconds = _redis_split_seconds(running, sample.at)
     current = [each for each in running if each.redis_standing == "current"]
     left_behind = [each for each in running if each.redis_standing == "retired" and "worker" in each.role]
-    has_worker_again = _disagreement([*current, *left_behind], sample.at) > _WORKER_LEFT_BEHIND
-    if has_worker_again or disagreement > _LONGEST_MOVE:
+    has_worker_again = _redis_split_seconds([*current, *left_behind], sample.at) > _RETIRED_WORKER_GRACE_SECONDS
+    if has_worker_again or split_seconds > _MAX_REDIS_MOVE_SECONDS:
         left = "A Redis that the deployment has left has a worker again. " if has_worker_again else ""
         yield Finding(
             "redis-split", "critical",
-            f"{left}For {format_duration(disagreement)}, processes have used more than one Redis."
+            f"{left}For {format_duration(split_seconds)}, processes have used more than one Redis."
             f" {_by_redis(running)}.",
             "Only the current one gets recorded events. Stop the processes with the wrong redis_url, or correct it. The"
             " deployment then uses the Redis of the others, without a restart.",
@@ -384,11 +384,11 @@ def _retries(sample: Sample) -> Iterator[Finding]:
     retrying = Counter(sample.overview.retrying if sample.overview is not None else {})
     at_least = "at least " if retrying.total() >= MAX_RETRIES else ""
     # These have not failed, and have their own finding.
-    retrying -= Counter(_asked_counts(sample))
+    retrying -= Counter(_retry_later_counts(sample))
     total = sum(retrying.values())
     if total:
         yield Finding(
-            "retries", "warning" if total >= _FAILURES_IN_A_ROW else "notice",
+            "retries", "warning" if total >= _MIN_REPORTED_FAILURES else "notice",
             f"Events that have failed and will be tried again: {at_least}{total:,}"
             f" ({', '.join(sorted(name or 'publishing' for name in retrying))}).",
             "Read their errors. If the fix takes time, pause the consumer or the stream, so that they do not become"
@@ -407,17 +407,17 @@ def _waiting(sample: Sample, why: Wait) -> dict[str, list[WaitingEvent]]:
     return found
 
 
-def _asked_counts(sample: Sample) -> dict[str, int]:
+def _retry_later_counts(sample: Sample) -> dict[str, int]:
     listed = {name: len(events) for name, events in _waiting(sample, Wait.ASKED).items()}
     return listed | (sample.overview.asked if sample.overview is not None else {})
 
 
-def _asked_waits(sample: Sample) -> Iterator[Finding]:
-    counts = _asked_counts(sample)
+def _retry_later_waits(sample: Sample) -> Iterator[Finding]:
+    counts = _retry_later_counts(sample)
     for name, events in _waiting(sample, Wait.ASKED).items():
         longest = events[0]
         yield Finding(
-            f"waiting:{name}", "warning" if longest.seconds > _CONSUMER_BEHIND else "notice",
+            f"waiting:{name}", "warning" if longest.seconds > _CONSUMER_LAG_SECONDS else "notice",
             f"Events that wait because the handler of {name} has asked for it: {counts[name]:,}, the oldest for"
             f" {format_duration(longest.seconds)}: {longest.reason.rstrip('.')}.",
             "Bring back what the handler waits for. The events then go on by themselves, and never become dead letters"
@@ -429,7 +429,7 @@ def _asked_waits(sample: Sample) -> Iterator[Finding]:
 def _interrupted_again(sample: Sample) -> dict[str, list[WaitingEvent]]:
     """The events whose transactions were interrupted repeatedly. One or two lost connections may be coincidence."""
     found = _waiting(sample, Wait.INTERRUPTED)
-    again = {name: [each for each in events if each.tries >= _FAILURES_IN_A_ROW] for name, events in found.items()}
+    again = {name: [each for each in events if each.tries >= _MIN_REPORTED_FAILURES] for name, events in found.items()}
     return {name: events for name, events in again.items() if events}
 
 
@@ -545,16 +545,16 @@ def _layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
             link="#streams", command=f"zzol-relay reshard {stream} {declared}",
         )  # fmt: skip
     present = {stream: shards for each in running for stream, shards in each.heartbeat.layouts.items()}
-    astray = [
+    mismatched = [
         f"{each.name} ({stream})"
         for each in running
         for stream, declared in each.heartbeat.declared.streams.items()
         if not each.heartbeat.follows_layouts and present.get(stream, declared) != declared
     ]
-    if astray:
+    if mismatched:
         yield Finding(
             "shards-ignored", "critical",
-            f"Some processes use another number of shards than the deployment: {first_five(astray)}.",
+            f"Some processes use another number of shards than the deployment: {first_five(mismatched)}.",
             "They run an earlier release, so their readers miss events, and their events get out of order. Stop them,"
             " or upgrade them.",
             link="#instances",
@@ -602,9 +602,9 @@ def _losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     workers = [each for each in sample.instances if _may_poll(each) and not is_silent(each, settings)]
     # Other findings explain it if no worker runs, or none reaches the current Redis.
     can_check = sample.redis_error is None and any(each.circuit != "open" for each in workers)
-    if backlog.unverified_age > _UNVERIFIED and can_check:
+    if backlog.unverified_age > _MAX_UNVERIFIED_SECONDS and can_check:
         earlier = _earlier_workers(workers)
-        is_critical = backlog.unverified_age > _VERY_LATE and not earlier
+        is_critical = backlog.unverified_age > _LATE_CRITICAL_SECONDS and not earlier
         if earlier:
             advice = f"Upgrade or stop the workers that run an earlier release: {first_five(earlier)}."
         else:
@@ -635,7 +635,7 @@ def _events(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if overview is None:
         return
     age = overview.backlog.oldest_unpublished_age or 0.0
-    if age > _LATE and sample.redis_error is None:
+    if age > _LATE_WARNING_SECONDS and sample.redis_error is None:
         if any(pause.kind != "consumer" for pause in sample.pauses):
             advice = "Publishing is paused. If events of other streams wait too, read the workers' logs."
         else:
@@ -644,12 +644,12 @@ def _events(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 " that block a channel, and read the workers' logs."
             )
         yield Finding(
-            "late", "critical" if age > _VERY_LATE else "warning",
+            "late", "critical" if age > _LATE_CRITICAL_SECONDS else "warning",
             f"Events waiting for Redis: {format_count(sample.now.backlog)}, the oldest for {format_duration(age)}.",
             advice, link="retries",
         )  # fmt: skip
     late = overview.backlog.scheduled_late
-    if late > _LATE:
+    if late > _LATE_WARNING_SECONDS:
         yield Finding(
             "scheduled-late", "warning", f"Scheduled events are late, by up to {format_duration(late)}.",
             "Check that a worker runs. Its log says if an open transaction holds up their channel.", link="scheduled",
@@ -679,7 +679,7 @@ def _cleanup(sample: Sample) -> Iterator[Finding]:
     overview = sample.overview
     if overview is None:
         return
-    if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE:
+    if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE_SECONDS:
         yield Finding(
             "cleanup", "warning",
             f"The last cleanup finished {format_duration(overview.cleanup_age)} ago. The tables grow.",
@@ -687,7 +687,7 @@ def _cleanup(sample: Sample) -> Iterator[Finding]:
             " cleanup'. If a cleanup is running and takes this long, raise cleanup_share.",
         )  # fmt: skip
     load = overview.cleanup_load
-    if load is not None and load.worked > _CLEANUP_BUSY * load.period:
+    if load is not None and load.worked > _CLEANUP_BUSY_RATIO * load.period:
         yield Finding(
             "cleanup-slow", "warning",
             f"The cleanup needs {load.worked / load.period:.0%} of its time: it took {format_duration(load.worked)} for"
@@ -700,12 +700,12 @@ def _cleanup(sample: Sample) -> Iterator[Finding]:
 
 def _unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
     """Warn before the cleanup deletes unhandled events. Its wait for a group is limited, even for a paused one."""
-    from zzol_relay.cleanup.sql.store import longest_hold
+    from zzol_relay.cleanup.sql.store import max_hold_seconds
 
     left: dict[str, float] = {}
     shards = sample.redis.streams if sample.redis is not None else ()
     for shard in shards:
-        hold = longest_hold(settings, sample.keeps.get(logical_stream(shard.key), 0.0))
+        hold = max_hold_seconds(settings, sample.keeps.get(logical_stream(shard.key), 0.0))
         for group in shard.groups:
             if group.behind > hold / 2:
                 left[group.name] = min(hold - group.behind, left.get(group.name, hold))
@@ -721,15 +721,15 @@ def _unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
 
 
 def _stopped_consumers(sample: Sample) -> Iterator[Finding]:
-    """Report consumers that no process runs. A restart is over within ``_LATE``, and is not reported."""
+    """Report consumers that no process runs. A restart within ``_LATE_WARNING_SECONDS`` is not reported."""
     if sample.overview is None or sample.redis is None or sample.is_another_redis:
         return
     for name, seconds in sorted(sample.unattended.items()):
         is_paused = any(pause.covers("consumer", name) for pause in sample.pauses)
-        if seconds > _LATE and not is_paused:
+        if seconds > _LATE_WARNING_SECONDS and not is_paused:
             keys = first_five(list(sample.redis.shards_of(name)))
             yield Finding(
-                f"no-consumer:{name}", "critical" if seconds > _VERY_LATE else "warning",
+                f"no-consumer:{name}", "critical" if seconds > _LATE_CRITICAL_SECONDS else "warning",
                 f"No process runs the consumer {name}. Its events have waited for {format_duration(seconds)}.",
                 "Start your application, or a worker with it: 'zzol-relay worker MODULE:NAME'. If you have removed the"
                 f" consumer for good, run 'XGROUP DESTROY KEY {name}' in Redis for each key: {keys}.",
@@ -763,7 +763,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
     groups = [group for shard in shards for group in shard.groups]
     for name in sorted({group.name for group in groups}):
         behind = max(group.behind for group in groups if group.name == name)
-        if behind > _CONSUMER_BEHIND and not any(pause.covers("consumer", name) for pause in sample.pauses):
+        if behind > _CONSUMER_LAG_SECONDS and not any(pause.covers("consumer", name) for pause in sample.pauses):
             waiting = sum(group.pending + (group.lag or 0) for group in groups if group.name == name)
             advice = (
                 "Check that a process with this consumer is running. If so, make its handler faster, start more"
@@ -782,7 +782,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             )  # fmt: skip
     for name, failing in sorted(_most_failed(sample, settings).items()):
         has_own_finding = any(each.event_id == failing.event_id for each in interrupted.get(name, ()))
-        if failing.attempts >= _FAILURES_IN_A_ROW and not has_own_finding:
+        if failing.attempts >= _MIN_REPORTED_FAILURES and not has_own_finding:
             yield Finding(
                 f"failing:{name}", "warning",
                 f"The consumer {name} has failed {failing.attempts} times in a row on event {failing.event_id}:"
@@ -800,7 +800,7 @@ def _skipped_versions(sample: Sample) -> Iterator[Finding]:
         count = sum(each.count for each in shards)
         oldest = min(shards, key=lambda each: each.since)
         # A program may give its entries ids that are no times.
-        since = datetime.fromtimestamp(min(oldest.since, sample.at) - _CLOCKS_DIFFER, UTC)
+        since = datetime.fromtimestamp(min(oldest.since, sample.at) - _MAX_CLOCK_SKEW_SECONDS, UTC)
         yield Finding(
             f"skipped:{name}", "warning",
             f"Events of a newer version that the consumer {name} has skipped: {format_count(count)}."
@@ -869,7 +869,7 @@ def _replays(sample: Sample, settings: Settings) -> Iterator[Finding]:
             )  # fmt: skip
         elif any(pause.covers("consumer", name) for pause in sample.pauses):
             yield Finding(f"replays:{name}", "warning", problem, "They go on when the pause ends.", link="pauses")
-        elif age > _CONSUMER_BEHIND:
+        elif age > _CONSUMER_LAG_SECONDS:
             yield Finding(
                 f"replays:{name}", "warning", problem,
                 "If the number falls, wait: each process handles one replay at a time. If not, look at the consumer's"

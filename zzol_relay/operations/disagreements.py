@@ -11,22 +11,32 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from zzol_relay.base.agreement import RETENTIONS, SETTINGS, Agreement, Claim, Value, Values, key_of, protection, safest
+from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, LEFT_OUT, Settings
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import Instance
+from zzol_relay.base.effective_settings.rules import (
+    RETENTIONS,
+    SETTINGS,
+    EffectiveSettings,
+    ProcessSettings,
+    Value,
+    Values,
+    key_of,
+    protection,
+    safest,
+)
 from zzol_relay.base.redis.keys import logical_stream
-from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, LEFT_OUT, Settings
 from zzol_relay.operations.compared_settings import MAY_DIFFER
 from zzol_relay.operations.formatting import format_duration, format_size
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
 
-_GROUP_BEHIND = 300.0
+_GROUP_LAG_WARNING_SECONDS = 300.0
 """An undeclared consumer group is reported at this lag, or at its stream's retention if that is shorter."""
-_RESTART = 30.0
+_RESTART_GRACE_SECONDS = 30.0
 """An undeclared group is never reported sooner, because its program may only be restarting."""
-_DURATIONS = ("retention", "_delay", "_delay_max", "_window", "_ttl", "keep", "_lease", "_interval")
+_DURATION_SUFFIXES = ("retention", "_delay", "_delay_max", "_window", "_ttl", "keep", "_lease", "_interval")
 
 
 class Problem(NamedTuple):
@@ -46,12 +56,12 @@ class _Process(NamedTuple):
 
 def disagreements(sample: Sample, settings: Settings) -> Iterator[Problem]:
     running = _running(sample.instances, settings)
-    agreement = _agreement(running, sample.stored)
+    effective_settings = _agreement(running, sample.stored)
     yield from _different_values(running)
-    yield from _different_per_user(running, agreement)
-    yield from _contradictions(running, agreement)
-    yield from _earlier_releases(running, agreement)
-    yield from _undeclared_groups(sample, running, agreement)
+    yield from _different_per_user(running, effective_settings)
+    yield from _contradictions(running, effective_settings)
+    yield from _earlier_releases(running, effective_settings)
+    yield from _undeclared_groups(sample, running, effective_settings)
 
 
 def deployment_settings(sample: Sample, settings: Settings) -> Settings:
@@ -59,7 +69,7 @@ def deployment_settings(sample: Sample, settings: Settings) -> Settings:
     return settings_among(sample.instances, sample.stored, settings)
 
 
-def deployment_agreement(sample: Sample, settings: Settings) -> Agreement:
+def deployment_agreement(sample: Sample, settings: Settings) -> EffectiveSettings:
     """The effective settings, from the running processes and the stored values. Only for reports."""
     return _agreement(_running(sample.instances, settings), sample.stored)
 
@@ -67,13 +77,15 @@ def deployment_agreement(sample: Sample, settings: Settings) -> Agreement:
 def settings_among(instances: Iterable[Instance], stored: Values, settings: Settings) -> Settings:
     """As ``deployment_settings``, without a sample."""
     running = _running(instances, settings)
-    agreement = _agreement(running, stored)
-    holding = copy.copy(settings)
+    effective_settings = _agreement(running, stored)
+    effective = copy.copy(settings)
     for name in SETTINGS:
-        value = _of_workers(name, running, agreement) or agreement.value(name, getattr(settings, name))
+        value = _of_workers(name, running, effective_settings) or effective_settings.value(
+            name, getattr(settings, name)
+        )
         # Without the checks of Settings: the value need not fit the other settings of this process.
-        msgspec.structs.force_setattr(holding, name, value)
-    return holding
+        msgspec.structs.force_setattr(effective, name, value)
+    return effective
 
 
 def _running(instances: Iterable[Instance], settings: Settings) -> list[_Process]:
@@ -82,16 +94,18 @@ def _running(instances: Iterable[Instance], settings: Settings) -> list[_Process
     return [_Process(each.name, "worker" in each.role, each.heartbeat) for each in running]
 
 
-def _agreement(running: Iterable[_Process], stored: Values) -> Agreement:
-    claims = [Claim(each.name, each.heartbeat.named or {}) for each in running]
-    return Agreement(running=claims, stored=stored)
+def _agreement(running: Iterable[_Process], stored: Values) -> EffectiveSettings:
+    claims = [ProcessSettings(each.name, each.heartbeat.named or {}) for each in running]
+    return EffectiveSettings(running=claims, stored=stored)
 
 
-def _of_workers(name: str, running: Iterable[_Process], agreement: Agreement) -> Any:
+def _of_workers(name: str, running: Iterable[_Process], effective_settings: EffectiveSettings) -> Any:
     """The least safe value among the workers, because any of them may act. None if no worker reports it."""
     named = [each.heartbeat.named for each in running if each.polls and each.heartbeat.named is not None]
     # The daily cleanup follows a shorter retention only when that is stored.
-    values = [agreement.value(name, each.get(name, LEFT_OUT[name]), cautious=name in RETENTIONS) for each in named]
+    values = [
+        effective_settings.value(name, each.get(name, LEFT_OUT[name]), cautious=name in RETENTIONS) for each in named
+    ]
     return min(values, key=lambda value: protection(name, value) or 0.0, default=None)
 
 
@@ -105,18 +119,18 @@ def _different_values(running: Sequence[_Process]) -> Iterator[Problem]:
         if len(by_value) < 2 or not is_compared:
             continue
         problem = f"Processes disagree about {key}: {_by_value(key, by_value)}."
-        holding = safest(key, by_value)
+        effective = safest(key, by_value)
         if key.endswith((".keep", ".durable")):
             advice = "The value of the last process to start holds. Finish the rollout, or name it only in one program."
-        elif holding is None:
+        elif effective is None:
             advice = "Each process uses its own value. Finish the rollout, or give these processes the same value."
         else:
-            problem += f" The value that loses nothing holds: {_shown(key, holding)}."
+            problem += f" The value that loses nothing holds: {_shown(key, effective)}."
             advice = "Finish the rollout, or name this setting only in your application. The other processes follow it."
         yield Problem(f"setting:{key}", problem, advice)
 
 
-def _different_per_user(running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
+def _different_per_user(running: Sequence[_Process], effective_settings: EffectiveSettings) -> Iterator[Problem]:
     by_stream: dict[str, dict[Value, list[str]]] = {}
     for each in running:
         for stream, fields in each.heartbeat.per_user.items():
@@ -124,7 +138,7 @@ def _different_per_user(running: Sequence[_Process], agreement: Agreement) -> It
                 by_stream.setdefault(stream, {}).setdefault(field, []).append(each.name)
     for stream, by_field in sorted(by_stream.items()):
         key = key_of(stream, "per_user")
-        stored = agreement.stored.get(key)
+        stored = effective_settings.stored.get(key)
         if stored:
             by_field.setdefault(str(stored), []).insert(0, "the database")
         if len(by_field) > 1:
@@ -137,7 +151,7 @@ def _different_per_user(running: Sequence[_Process], agreement: Agreement) -> It
             )
 
 
-def _contradictions(running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
+def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSettings) -> Iterator[Problem]:
     """Find settings of different processes that contradict each other. Each process validates only its own."""
 
     def numbers(key: str) -> list[tuple[float, str]]:
@@ -150,13 +164,13 @@ def _contradictions(running: Sequence[_Process], agreement: Agreement) -> Iterat
         ("inbox_retention", "heartbeat_interval", intervals, "a consumer may handle events again"),
         ("retention", "dedup_window", windows, "the cleanup may delete events too early"),
     ):
-        holding = _of_workers(name, running, agreement)
-        if holding is not None and values and holding < values[-1][0]:
+        effective = _of_workers(name, running, effective_settings)
+        if effective is not None and values and effective < values[-1][0]:
             seconds, process = values[-1]
-            sources = [each.process for each in agreement.running if each.values.get(name) == holding]
+            sources = [each.process for each in effective_settings.running if each.values.get(name) == effective]
             yield Problem(
                 f"contradiction:{name}",
-                f"{name} is {_shown(name, holding)} in {_some(sources) or 'the deployment'}, which is shorter than"
+                f"{name} is {_shown(name, effective)} in {_some(sources) or 'the deployment'}, which is shorter than"
                 f" {other} of {process}, {_shown(other, seconds)}.",
                 f"Make {name} much longer than {other}. Otherwise {harm}.",
             )
@@ -175,8 +189,8 @@ def _contradictions(running: Sequence[_Process], agreement: Agreement) -> Iterat
             )
 
 
-def _earlier_releases(running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
-    ignored = {each.name: _ignored_by(each, agreement) for each in running if each.heartbeat.named is None}
+def _earlier_releases(running: Sequence[_Process], effective_settings: EffectiveSettings) -> Iterator[Problem]:
+    ignored = {each.name: _ignored_by(each, effective_settings) for each in running if each.heartbeat.named is None}
     names = [name for name, keys in ignored.items() if keys]
     if names:
         keys = sorted({key for keys in ignored.values() for key in keys})
@@ -188,7 +202,7 @@ def _earlier_releases(running: Sequence[_Process], agreement: Agreement) -> Iter
         )
 
 
-def _ignored_by(process: _Process, agreement: Agreement) -> list[str]:
+def _ignored_by(process: _Process, effective_settings: EffectiveSettings) -> list[str]:
     """The settings that protect more than their defaults, and that this earlier release may lack."""
     declared = process.heartbeat.declared
     consumed = {each.stream for each in declared.consumers.values()}
@@ -199,23 +213,25 @@ def _ignored_by(process: _Process, agreement: Agreement) -> list[str]:
         defaults[key_of(stream, "retention")] = DEFAULT_STREAM_RETENTION
         if stream not in consumed:
             defaults[key_of(stream, "groups")] = False
-    return [key for key, default in defaults.items() if agreement.value(key, default) != default]
+    return [key for key, default in defaults.items() if effective_settings.value(key, default) != default]
 
 
-def _undeclared_groups(sample: Sample, running: Sequence[_Process], agreement: Agreement) -> Iterator[Problem]:
+def _undeclared_groups(
+    sample: Sample, running: Sequence[_Process], effective_settings: EffectiveSettings
+) -> Iterator[Problem]:
     if sample.overview is None or sample.redis is None or sample.is_another_redis:
         return
     declared = {name for each in running for name in each.heartbeat.declared.consumers}
-    holding_up: dict[str, float] = {}
+    lag_by_group: dict[str, float] = {}
     for shard in sample.redis.streams:
-        trimming = agreement.trimming_of(logical_stream(shard.key))
+        trimming = effective_settings.trimming_of(logical_stream(shard.key))
         if trimming is None or not trimming.retention:
             continue
-        patience = max(_RESTART, min(trimming.retention, _GROUP_BEHIND))
+        max_lag = max(_RESTART_GRACE_SECONDS, min(trimming.retention, _GROUP_LAG_WARNING_SECONDS))
         for group in shard.groups:
-            if group.behind > patience:
-                holding_up[group.name] = max(group.behind, holding_up.get(group.name, 0.0))
-    for name, behind in sorted(holding_up.items()):
+            if group.behind > max_lag:
+                lag_by_group[group.name] = max(group.behind, lag_by_group.get(group.name, 0.0))
+    for name, behind in sorted(lag_by_group.items()):
         is_paused = any(pause.covers("consumer", name) for pause in sample.pauses)
         has_own_finding = name in sample.unattended or is_paused
         if name not in declared and not has_own_finding:
@@ -240,7 +256,7 @@ def _shown(key: str, value: Value) -> str:
         return str(value)
     if isinstance(value, str):
         return f'"{value}"' if value else "none"
-    if key.endswith(_DURATIONS):
+    if key.endswith(_DURATION_SUFFIXES):
         units = ((86400, "d"), (3600, "h"), (60, "min"))
         size, unit = next(((size, unit) for size, unit in units if value and value % size == 0), (1, "s"))
         return f"{value / size:.12g} {unit}"

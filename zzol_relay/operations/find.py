@@ -20,7 +20,7 @@ from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, as_sent, direct_event
 from zzol_relay.operations.redis.search_entries import search_entries
-from zzol_relay.operations.sql.find_events import PIECE, EventFinder
+from zzol_relay.operations.sql.find_events import SCAN_BATCH_ROWS, EventFinder
 from zzol_relay.operations.sql.retries import Retry, RetryStore
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 from zzol_relay.outbox.sql.writer import OutboxRecord
@@ -28,12 +28,12 @@ from zzol_relay.recovery.failover.sql.undone_list import UNDONE, UndoneEventStor
 from zzol_relay.recovery.losses.redis.verification import Verifier
 from zzol_relay.recovery.losses.shard_state import Witness
 
-_NEWEST = 10**17
+_MAX_ROW_ID = 10**17
 """Above all row ids."""
-_CAUSED = 50
-_CLOCKS_DIFFER = 60_000
+_MAX_CAUSED_EVENTS = 50
+_MAX_CLOCK_SKEW_MS = 60_000
 """Milliseconds by which the clock of Redis may be behind that of the database."""
-_SOON = 1000
+_EFFECT_WINDOW_MS = 1000
 """Most effects of an event follow within this time."""
 
 
@@ -71,9 +71,9 @@ class Events:
         until it has ``limit`` events, or for ``seconds``.
         """
         # Channels come from their index, however old they are. So each of the two searches has its own cursor.
-        places = re.fullmatch("([0-9]{1,18})-([0-9]{1,18})", after)
-        below = int(places[1]) if places else _NEWEST
-        channels_below = int(places[2]) if places else _NEWEST
+        cursors = re.fullmatch("([0-9]{1,18})-([0-9]{1,18})", after)
+        below = int(cursors[1]) if cursors else _MAX_ROW_ID
+        channels_below = int(cursors[2]) if cursors else _MAX_ROW_ID
         found, further = self._finder.search(text, limit=limit, below=below, seconds=seconds)
         if text and channels_below:
             for channel in {text, *(f"{logical_stream(key)}:{text}" for key in self._shards())}:
@@ -180,18 +180,22 @@ class Events:
         """
         id_ = str(cause.event_id)
         above = cause.id if isinstance(cause, OutboxRecord) else 0
-        search = functools.partial(self._finder.search, id_, ["causation_id"], limit=_CAUSED, above=above)
+        search = functools.partial(self._finder.search, id_, ["causation_id"], limit=_MAX_CAUSED_EVENTS, above=above)
         recorded, further = search(seconds=seconds)
         found: list[OutboxRecord | DirectEvent] = [*recorded]
         if further and above:
-            found += search(below=above + PIECE)[0]
+            found += search(below=above + SCAN_BATCH_ROWS)[0]
         at = round(cause.created_at.replace(tzinfo=UTC).timestamp() * 1000)
         complete = False
         with suppress(BrokerUnavailableError):
-            direct = self._search_streams(id_, limit=_CAUSED, before="", seconds=seconds, since_ms=at - _CLOCKS_DIFFER)
+            direct = self._search_streams(
+                id_, limit=_MAX_CAUSED_EVENTS, before="", seconds=seconds, since_ms=at - _MAX_CLOCK_SKEW_MS
+            )
             found += direct.events
             if direct.further:
-                soon = self._search_streams(id_, limit=_CAUSED, before=f"{at + _SOON}-0", seconds=seconds, since_ms=at)
+                soon = self._search_streams(
+                    id_, limit=_MAX_CAUSED_EVENTS, before=f"{at + _EFFECT_WINDOW_MS}-0", seconds=seconds, since_ms=at
+                )
                 found += soon.events
             complete = not further and not direct.further
         return list({event.event_id: event for event in found if event.causation_id == id_}.values()), complete

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes
 from zzol_relay.recovery.failover.sql.store import TimelineStore
 

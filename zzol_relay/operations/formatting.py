@@ -7,13 +7,13 @@ import uuid
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
+from zzol_relay.base.config.parsing import values
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.data import format_data
-from zzol_relay.base.spellings import values
 from zzol_relay.operations.sql.statistics import CAP
 
-_CENTURY = 100 * 365 * 86400
-_LONGEST_PAYLOAD = 256 * 1024
+_MAX_DURATION_SECONDS = 100 * 365 * 86400
+_MAX_PAYLOAD_CHARACTERS = 256 * 1024
 _INDENT = 2
 _STRING_OR_MARK = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(?P<mark>[][{},])', re.DOTALL)
 
@@ -88,8 +88,8 @@ def format_payload(payload: bytes) -> str:
         text = format_data(payload, indent=_INDENT if _fits_if_indented(payload) else -1)
     except ValueError:
         text = payload.decode(errors="replace")
-    more = len(text) - _LONGEST_PAYLOAD
-    return f"{text[:_LONGEST_PAYLOAD]}\n… and {more:,} characters more" if more > 0 else text
+    more = len(text) - _MAX_PAYLOAD_CHARACTERS
+    return f"{text[:_MAX_PAYLOAD_CHARACTERS]}\n… and {more:,} characters more" if more > 0 else text
 
 
 def _fits_if_indented(payload: bytes) -> bool:
@@ -106,7 +106,7 @@ def _fits_if_indented(payload: bytes) -> bool:
             depth -= 1
         # Each mark begins a line.
         size += 1 + _INDENT * depth
-        if size > _LONGEST_PAYLOAD:
+        if size > _MAX_PAYLOAD_CHARACTERS:
             return False
     return True
 
@@ -119,7 +119,7 @@ def parse_number(text: str) -> int | None:
 def parse_duration(text: str) -> float:
     """The seconds of ``90``, ``90s``, ``15m``, ``2h`` or ``1d``. Raises ``ConfigurationError``."""
     seconds = values.duration(text)
-    if seconds > _CENTURY:
+    if seconds > _MAX_DURATION_SECONDS:
         raise ConfigurationError(f"{text!r} is more than 100 years; write 90s, 15m, 2h or 1d")
     return seconds
 

@@ -7,13 +7,13 @@ import itertools
 from collections.abc import Iterable, Sequence
 
 from zzol_relay.base.deployment.sql.instances import Instance
-from zzol_relay.operations.sql.last_hour import MINUTES, HourRows, Passage
+from zzol_relay.operations.sql.last_hour import MINUTES, HourRows, WaitSpan
 
 Minutes = Sequence[float | None]
 """A value for each minute of an hour, the last minute first. None where it is unknown."""
 
 _UNKNOWN = (None,) * MINUTES
-_MOMENT = 1.0
+_MIN_WAIT_SECONDS = 1.0
 """Every event waits briefly. Only a longer wait than this counts as backlog."""
 
 
@@ -52,13 +52,13 @@ def last_hour(rows: HourRows, instances: Iterable[Instance], kept: float | None)
     ``kept`` is the age in seconds beyond which the cleanup has deleted rows. None if it has never run.
     """
     published = _direct_events(instances)
-    for each in rows.passages:
+    for each in rows.spans:
         if each.published:
             published[int(each.ended // 60)] += each.weight
     known = MINUTES if kept is None else max(0, int(kept // 60))
     waiting, longest_wait, rates = (
         (*values[:known], *_UNKNOWN[known:])
-        for values in (_waiting(rows.passages), _longest_wait(rows.passages), [count / 60 for count in published])
+        for values in (_waiting(rows.spans), _longest_wait(rows.spans), [count / 60 for count in published])
     )
     return LastHour(
         waiting=waiting,
@@ -69,26 +69,26 @@ def last_hour(rows: HourRows, instances: Iterable[Instance], kept: float | None)
     )
 
 
-def _waiting(passages: Iterable[Passage]) -> list[float]:
+def _waiting(spans: Iterable[WaitSpan]) -> list[float]:
     changes = []
-    for recorded, ended, _, weight in passages:
-        if recorded is not None and recorded - _MOMENT > ended:
-            changes += [(recorded - _MOMENT, weight), (ended, -weight)]
+    for recorded, ended, _, weight in spans:
+        if recorded is not None and recorded - _MIN_WAIT_SECONDS > ended:
+            changes += [(recorded - _MIN_WAIT_SECONDS, weight), (ended, -weight)]
     changes.sort()
-    most = [0.0] * MINUTES
+    peak = [0.0] * MINUTES
     waiting = 0
     for minute in reversed(range(MINUTES)):
-        most[minute] = waiting
+        peak[minute] = waiting
         while changes and changes[-1][0] >= minute * 60:
             waiting += changes.pop()[1]
-            most[minute] = max(most[minute], waiting)
-    return most
+            peak[minute] = max(peak[minute], waiting)
+    return peak
 
 
-def _longest_wait(passages: Iterable[Passage]) -> list[float]:
+def _longest_wait(spans: Iterable[WaitSpan]) -> list[float]:
     longest = [0.0] * MINUTES
     oldest = [0.0] * MINUTES
-    for recorded, ended, _, _ in passages:
+    for recorded, ended, _, _ in spans:
         if recorded is not None:
             minute = int(ended // 60)
             longest[minute] = max(longest[minute], recorded - ended)

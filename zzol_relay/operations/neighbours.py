@@ -11,18 +11,18 @@ from contextlib import suppress
 
 import msgspec
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.identity import read_identity, read_processes
 from zzol_relay.base.deployment.redis.deployments import Deployment, announce, read_deployments
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.settings import Settings
-from zzol_relay.recovery.partners import RUNNING
+from zzol_relay.recovery.partners import RUNNING_TIMEOUT_SECONDS
 
 _log = get_logger("zzol_relay.health")
 
-_INTERVAL = 10.0
+_ANNOUNCE_INTERVAL_SECONDS = 10.0
 
 
 class Neighbours:
@@ -45,7 +45,7 @@ class Neighbours:
         own = Deployment(
             *read_identity(self._db, create=True), self._settings.source, process.hex(), frozenset(streams)
         )
-        self._next = time.monotonic() + _INTERVAL
+        self._next = time.monotonic() + _ANNOUNCE_INTERVAL_SECONDS
         with suppress(BrokerUnavailableError):
             announce(self._servers, self._settings.key_prefix, own)
             found = self._find(own.id, own.database)
@@ -71,7 +71,9 @@ class Neighbours:
             # A failover changes our tables' address, and recreating them changes the id. But a copy has the same
             # id too, and two servers may have the same name. Only a process that we do not know tells these apart.
             differences = (each.id != id_) + (each.database != database)
-            return differences == 2 or (differences == 1 and now - each.at < RUNNING and each.process not in processes)
+            return differences == 2 or (
+                differences == 1 and now - each.at < RUNNING_TIMEOUT_SECONDS and each.process not in processes
+            )
 
         ours = [each for each in listed if not is_other(each)]
         found = []

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.identity import read_identity
 from zzol_relay.base.deployment.redis.deployments import Deployment
@@ -15,7 +16,6 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.redis.counters import ask
 from zzol_relay.recovery.partners import running_partners, shards_by_deployment
 
@@ -25,8 +25,8 @@ class Conflict(NamedTuple):
     advice: str
 
 
-class _Proof(msgspec.Struct):
-    """The part of a consumer's commit watermark that identifies its inbox. See ``consumers/bookmark.py``."""
+class _CommitWatermark(msgspec.Struct):
+    """The part of a consumer's commit watermark that identifies its inbox. See ``consumers/data_loss/bookmark.py``."""
 
     deployment: str = ""
 
@@ -93,7 +93,7 @@ def _last_readers(servers: Servers, stream_keys: Sequence[str], consumer: str) -
             yield from map(_deployment_of, ask(servers, stream_keys[indexes[0]], commands))
 
 
-def _deployment_of(proof: str | None) -> str:
+def _deployment_of(watermark: str | None) -> str:
     with suppress(msgspec.DecodeError):
-        return msgspec.json.decode(proof or "{}", type=_Proof).deployment
+        return msgspec.json.decode(watermark or "{}", type=_CommitWatermark).deployment
     return ""

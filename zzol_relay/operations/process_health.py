@@ -31,9 +31,9 @@ T = TypeVar("T")
 State = Literal["new", "started", "stopped"]
 
 _UNCHECKED = "the schema has not been checked yet"
-_UNFIT = "the relay's tables are missing or too old; run 'zzol-relay migrate'"
+_SCHEMA_OUTDATED = "the relay's tables are missing or too old; run 'zzol-relay migrate'"
 _GAUGES = "gauges"
-_GAUGES_LEASE = 90.0
+_GAUGES_LEASE_SECONDS = 90.0
 """The lease that makes one scraped process the reporter of the backlog."""
 
 
@@ -68,7 +68,9 @@ class RelayStatus:
     health: Health
 
 
-def judge(state: State, schema_problem: str, ages: Mapping[str, float], allowances: Mapping[str, float]) -> Health:
+def evaluate_health(
+    state: State, schema_problem: str, ages: Mapping[str, float], allowances: Mapping[str, float]
+) -> Health:
     """Compute the health by comparing the time since each loop's last progress with its allowance."""
     reason = {"new": "not started", "stopped": "stopping or stopped", "started": schema_problem}[state]
     hung = [
@@ -86,20 +88,20 @@ class SingleFlight(Generic[T]):
     If a server hangs, each caller waits no longer than its timeout, and only one thread hangs.
     """
 
-    def __init__(self, ask: Callable[[], T], name: str) -> None:
-        self._ask = ask
+    def __init__(self, function: Callable[[], T], name: str) -> None:
+        self._function = function
         self._name = name
         self._lock = threading.Lock()
-        self._answer: Future[T] | None = None
+        self._future: Future[T] | None = None
 
     def __call__(self, timeout: float) -> T:
         """The result of the running call, or of a new one. Raises ``TimeoutError``, and what the call raises."""
         with self._lock:
-            answer = self._answer
-            if answer is None or answer.done():
-                answer = call_on_thread(self._ask, name=self._name)
-                self._answer = answer
-        return answer.result(timeout)
+            future = self._future
+            if future is None or future.done():
+                future = call_on_thread(self._function, name=self._name)
+                self._future = future
+        return future.result(timeout)
 
 
 class HealthMonitor:
@@ -118,7 +120,7 @@ class HealthMonitor:
 
     def health(self, state: State, problems: Sequence[str], *, only_delivers: bool) -> Health:
         """The health of this process. It does no I/O, so you can call it as often as you like."""
-        health = judge(state, self._schema_problem, self.liveness.ages(), dict(self.liveness.allowances))
+        health = evaluate_health(state, self._schema_problem, self.liveness.ages(), dict(self.liveness.allowances))
         if not problems or not health.ready:
             return health
         reasons = (*health.reasons, *problems) if only_delivers else health.reasons
@@ -138,7 +140,7 @@ class HealthMonitor:
         if fault is not None and self._schema_problem in ("", _UNCHECKED):
             _log.error("the schema does not fit", extra={"fault": fault})
         self._schema_fits = fault is None
-        self._schema_problem = "" if fault is None else _UNFIT
+        self._schema_problem = "" if fault is None else _SCHEMA_OUTDATED
         return self._schema_fits
 
     def leave(self) -> None:
@@ -151,5 +153,5 @@ class HealthMonitor:
 
         The first process to call this takes the lease, so only a process that is scraped can hold it.
         """
-        self._reports_gauges = self._leases.take(_GAUGES, self._holder, _GAUGES_LEASE) is not None
+        self._reports_gauges = self._leases.take(_GAUGES, self._holder, _GAUGES_LEASE_SECONDS) is not None
         return self._statistics.waiting() if self._reports_gauges else None

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.keys import key_among, stream_keys
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import Observer, Restored
 from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.foreign_shards import ForeignShards
@@ -31,7 +31,7 @@ from zzol_relay.recovery.losses.sql.republish import PublishedRow, RepublishStor
 
 _log = get_logger("zzol_relay.republish")
 
-_BATCH = 500
+_BATCH_ROWS = 500
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -174,7 +174,7 @@ class Republisher:
         for page in self._store.published(*window, stream):
             ours = [row for row in page if row.stream_key not in foreign]
             known = [row for row in ours if row.entry_id and _is_in_its_shard(row, keys)]
-            found = self._look_for(known)
+            found = self._entry_states(known)
             absent = [id_ for id_, presence in found.items() if presence is EntryState.ABSENT]
             trimmed = [id_ for id_, presence in found.items() if presence is EntryState.TRIMMED]
             for row in known:
@@ -194,7 +194,7 @@ class Republisher:
             report(search.counts)
         return search
 
-    def _look_for(self, rows: Sequence[PublishedRow]) -> dict[int, EntryState]:
+    def _entry_states(self, rows: Sequence[PublishedRow]) -> dict[int, EntryState]:
         by_shard: dict[str, list[PublishedRow]] = {}
         for row in rows:
             by_shard.setdefault(row.stream_key, []).append(row)
@@ -213,7 +213,7 @@ class Republisher:
         # The row ids of a channel are in sequence order, because they are inserted under the channel's lock. The order
         # in which the rows were published may differ.
         ids = sorted(search.absent)
-        for some in batched(ids, _BATCH):
+        for some in batched(ids, _BATCH_ROWS):
             sizes = self._store.sizes(some)
             for part in slices(sizes, self._settings.batch_bytes):
                 done, unavailable = self._send(self._store.rows(part), done)

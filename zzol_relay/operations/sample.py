@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
-from zzol_relay.base.agreement import Values
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.deployment.redis.deployments import Deployment
 from zzol_relay.base.deployment.sql.instances import Instance
+from zzol_relay.base.effective_settings.rules import Values
 from zzol_relay.operations.last_hour import LastHour
 from zzol_relay.operations.partner_conflicts import Conflict
 from zzol_relay.operations.redis.diagnostics import RedisState

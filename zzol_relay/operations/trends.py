@@ -23,8 +23,8 @@ COUNTS = (
 )
 """The counters that the dashboard shows."""
 
-_WINDOW = 60.0
-_HEARTBEATS = 32
+_WINDOW_SECONDS = 60.0
+_MAX_HEARTBEATS_PER_PROCESS = 32
 
 
 class _Heartbeat(NamedTuple):
@@ -46,7 +46,7 @@ class Trends:
 
     def feed(self, now: float, instances: Iterable[Instance]) -> None:
         """Add heartbeats. ``now`` is in seconds of a monotonic clock. Missing and silent processes are forgotten."""
-        if now - self._fed > _WINDOW:
+        if now - self._fed > _WINDOW_SECONDS:
             # The growth since then would be mistaken for that of the last minute.
             self._heartbeats.clear()
         self._fed = now
@@ -54,12 +54,12 @@ class Trends:
         for instance in [each for each in instances if not each.is_silent(self._interval)]:
             key = (instance.name, str(instance.started_at))
             present.add(key)
-            kept = self._heartbeats.setdefault(key, deque(maxlen=_HEARTBEATS))
+            kept = self._heartbeats.setdefault(key, deque(maxlen=_MAX_HEARTBEATS_PER_PROCESS))
             newest = _Heartbeat(now - instance.beat_age, instance.counters, instance.heartbeat.ages)
             # Reading the same heartbeat again gives almost the same time.
             if not kept or newest.at - kept[-1].at > 0.2:
                 kept.append(newest)
-            while len(kept) > 2 and kept[1].at < now - _WINDOW:
+            while len(kept) > 2 and kept[1].at < now - _WINDOW_SECONDS:
                 kept.popleft()
         self._heartbeats = {key: kept for key, kept in self._heartbeats.items() if key in present}
 

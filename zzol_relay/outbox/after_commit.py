@@ -33,7 +33,7 @@ from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.delivery import Delivery
 from zzol_relay.outbox.delivery_result import DeliveryResult, SentRow
 from zzol_relay.outbox.holds import Holds
-from zzol_relay.outbox.mark_pace import MarkPace
+from zzol_relay.outbox.mark_throttle import MarkThrottle
 from zzol_relay.outbox.ordering import Mode, OutgoingEvent, channel_order, predecessor_done
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
@@ -47,15 +47,15 @@ QUEUE_LIMIT = 10_000
 _UNMARKED_LIMIT = 20_000
 """How many rows may wait for the settler. The poller sends the others again, and Redis replies "duplicate"."""
 BATCH = 500
-GATHER_FOR = 0.05
+MARK_LINGER_SECONDS = 0.05
 """The minimum time to wait for more rows before an UPDATE."""
-_FIRST_PAUSE = 0.002
-_LONGEST_PAUSE = 0.032
-_SLOW = 0.05
+_MIN_BACKOFF_SECONDS = 0.002
+_MAX_BACKOFF_SECONDS = 0.032
+_SLOW_REDIS_SECONDS = 0.05
 """While any call to Redis has been in flight for this long, further commits do not wait for Redis."""
-_LARGE = 32 * 1024
+_MAX_INLINE_BYTES = 32 * 1024
 """Larger commits go to the dispatcher, because even a healthy Redis might not reply in time."""
-_ENVELOPE = 500
+_ENVELOPE_BYTES = 500
 """About how many bytes are sent for an event beside its payload."""
 
 
@@ -75,7 +75,7 @@ class _Commit:
 class _Waiting:
     event: OutgoingEvent
     commit: _Commit
-    pause: float = _FIRST_PAUSE
+    backoff: float = _MIN_BACKOFF_SECONDS
     not_before: float = 0.0
     finished: bool = False
 
@@ -109,8 +109,8 @@ class AfterCommit:
         self._wake_poller = wake_poller
         self._queue: queue.SimpleQueue[_Waiting | None] = queue.SimpleQueue()
         self._unmarked: queue.SimpleQueue[SentRow | None] = queue.SimpleQueue()
-        self.mark_pace = MarkPace(context.streams.is_durable, context.settings.poller_delay)
-        self._repeats: list[_Waiting] = []
+        self.mark_throttle = MarkThrottle(context.streams.is_durable, context.settings.poller_delay)
+        self._retries: list[_Waiting] = []
         self._sending_since: dict[int, float] = {}
         self._needs_connection = True
         self._stopping = False
@@ -130,7 +130,7 @@ class AfterCommit:
         if self._dispatcher.is_alive():
             self._dispatcher.join(max(0.0, deadline - time.monotonic()))
         self._all_sent.set()
-        self.mark_pace.hurry()
+        self.mark_throttle.request_flush()
         self._unmarked.put(None)
         if self._settler.is_alive():
             self._settler.join(max(0.0, deadline - time.monotonic()))
@@ -154,16 +154,16 @@ class AfterCommit:
             events = self._without_held(events)
             if not events:
                 return
-        is_full = self._queue.qsize() + len(self._repeats) + len(events) > QUEUE_LIMIT
+        is_full = self._queue.qsize() + len(self._retries) + len(events) > QUEUE_LIMIT
         refusal = self.refusal
         if refusal or is_full:
             self._report_deferred(events, refusal or "overflow")
             return
         deadline = time.monotonic() + self._settings.commit_wait
         may_wait = self._settings.commit_wait > 0 and not self._redis_is_slow()
-        is_small = sum(row.size + _ENVELOPE for row in events) <= _LARGE
+        is_small = sum(row.size + _ENVELOPE_BYTES for row in events) <= _MAX_INLINE_BYTES
         may_send_itself = may_wait and is_small and not in_greenlet()
-        if may_send_itself and not any(map(self._hindrance, events)):
+        if may_send_itself and not any(map(self._defer_reason, events)):
             result = self._send(events, within=self._settings.commit_wait)
             if result.undecided:
                 self._needs_connection = True
@@ -190,7 +190,7 @@ class AfterCommit:
             self._report_deferred(rows, reason)
         return free
 
-    def _hindrance(self, row: OutgoingEvent) -> DeferReason | None:
+    def _defer_reason(self, row: OutgoingEvent) -> DeferReason | None:
         """Why the poller must send this event, if it must.
 
         Call it after its epoch was chosen: see ``DeploymentView``.
@@ -210,18 +210,18 @@ class AfterCommit:
             result = self._delivery.send(events, "after_commit", within=within)
         finally:
             self._sending_since.pop(thread, None)
-        room = max(0, _UNMARKED_LIMIT - self._unmarked.qsize())
-        for row in result.published[:room]:
+        capacity = max(0, _UNMARKED_LIMIT - self._unmarked.qsize())
+        for row in result.published[:capacity]:
             self._unmarked.put(row)
-        self.mark_pace.sent(events)
-        overflow = result.published[room:]
+        self.mark_throttle.sent(events)
+        overflow = result.published[capacity:]
         if overflow:
             self._observe(Deferred("after_commit", tuple(event_id for _, _, event_id, _ in overflow), "overflow"))
         return result
 
     def _redis_is_slow(self) -> bool:
         now = time.monotonic()
-        return any(now - since > _SLOW for since in list(self._sending_since.values()))
+        return any(now - since > _SLOW_REDIS_SECONDS for since in list(self._sending_since.values()))
 
     def _report_deferred(self, events: Sequence[OutgoingEvent], reason: DeferReason) -> None:
         self._observe(Deferred("after_commit", tuple(row.event_id for row in events), reason))
@@ -229,8 +229,8 @@ class AfterCommit:
     # The dispatcher
 
     def _run_dispatcher(self) -> None:
-        health = LoopHealth("dispatcher", _log, self._observe, pauses=(0.0, 0.0), explain=outage_text)
-        while not self._stopping or self._repeats or not self._queue.empty():
+        health = LoopHealth("dispatcher", _log, self._observe, retry_delays=(0.0, 0.0), explain=outage_text)
+        while not self._stopping or self._retries or not self._queue.empty():
             batch = self._next_batch()
             started = time.monotonic()
             try:
@@ -249,13 +249,13 @@ class AfterCommit:
     def _next_batch(self) -> list[_Waiting]:
         """Wait for new events and due retries. Returns an empty list on timeout."""
         now = time.monotonic()
-        next_repeat = min(
-            (waiting.not_before for waiting in self._repeats), default=now + self._settings.heartbeat_interval
+        next_retry = min(
+            (waiting.not_before for waiting in self._retries), default=now + self._settings.heartbeat_interval
         )
-        batch = _take(self._queue, BATCH, next_repeat - now)
+        batch = _take(self._queue, BATCH, next_retry - now)
         now = time.monotonic()
-        batch += [waiting for waiting in self._repeats if waiting.not_before <= now]
-        self._repeats = [waiting for waiting in self._repeats if waiting.not_before > now]
+        batch += [waiting for waiting in self._retries if waiting.not_before <= now]
+        self._retries = [waiting for waiting in self._retries if waiting.not_before > now]
         return batch
 
     def _open_connection(self) -> None:
@@ -272,12 +272,12 @@ class AfterCommit:
         if self._circuit.is_open:
             self._leave_to_poller(batch, "circuit")
             return
-        by_hindrance: dict[DeferReason | None, list[_Waiting]] = {}
+        by_defer_reason: dict[DeferReason | None, list[_Waiting]] = {}
         for waiting in batch:
-            by_hindrance.setdefault(self._hindrance(waiting.event), []).append(waiting)
-        batch = by_hindrance.pop(None, [])
-        for hindrance, left in by_hindrance.items():
-            self._leave_to_poller(left, hindrance)
+            by_defer_reason.setdefault(self._defer_reason(waiting.event), []).append(waiting)
+        batch = by_defer_reason.pop(None, [])
+        for defer_reason, left in by_defer_reason.items():
+            self._leave_to_poller(left, defer_reason)
         # Threads commit in sequence order, but may reach the queue in another order.
         batch = sorted(batch, key=lambda waiting: channel_order(waiting.event))
         # Not by the id of the row or of the event: after the database has lost commits, two may have the same.
@@ -285,7 +285,7 @@ class AfterCommit:
         result = self._send([waiting.event for waiting in batch])
         by_reason = {reason: [waiting_for.pop(id(row)) for row in rows] for reason, rows in result.deferred.items()}
         # The poller will try these again and count that attempt. This one does not count.
-        by_reason["error"] = [waiting_for.pop(id(row)) for row, _ in (*result.failed, *result.hopeless)]
+        by_reason["error"] = [waiting_for.pop(id(row)) for row, _ in (*result.failed, *result.permanently_failed)]
         # All others are published.
         self._finish(list(waiting_for.values()))
         behind_another = by_reason.pop("order", [])
@@ -300,7 +300,7 @@ class AfterCommit:
         Redis has deferred event 8 of a channel. If 7 is published, 8 goes again at once. If another process is sending
         7, then 8 goes again after 2, 4, 8 ms and so on, until ``commit_wait`` is over. Otherwise the poller sends both.
         """
-        self.mark_pace.hurry()
+        self.mark_throttle.request_flush()
         # Read before the database: if Redis loses data in between, it refuses what was proven under the old epoch.
         epochs = self._publisher.epochs()
         predecessors = self._claims.predecessors([waiting.event for waiting in batch])
@@ -316,11 +316,11 @@ class AfterCommit:
                 # Redis has forgotten the channel's last sequence, but the database proves the order.
                 row.mode = Mode.HEAD
                 row.epoch = epochs.get(row.stream_key, "")
-                self._repeats.append(waiting)
-            elif before.held and now + waiting.pause < waiting.commit.deadline and not self._stopping:
-                waiting.not_before = now + waiting.pause
-                waiting.pause = min(waiting.pause * 2, _LONGEST_PAUSE)
-                self._repeats.append(waiting)
+                self._retries.append(waiting)
+            elif before.held and now + waiting.backoff < waiting.commit.deadline and not self._stopping:
+                waiting.not_before = now + waiting.backoff
+                waiting.backoff = min(waiting.backoff * 2, _MAX_BACKOFF_SECONDS)
+                self._retries.append(waiting)
             else:
                 blocked.append(waiting)
         self._leave_to_poller(blocked, "order")
@@ -351,15 +351,15 @@ class AfterCommit:
     # The settler
 
     def _run_settler(self) -> None:
-        health = LoopHealth("settler", _log, self._observe, pauses=(0.1, 5.0), explain=outage_text)
+        health = LoopHealth("settler", _log, self._observe, retry_delays=(0.1, 5.0), explain=outage_text)
         has_left_rows = False
         while not self._all_sent.is_set() or not self._unmarked.empty():
             rows = _take(self._unmarked, BATCH, self._settings.heartbeat_interval)
             # The overflow of a full batch has waited already, and a flush may have been requested for it.
             if 0 < len(rows) < BATCH and not has_left_rows:
                 # New rows do not end this wait: each wake-up takes the GIL from the threads that commit.
-                if not self._all_sent.wait(GATHER_FOR):
-                    self.mark_pace.wait()
+                if not self._all_sent.wait(MARK_LINGER_SECONDS):
+                    self.mark_throttle.wait()
                 rows += _take(self._unmarked, BATCH - len(rows), 0.0)
             has_left_rows = len(rows) == BATCH and not self._unmarked.empty()
             started = time.monotonic()
@@ -373,11 +373,11 @@ class AfterCommit:
             health.succeeded(time.monotonic() - started)
 
 
-def _take(source: queue.SimpleQueue[T | None], most: int, timeout: float) -> list[T]:
+def _take(source: queue.SimpleQueue[T | None], max_items: int, timeout: float) -> list[T]:
     """Wait for an item, and take those behind it too. A None in the queue only ends the wait."""
     items = []
     with suppress(queue.Empty):
         items.append(source.get(timeout=max(0.0, timeout)))
-        while len(items) < most:
+        while len(items) < max_items:
             items.append(source.get_nowait())
     return [item for item in items if item is not None]

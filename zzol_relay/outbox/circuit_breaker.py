@@ -39,7 +39,7 @@ class CircuitBreaker:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self._random = random.Random()
-        self._is_set_aside = False
+        self._is_forced_open = False
         self.is_broken = False
         """Whether Redis is unavailable."""
         self.reason = ""
@@ -47,12 +47,12 @@ class CircuitBreaker:
     @property
     def is_open(self) -> bool:
         """Whether this process sends no recorded events."""
-        return self.is_broken or self._is_set_aside
+        return self.is_broken or self._is_forced_open
 
-    def set_aside(self, is_set_aside: bool) -> None:
+    def set_forced_open(self, is_forced_open: bool) -> None:
         """Force the breaker open because the deployment publishes to another Redis, or lift that."""
-        self._is_set_aside = is_set_aside
-        if not is_set_aside:
+        self._is_forced_open = is_forced_open
+        if not is_forced_open:
             self._on_close()
 
     def open(self, reason: str) -> None:
@@ -76,7 +76,7 @@ class CircuitBreaker:
     def check(self) -> bool:
         """Whether events can be sent. If Redis was unavailable, this tries at once, on the caller's thread."""
         is_available = not self.is_broken or self._try()
-        return is_available and not self._is_set_aside
+        return is_available and not self._is_forced_open
 
     def stop(self, timeout: float = 5.0) -> None:
         """Stop the test writes. Waits up to ``timeout`` seconds for one in progress."""

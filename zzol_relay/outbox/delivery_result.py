@@ -35,7 +35,7 @@ class DeliveryResult:
     published: list[SentRow]
     deferred: dict[DeferReason, list[OutgoingEvent]]
     failed: list[tuple[OutgoingEvent, str]]
-    hopeless: list[tuple[OutgoingEvent, str]]
+    permanently_failed: list[tuple[OutgoingEvent, str]]
     unusable: dict[str, str] = dataclasses.field(default_factory=dict)
     samples: list[SentRow] = dataclasses.field(default_factory=list)
     undecided: list[OutgoingEvent] = dataclasses.field(default_factory=list)

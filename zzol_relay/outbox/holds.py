@@ -9,10 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.pauses import KnownPauses
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.retry_policy import rest_after
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.base.telemetry import DeferReason, LoopSucceeded, Observer, ShardUnusable
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.redis.outcome import OutcomeKind
@@ -22,10 +22,10 @@ from zzol_relay.outbox.sql.poller.parking import Hold, ParkingStore
 
 _log = get_logger("zzol_relay.worker")
 
-_SHARE = 0.25
+_MAX_SEARCH_DUTY_CYCLE = 0.25
 """The share of time for searches that find nothing to park."""
-_LONGEST_REST = 2.0
-_PURGE = 5.0
+_MAX_THROTTLE_SECONDS = 2.0
+_PURGE_LAG_SECONDS = 5.0
 """Seconds for which the server may keep the old index entries of parked rows."""
 
 
@@ -54,7 +54,7 @@ class Holds:
         self.broken: Mapping[str, str] = {}
         self._blocked: frozenset[Hold] = frozenset()
         self._checked_at = 0.0
-        self._rest_until = 0.0
+        self._throttled_until = 0.0
         self._purged_at = 0.0
 
     @property
@@ -113,7 +113,7 @@ class Holds:
         unblocked = before - self._blocked
         if unblocked or time.monotonic() < self._purged_at:
             self._claims.search_from_start()
-        if time.monotonic() < self._rest_until:
+        if time.monotonic() < self._throttled_until:
             return
         searched = 0.0
         holds = self.current()
@@ -127,9 +127,11 @@ class Holds:
                     break
                 # Slow full scans are throttled. Force one, so that the parked rows do not make us miss a late commit.
                 self._claims.search_from_start()
-                self._purged_at = time.monotonic() + _PURGE
+                self._purged_at = time.monotonic() + _PURGE_LAG_SECONDS
                 self._observe(LoopSucceeded("parking", time.monotonic() - started))
                 started = time.monotonic()
                 if not may_continue() or hold not in self.current():
                     break
-        self._rest_until = time.monotonic() + rest_after(searched, _SHARE, longest=_LONGEST_REST)
+        self._throttled_until = time.monotonic() + throttle_delay(
+            searched, _MAX_SEARCH_DUTY_CYCLE, max_delay=_MAX_THROTTLE_SECONDS
+        )

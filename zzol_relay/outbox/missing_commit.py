@@ -37,7 +37,7 @@ class _LaterTransaction:
     def before_statement(
         self, connection: Connection, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
     ) -> None:
-        self.trackers[connection].note(statement, context)
+        self.trackers[connection].track(statement, context)
 
     def has_lost_only_events(self) -> bool:
         # An outer transaction may still commit them.
@@ -46,7 +46,7 @@ class _LaterTransaction:
         return {each.written for each in self.trackers.values() if each.written} == {Written.EVENTS}
 
 
-def note_unflushed_changes(session: Session) -> None:
+def track_unflushed_changes(session: Session) -> None:
     """Track pending ORM changes when the Session records. Without autoflush, they have caused no statement yet."""
     state = _state_of(session)
     if state is not None and not state.has_orm_changes:
@@ -83,7 +83,7 @@ def _after_attach(session: Session, instance: object) -> None:
 
 @event.listens_for(Session, "after_commit")
 @event.listens_for(Session, "after_rollback")
-def note_explicit_end(session: Session) -> None:
+def track_explicit_end(session: Session) -> None:
     """Track that the application has asked for a commit or rollback. Also call it before a commit, which may fail."""
     state = _state_of(session)
     if state is not None and not session.in_nested_transaction():

@@ -17,7 +17,7 @@ from zzol_relay.base.database.row_status import SETTLED, Status
 from zzol_relay.base.events.event import Event
 
 DeadLetterPolicy = Literal["skip", "block"]
-Place = tuple[str, int | None]
+ChannelPosition = tuple[str, int | None]
 """A channel and a sequence. Unordered events have no sequence."""
 
 
@@ -77,11 +77,11 @@ class OutgoingEvent:
         return self.event.event_id
 
     @property
-    def place(self) -> Place:
+    def position(self) -> ChannelPosition:
         return (self.event.channel, self.event.sequence)
 
     @property
-    def place_before(self) -> Place:
+    def previous_position(self) -> ChannelPosition:
         """The position of its predecessor in the channel."""
         return (self.event.channel, self.prev_sequence)
 
@@ -118,8 +118,8 @@ def plan_batch(
     *,
     max_bytes: int,
     limit: Callable[[int], int],
-    in_delivery: Collection[Place] = (),
-    probably_sent: Collection[Place] = (),
+    in_delivery: Collection[ChannelPosition] = (),
+    probably_sent: Collection[ChannelPosition] = (),
 ) -> BatchPlan:
     """Choose which of the locked ``rows`` to publish now. They are in claim order (``due_at, id``).
 
@@ -133,16 +133,16 @@ def plan_batch(
 
     ``probably_sent`` are positions that other processes have yet to mark. Their successors may be sent too.
     """
-    on_their_way = {*in_delivery, *probably_sent}
-    places = {row.place: row.id for row in rows}
+    in_flight = {*in_delivery, *probably_sent}
+    positions = {row.position: row.id for row in rows}
     modes: dict[int, Mode] = {}
     follows: dict[int, int] = {}
     wait: list[OutgoingEvent] = []
     leave: list[OutgoingEvent] = []
     ready: list[OutgoingEvent] = []
     for row in sorted(rows, key=channel_order):
-        mode = _mode(row, predecessors.get(row.id), policy, on_their_way)
-        before = places.get(row.place_before)
+        mode = _mode(row, predecessors.get(row.id), policy, in_flight)
+        before = positions.get(row.previous_position)
         if mode is None and before is not None and modes.get(before) in (Mode.HEAD, Mode.NEXT):
             mode = Mode.NEXT
             follows[row.id] = before
@@ -160,12 +160,12 @@ def plan_batch(
     attempts = next(row.retry_count for row in rows if row.id in modes and row.id not in follows)
     if attempts and in_delivery:
         return BatchPlan((), tuple(wait), (*ready, *leave))
-    most = limit(attempts)
+    max_rows = limit(attempts)
     send: list[tuple[OutgoingEvent, Mode]] = []
     left: set[int] = set()
     size = 0
     for row in ready:
-        full = len(send) == most or (send and size + row.size > max_bytes)
+        full = len(send) == max_rows or (send and size + row.size > max_bytes)
         if full or row.retry_count != attempts or follows.get(row.id) in left:
             leave.append(row)
             left.add(row.id)
@@ -176,7 +176,7 @@ def plan_batch(
 
 
 def _mode(
-    row: OutgoingEvent, predecessor: Status | None, policy: DeadLetterPolicy, on_their_way: Collection[Place]
+    row: OutgoingEvent, predecessor: Status | None, policy: DeadLetterPolicy, in_flight: Collection[ChannelPosition]
 ) -> Mode | None:
     """The mode to publish a row in, or None if nothing outside its batch proves its order."""
     if row.replays and policy == "skip":
@@ -184,6 +184,6 @@ def _mode(
         return None if row.former_entry_ids and not predecessor_done(predecessor, policy) else Mode.REPLAY
     if not row.event.ordered:
         return Mode.UNORDERED
-    if row.place_before in on_their_way:
+    if row.previous_position in in_flight:
         return Mode.NEXT
     return Mode.HEAD if predecessor_done(predecessor, policy) else None

@@ -8,13 +8,13 @@ from zzol_relay.base.errors import InvalidEventError
 
 IN_OUTBOX = "is in the outbox already; an event is recorded once"
 
-_DERIVED = 5
+_DERIVED_UUID_VERSION = 5
 """The version of UUID that ``Event.reply`` makes. Applications may derive their ids in the same way."""
 
 
 def repeated_id(event_id: uuid.UUID, problem: str) -> InvalidEventError:
     reason = f"{event_id} {problem}"
-    if event_id.version == _DERIVED:
+    if event_id.version == _DERIVED_UUID_VERSION:
         reason += (
             ". All replies of one type to one event have the same id, also in other channels and consumers. If this"
             " is another reply, give it an id of its own: event.reply(type, data, event_id=None)"

@@ -65,7 +65,7 @@ class _Connections:
     def _after_statement(
         self, connection: Connection, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
     ) -> None:
-        self.watched[connection].note(statement, context)
+        self.watched[connection].track(statement, context)
 
     def _before_commit(self, connection: Connection) -> None:
         with rolling_back_on_error(connection):
@@ -95,7 +95,7 @@ def _address(watched: WriteTracker) -> str:
     return mask_url(str(watched.connection.engine.url))
 
 
-def note_earlier_writes(session: Session, connection: Connection) -> None:
+def track_earlier_writes(session: Session, connection: Connection) -> None:
     """The application has given this connection to the Session, and may have written on it before."""
     if _KEY in session.info and connection in session.info[_KEY].watched:
         session.info[_KEY].watched[connection].was_used_before = True

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from zzol_relay.outbox.missing_commit import note_explicit_end, note_unflushed_changes
+from zzol_relay.outbox.missing_commit import track_explicit_end, track_unflushed_changes
 from zzol_relay.outbox.transactions import OpenTransaction, finish_at_commit
 
 _KEY = "zzol_relay"
@@ -28,7 +28,7 @@ class _SessionState:
 
 def follow(session: Session, recorded: OpenTransaction) -> None:
     """Notify ``recorded`` when the Session commits or rolls back. Idempotent."""
-    note_unflushed_changes(session)
+    track_unflushed_changes(session)
     transactions = session.info.setdefault(_KEY, _SessionState()).transactions
     if recorded not in transactions:
         transactions.append(recorded)
@@ -38,7 +38,7 @@ def follow(session: Session, recorded: OpenTransaction) -> None:
             _check_late(session)
 
 
-def note_events(session: Session, event_ids: Iterable[uuid.UUID]) -> None:
+def track_events(session: Session, event_ids: Iterable[uuid.UUID]) -> None:
     """Track the events that this Session has recorded. Call ``follow`` first."""
     session.info[_KEY].event_ids.update(event_ids)
 
@@ -65,7 +65,7 @@ def _check_late(session: Session) -> None:
 def _before_commit(session: Session) -> None:
     if _KEY not in session.info:
         return
-    note_explicit_end(session)
+    track_explicit_end(session)
     transactions: list[OpenTransaction] = session.info[_KEY].transactions
     if _has_other_listeners(session):
         # They may run after ours. They expect the changes in session.new and session.dirty, so we must not flush.

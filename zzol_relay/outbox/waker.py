@@ -15,11 +15,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 from zzol_relay.base.background.loops import LoopHealth
+from zzol_relay.base.config.settings import DEFAULT_WAKE_INTERVAL, Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.retry_policy import rest_after
-from zzol_relay.base.settings import DEFAULT_WAKE_INTERVAL, Settings
+from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.base.telemetry import BinlogChanged, Observer
 from zzol_relay.base.untraced import untraced
 from zzol_relay.outbox.holds import Holds
@@ -29,14 +29,14 @@ from zzol_relay.outbox.sql.wake_query import WakeQuery
 
 _log = get_logger("zzol_relay.worker")
 
-_STANDBY = 0.1
+_STANDBY_CHECK_SECONDS = 0.1
 """How often a standby checks whether it holds the poller lease."""
-_SHARE = 0.2
+_MAX_QUERY_DUTY_CYCLE = 0.2
 """The share of the time that wake queries may take."""
-_LONGEST_REST = 1.0
-_SHORTEST_PAUSE = 0.0015
-_PAUSE_PER_SILENCE = 1 / 50
-_LOOKS = (0.004, 0.004, 0.008)
+_MAX_THROTTLE_SECONDS = 1.0
+_MIN_INTERVAL_SECONDS = 0.0015
+_INTERVAL_PER_IDLE_SECOND = 1 / 50
+_BINLOG_POLL_DELAYS_SECONDS = (0.004, 0.004, 0.008)
 """Delays before the wake queries after a match in the binary log. A commit is logged before it is visible."""
 
 
@@ -67,10 +67,10 @@ class Waker:
         self._wake = wake
         self._on_rows = on_rows
         self._stopping = threading.Event()
-        self._look_soon = threading.Event()
-        self._looks: Iterator[float] = iter(())
+        self._binlog_signal = threading.Event()
+        self._poll_delays: Iterator[float] = iter(())
         # Not ==, because an explicit interval is fixed, even if it equals the default.
-        self._may_ask_sooner = settings.wake_interval is DEFAULT_WAKE_INTERVAL
+        self._is_adaptive = settings.wake_interval is DEFAULT_WAKE_INTERVAL
         self._has_polled = threading.Event()
         self._published_at = -math.inf
         self._found_rows_at = -math.inf
@@ -81,7 +81,7 @@ class Waker:
         # On SQLite, each query would lock out all writers.
         if settings.mode == "hybrid" and settings.wake != "off" and not database.is_sqlite:
             # Named after the value of the setting wake.
-            self.loops["probe"] = self._ask
+            self.loops["probe"] = self._probe
             if settings.wake == "binlog":
                 self._binlog = BinlogReader(database)
                 self.loops["binlog"] = self._read_binlog
@@ -96,19 +96,19 @@ class Waker:
         """End the threads. Waits up to ``timeout`` seconds for them."""
         deadline = time.monotonic() + timeout
         self._stopping.set()
-        self._look_soon.set()
+        self._binlog_signal.set()
         self._has_polled.set()
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
-    def note_poll(self, published: int) -> None:
+    def record_poll(self, published: int) -> None:
         """Record that the poller has finished a run, and how many events it has published."""
         if published:
             self._published_at = time.monotonic()
         self._has_polled.set()
 
     def _run(self, loop: str) -> None:
-        health = LoopHealth(loop, _log, self._observe, pauses=(0.5, 10.0), explain=outage_text)
+        health = LoopHealth(loop, _log, self._observe, retry_delays=(0.5, 10.0), explain=outage_text)
         reported = 0.0
         while not self._stopping.is_set():
             started = time.monotonic()
@@ -125,10 +125,10 @@ class Waker:
         else:
             self._query.close()
 
-    def _ask(self) -> None:
+    def _probe(self) -> None:
         if not self._lease.held:
             self._query.close()
-            self._stopping.wait(_STANDBY)
+            self._stopping.wait(_STANDBY_CHECK_SECONDS)
             return
         self._has_polled.clear()
         started = time.monotonic()
@@ -136,19 +136,19 @@ class Waker:
             rows, scheduled = self._query.due(self._holds.shared())
         # During a dump, queries can get slow. One slow response alone means nothing.
         self._durations.append(time.monotonic() - started)
-        rest = rest_after(min(self._durations), _SHARE, longest=_LONGEST_REST)
+        throttle = throttle_delay(min(self._durations), _MAX_QUERY_DUTY_CYCLE, max_delay=_MAX_THROTTLE_SECONDS)
         if rows and not self._holds.everything:
             self._found_rows_at = started
             self._on_rows()
             self._wake("poller")
         if scheduled:
             self._wake("scheduled")
-        if self._may_ask_sooner and not self._connected:
-            self._pause_by_flow(rest, has_found_work=rows or scheduled)
+        if self._is_adaptive and not self._connected:
+            self._wait_adaptively(throttle, has_found_work=rows or scheduled)
         else:
-            self._pause_until_sign(rest, started)
+            self._wait_for_signal(throttle, started)
 
-    def _pause_by_flow(self, rest: float, *, has_found_work: bool) -> None:
+    def _wait_adaptively(self, throttle: float, *, has_found_work: bool) -> None:
         answered = time.monotonic()
         longest = self._settings.wake_interval
         if has_found_work:
@@ -156,21 +156,21 @@ class Waker:
             self._has_polled.wait(longest)
         # Events flow if the query finds them and the poller publishes them. Rows of a broken shard do only the first,
         # and a repair does only the second.
-        silence = time.monotonic() - min(self._found_rows_at, self._published_at)
-        pause = min(longest, max(_SHORTEST_PAUSE, silence * _PAUSE_PER_SILENCE))
-        self._stopping.wait(answered + max(rest, pause) - time.monotonic())
+        idle_seconds = time.monotonic() - min(self._found_rows_at, self._published_at)
+        interval = min(longest, max(_MIN_INTERVAL_SECONDS, idle_seconds * _INTERVAL_PER_IDLE_SECOND))
+        self._stopping.wait(answered + max(throttle, interval) - time.monotonic())
 
-    def _pause_until_sign(self, rest: float, started: float) -> None:
+    def _wait_for_signal(self, throttle: float, started: float) -> None:
         """Wait for ``wake_interval``, or until the binary log signals an event."""
-        if self._look_soon.wait(max(rest, next(self._looks, self._settings.wake_interval))):
-            self._stopping.wait(max(_LOOKS[0], started + rest - time.monotonic()))
-            self._look_soon.clear()
-            self._looks = iter(_LOOKS[1:])
+        if self._binlog_signal.wait(max(throttle, next(self._poll_delays, self._settings.wake_interval))):
+            self._stopping.wait(max(_BINLOG_POLL_DELAYS_SECONDS[0], started + throttle - time.monotonic()))
+            self._binlog_signal.clear()
+            self._poll_delays = iter(_BINLOG_POLL_DELAYS_SECONDS[1:])
 
     def _read_binlog(self) -> None:
         if not self._lease.held:
             self._set_connected(False)
-            self._stopping.wait(_STANDBY)
+            self._stopping.wait(_STANDBY_CHECK_SECONDS)
             return
         try:
             is_event = self._binlog.read()
@@ -180,7 +180,7 @@ class Waker:
         if is_event == "yes" and not self._holds.may_have_shared:
             self._wake("poller")
         if is_event != "no":
-            self._look_soon.set()
+            self._binlog_signal.set()
         self._set_connected(True)
 
     def _set_connected(self, connected: bool) -> None:

@@ -40,7 +40,7 @@ class WriteTracker:
     def may_have_data(self) -> bool:
         return self.was_used_before or bool(self.written & ANY_DATA)
 
-    def note(self, statement: object, context: Any) -> None:
+    def track(self, statement: object, context: Any) -> None:
         if not isinstance(statement, str) or context is None:
             # Drivers also take bytes, or objects of their own.
             self.written |= Written.PERHAPS_DATA

@@ -11,9 +11,9 @@ from zzol_relay.base.events.entry_ids import entry_order
 
 Basis = tuple[int, ...]
 
-_AGREED_MS = 30_000
+_CONVERGENCE_MS = 30_000
 """This long after a loss, all processes have loaded the best states."""
-_LONGEST = 32
+_MAX_BASIS_LENGTH = 32
 _END_OF_TIME = 1 << 52
 
 
@@ -25,14 +25,14 @@ def from_nothing(began: str) -> Basis:
 def after_loss(basis: Basis, position: str, began: str) -> Basis:
     """The basis of states that leave an epoch at ``position``. That epoch ``began`` at this id ('' if unknown)."""
     at = entry_order(position)
-    if began and at[0] - entry_order(began)[0] < _AGREED_MS and len(basis) < _LONGEST:
+    if began and at[0] - entry_order(began)[0] < _CONVERGENCE_MS and len(basis) < _MAX_BASIS_LENGTH:
         return (*basis, *at)
     return max(basis, at)
 
 
 def after_gap(basis: Basis, position: str, now_ms: int) -> Basis:
     """The basis of states that have skipped entries after ``position``. It is higher, so all processes adopt them."""
-    return (*max(basis[:_LONGEST], entry_order(position)), now_ms, 0)
+    return (*max(basis[:_MAX_BASIS_LENGTH], entry_order(position)), now_ms, 0)
 
 
 def furthest(basis: Basis) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import AsyncIterator, Iterable
 
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import SchemaError
 from zzol_relay.base.events.entry_ids import entry_order
@@ -13,7 +13,7 @@ from zzol_relay.base.redis.entry import Entry
 from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
 
 _MAX_ROWS = 500_000
-_ROWS_AT_ONCE = 100
+_ROWS_PER_QUERY = 100
 
 
 @dataclasses.dataclass(slots=True)
@@ -29,7 +29,7 @@ class MissedEntries:
     size: int | None
     _found: dict[str, Entry | int] = dataclasses.field(default_factory=dict)
     _outbox: TrimmedRows | None = None
-    _thread: OwnThreads = dataclasses.field(default_factory=lambda: OwnThreads("projection"), compare=False)
+    _thread: ThreadPool = dataclasses.field(default_factory=lambda: ThreadPool("projection"), compare=False)
 
     @property
     def missing(self) -> int | None:
@@ -63,7 +63,7 @@ class MissedEntries:
     async def entries(self) -> AsyncIterator[Entry]:
         """What was found, in order. Raises ``LookupError`` if a row has changed since the search."""
         found = sorted(self._found.items(), key=lambda each: entry_order(each[0]))
-        for some in batched(found, _ROWS_AT_ONCE):
+        for some in batched(found, _ROWS_PER_QUERY):
             rows = [each for _, each in some if isinstance(each, int)]
             fields = await self._thread.run(self._outbox.entries, rows) if rows and self._outbox else {}
             for entry_id, each in some:

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-_LARGE = 64
+_LARGE_CONTAINER_ITEMS = 64
 """Of a container with more items, only the new ones are checked, even if its type has rules for all of them."""
 _CONTAINERS = (dict, list, tuple)
 
@@ -55,7 +55,9 @@ class ChangedFields:
             name = self._names[index]
             old = olds[index]
             new = news[index]
-            if type(old) is type(new) in _CONTAINERS and (name in self._item_by_item or len(new) > _LARGE):
+            if type(old) is type(new) in _CONTAINERS and (
+                name in self._item_by_item or len(new) > _LARGE_CONTAINER_ITEMS
+            ):
                 new = _new_items(old, new)
             changes[name] = new
         return changes
@@ -66,11 +68,11 @@ def new_part(before: Any, after: Any) -> Any:
     if type(before) is not type(after):
         return after
     if type(after) in _CONTAINERS:
-        return _new_items(before, after) if len(after) > _LARGE else after
+        return _new_items(before, after) if len(after) > _LARGE_CONTAINER_ITEMS else after
     changes = {}
     for name in _field_names(type(after)):
         value = getattr(after, name)
-        if type(value) in _CONTAINERS and len(value) > _LARGE:
+        if type(value) in _CONTAINERS and len(value) > _LARGE_CONTAINER_ITEMS:
             changes[name] = new_part(getattr(before, name), value)
     if not changes:
         return after

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from typing import Any, Generic, Self, TypeVar
 
 from zzol_relay.base.background.tasks import TaskSet, end_tasks
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
 from zzol_relay.base.events.entry_ids import entry_order
@@ -20,12 +21,11 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
 from zzol_relay.base.reporting.tracebacks import hiding
-from zzol_relay.base.settings import Stream
 from zzol_relay.base.telemetry import ListenerFailed
 from zzol_relay.projections.redis.store import ProjectionStore
 from zzol_relay.projections.shard import Context, Shard
 from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
-from zzol_relay.projections.state_type import Misfits, StateType
+from zzol_relay.projections.state_type import StateType, ValidationErrors
 from zzol_relay.projections.states import Apply, Change
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription
@@ -34,11 +34,11 @@ S = TypeVar("S")
 
 _log = get_logger("zzol_relay.projection")
 
-_SNAPSHOT_INTERVAL = 10.0
-_CHANGES = 20_000
-_CHANGES_OF_A_SHARD = 1_000
+_SNAPSHOT_INTERVAL_SECONDS = 10.0
+_MAX_REMEMBERED_CHANGES = 20_000
+_MIN_CHANGES_PER_SHARD = 1_000
 """How many changes are remembered in all, and at least for each shard."""
-_SHOW_REFUSED = 3600.0
+_REPORT_REFUSED_SECONDS = 3600.0
 """Operators see refused events for this many seconds after the last one."""
 
 
@@ -79,13 +79,13 @@ class Projection(Mapping[str, S]):
         self._timers = definition.timers
         self._on_change = definition.on_change
         self._type = StateType(definition.state, definition.restore)
-        self._refused = Misfits(0, 0, "", "")
+        self._refused = ValidationErrors(0, 0, "", "")
         self._refused_at = -math.inf
         self._store = ProjectionStore(feed.settings, definition.name, definition.version)
         self._subscription = Subscription(
             feed, [self._receive], self._lost, by_shard=True, on_demand=True, repeats=True, on_reshard=self._follow
         )
-        interval = min(_SNAPSHOT_INTERVAL, stream.retention / 5 or _SNAPSHOT_INTERVAL)
+        interval = min(_SNAPSHOT_INTERVAL_SECONDS, stream.retention / 5 or _SNAPSHOT_INTERVAL_SECONDS)
         outbox = None if database is None else TrimmedRows(database, feed.settings)
         self._context = Context(
             name=definition.name,
@@ -94,7 +94,7 @@ class Projection(Mapping[str, S]):
             feed=feed,
             subscription=self._subscription,
             snapshot_interval=interval,
-            keep=lambda: max(_CHANGES_OF_A_SHARD, _CHANGES // len(feed.keys)),
+            keep=lambda: max(_MIN_CHANGES_PER_SHARD, _MAX_REMEMBERED_CHANGES // len(feed.keys)),
             apply=self._apply_safely,
             type=self._type,
             timers=self._timers_of,
@@ -300,11 +300,11 @@ class Projection(Mapping[str, S]):
         if keys == self._keys:
             return
         former: dict[str, S] = {}
-        asked: dict[str, float] = {}
+        last_used: dict[str, float] = {}
         for shard in old.values():
             shard.leave_layout(len(keys))
             former |= shard.former
-            asked |= shard.asked
+            last_used |= shard.last_used
         end = max((shard.former_end for shard in old.values()), key=entry_order, default="")
         self._keys = keys
         self._shards = {key: old.get(key) or self._new_shard(key, len(keys)) for key in keys}
@@ -312,11 +312,11 @@ class Projection(Mapping[str, S]):
         for shard in self._shards.values():
             shard.former = {}
             shard.former_end = end
-            shard.asked = {}
+            shard.last_used = {}
         for key, state in former.items():
             self._find_shard(key).former[key] = state
-        for key, at in asked.items():
-            self._find_shard(key).asked[key] = at
+        for key, at in last_used.items():
+            self._find_shard(key).last_used[key] = at
         if self._tasks:
             self._run_shards()
             for key in old.keys() - keys:
@@ -340,15 +340,15 @@ class Projection(Mapping[str, S]):
     def _lost(self, loss: Loss) -> None:
         self._shards[loss.stream_key].lost(loss)
 
-    def _misfits(self) -> Misfits | None:
+    def _validation_errors(self) -> ValidationErrors | None:
         """The validation errors to report in the heartbeat. Thread-safe."""
         held = [shard.states for shard in self._shards.values()]
         aside = [states.set_aside for states in held if states and states.set_aside]
-        refused = self._refused if time.monotonic() - self._refused_at < _SHOW_REFUSED else None
+        refused = self._refused if time.monotonic() - self._refused_at < _REPORT_REFUSED_SECONDS else None
         if not aside:
             return refused
-        key, misfit = next(iter(aside[0].items()))
-        return Misfits(sum(map(len, aside)), refused.refused if refused else 0, key, misfit.error)
+        key, invalid = next(iter(aside[0].items()))
+        return ValidationErrors(sum(map(len, aside)), refused.refused if refused else 0, key, invalid.error)
 
     def _apply_safely(self, state: S | None, entry: Entry) -> tuple[S | None, Any]:
         try:
@@ -359,7 +359,7 @@ class Projection(Mapping[str, S]):
         # Every process refuses the same entries, so they still agree.
         fault = self._type.fault(state, after)
         if fault is not None:
-            self._refused = Misfits(0, self._refused.refused + 1, entry.key or "", fault)
+            self._refused = ValidationErrors(0, self._refused.refused + 1, entry.key or "", fault)
             self._refused_at = time.monotonic()
             self._failed(f"the new state does not fit its type; the entry {entry.id} changes nothing", TypeError(fault))
             return state, None

@@ -26,9 +26,9 @@ from zzol_relay.base.redis.keys import key_among, stream_keys
 from zzol_relay.base.telemetry import EntriesMissed, ListenerFailed, LoopFailed, Observer
 from zzol_relay.projections.basis import Basis, after_gap, after_loss, from_nothing, furthest
 from zzol_relay.projections.gaps import MissedEntries
-from zzol_relay.projections.redis.store import Header, Lease, Notes, Page, ProjectionStore
+from zzol_relay.projections.redis.store import Header, Lease, Page, ProjectionStore, SnapshotMetadata
 from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
-from zzol_relay.projections.state_type import Misfit, StateType, is_other_type
+from zzol_relay.projections.state_type import InvalidState, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.subscriptions.seen_events import SeenEvents
@@ -40,18 +40,18 @@ T = TypeVar("T")
 
 _log = get_logger("zzol_relay.projection")
 
-_ROUND = 1.0
-_RETRY = 0.25
-_LEASE = 4.0
-_LINGER = 10.0
+_ROUND_SECONDS = 1.0
+_RETRY_SECONDS = 0.25
+_LEASE_SECONDS = 4.0
+_LINGER_SECONDS = 10.0
 """Seconds for which a channel counts as used after it was asked for."""
-_STATES_AT_ONCE = 50
+_STATES_PER_ITERATION = 50
 """After encoding or decoding this many, let the event loop deliver entries."""
-_GAP_WAIT = 2.5
+_GAP_WAIT_SECONDS = 2.5
 """Seconds to wait for a newer snapshot if entries after the current one were trimmed."""
-_ARRIVED = 10_000
+_MAX_BUFFERED_ENTRIES = 10_000
 """This many new entries are kept during a load, because Redis may trim them before we come to them."""
-_PATIENCE = 30.0
+_LOAD_TIMEOUT_SECONDS = 30.0
 """How long a load waits for the database, or for the end of a resharding."""
 
 
@@ -86,7 +86,7 @@ class Shard(Generic[S]):
         self.former_end = ""
         # Redis has changed the shards, and this process has yet to read their number from the database.
         self._outdated = False
-        self.asked: dict[str, float] = {}
+        self.last_used: dict[str, float] = {}
         self._shards = shards
         self.key = key
         self.timers = timers
@@ -132,7 +132,7 @@ class Shard(Generic[S]):
     def use(self, key: str) -> None:
         """Mark the channel with this key as used, so that its shard is loaded."""
         if self._context.in_use is not None:
-            self.asked[key] = time.monotonic()
+            self.last_used[key] = time.monotonic()
         if self.states is None and self.error is None:
             self._wake.set()
 
@@ -175,7 +175,7 @@ class Shard(Generic[S]):
         if isinstance(loss, EntriesMissed):
             self.forget()
             self._stopped = states
-            self._arrived = deque(maxlen=_ARRIVED)
+            self._arrived = deque(maxlen=_MAX_BUFFERED_ENTRIES)
         elif check.shards not in (0, self._shards) and entry_order(check.moved) >= entry_order(read):
             self.leave_layout(self._shards)
             self._outdated = True
@@ -191,22 +191,22 @@ class Shard(Generic[S]):
         name = f"projection {self._context.name}"
         observe = self._context.observe
         # No tracebacks: an error of a state's type may have causes that quote the state.
-        health = LoopHealth(name, _log, observe, pauses=(_RETRY, _ROUND), explain=repr)
+        health = LoopHealth(name, _log, observe, retry_delays=(_RETRY_SECONDS, _ROUND_SECONDS), explain=repr)
         while True:
             self._wake.clear()
-            pause = _ROUND
+            delay = _ROUND_SECONDS
             try:
                 await self._round()
                 self.error = None
                 health.recovered(key=self.key)
             except Exception as error:
                 if isinstance(error, BrokerUnavailableError):
-                    pause = _RETRY
-                health.failed(error, retry_in=pause, key=self.key)
+                    delay = _RETRY_SECONDS
+                health.failed(error, retry_in=delay, key=self.key)
                 self.error = error
             self._round_done.set()
             self._round_done.clear()
-            await wait_for_event(self._wake, pause)
+            await wait_for_event(self._wake, delay)
 
     async def hand_over(self) -> None:
         """Give up the lease, and save what the snapshot does not have yet."""
@@ -215,7 +215,7 @@ class Shard(Generic[S]):
 
     async def _round(self) -> None:
         context = self._context
-        lease = await context.store.lease(self.key, _LEASE, used=self._is_used())
+        lease = await context.store.lease(self.key, _LEASE_SECONDS, used=self._is_used())
         self.timers.clock.set(lease.now)
         self.timers.owner = lease.owner
         if not lease.owner and not self._is_used():
@@ -232,15 +232,15 @@ class Shard(Generic[S]):
             rounds_later = 0 if lease.owner else 1
             if lacks_some:
                 rounds_later = 3
-            await self._save(lease, context.snapshot_interval + _ROUND * rounds_later)
+            await self._save(lease, context.snapshot_interval + _ROUND_SECONDS * rounds_later)
         snapshot_knows_more = lease.header.epoch == self._epoch and lease.header.basis > self._basis
         if self.states is None or repaired or snapshot_knows_more:
             await context.subscription.open(self.key)
             if self._arrived is None:
-                self._arrived = deque(maxlen=_ARRIVED)
+                self._arrived = deque(maxlen=_MAX_BUFFERED_ENTRIES)
             try:
                 if not await self._load(accept_gap=False):
-                    await asyncio.sleep(_GAP_WAIT)
+                    await asyncio.sleep(_GAP_WAIT_SECONDS)
                     await self._load(accept_gap=True)
             finally:
                 self._arrived = None
@@ -249,24 +249,24 @@ class Shard(Generic[S]):
         """Whether an operator or another process has replaced a saved state that we have set aside."""
         if self.states is None or not self.states.set_aside:
             return False
-        misfits = self.states.set_aside
+        invalid_states = self.states.set_aside
         # After Redis has lost data, our states may be the only copy.
         if lease.header.epoch != self._epoch or lease.header.basis < self._basis:
             return False
-        saved = await self._context.store.read_some(self.key, list(misfits))
-        return saved != [misfit.saved for misfit in misfits.values()]
+        saved = await self._context.store.read_some(self.key, list(invalid_states))
+        return saved != [invalid.saved for invalid in invalid_states.values()]
 
     def _is_used(self) -> bool:
         in_use = self._context.in_use
         if in_use is None:
             return True
         now = time.monotonic()
-        for key in [key for key, at in self.asked.items() if now - at > _LINGER]:
+        for key in [key for key, at in self.last_used.items() if now - at > _LINGER_SECONDS]:
             if in_use(key):
-                self.asked[key] = now
+                self.last_used[key] = now
             else:
-                del self.asked[key]
-        return bool(self.asked)
+                del self.last_used[key]
+        return bool(self.last_used)
 
     def forget(self) -> None:
         """Drop the states and their timers."""
@@ -277,11 +277,11 @@ class Shard(Generic[S]):
         if states.count is None and states.position == self._live.position:
             states.count = self._live.counted
 
-    def _is_patient(self) -> bool:
+    def _may_retry_load(self) -> bool:
         """Whether a failed load may still be retried. The first call starts the timeout."""
         if self._waiting_since is None:
             self._waiting_since = time.monotonic()
-        return time.monotonic() - self._waiting_since < _PATIENCE
+        return time.monotonic() - self._waiting_since < _LOAD_TIMEOUT_SECONDS
 
     async def _save(self, lease: Lease, interval: float) -> bool:
         """Save a snapshot if one is due. Returns False if Redis has rejected it."""
@@ -298,18 +298,18 @@ class Shard(Generic[S]):
             if not newer or abs(lease.now - old.saved) < interval * 1000:
                 return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
-        notes = msgspec.json.encode(
-            Notes(header, self._shards, self._began, states.seen, states.count, states.incomplete)
+        metadata = msgspec.json.encode(
+            SnapshotMetadata(header, self._shards, self._began, states.seen, states.count, states.incomplete)
         )
         whole = self._saved is None or old.epoch != self._epoch
-        changed: Mapping[str, S | Misfit | None] = (
+        changed: Mapping[str, S | InvalidState | None] = (
             {**states.by_key, **states.set_aside} if whole else {key: states.by_key.get(key) for key in states.unsaved}
         )
         # If this attempt fails, the next one saves everything.
         self._saved = None
         states.unsaved.clear()
         encoded = await _convert(changed, self._context.type.encode)
-        if not await self._context.store.save(self.key, header, notes, encoded, replaces=old, whole=whole):
+        if not await self._context.store.save(self.key, header, metadata, encoded, replaces=old, whole=whole):
             return False
         self._saved = header
         return True
@@ -372,11 +372,15 @@ class Shard(Generic[S]):
         """The states to resume from, their basis, and their snapshot if they are from one."""
         context = self._context
         check = self._live.check
-        notes, data = await context.store.read(self.key)
-        header = notes.header
-        if check.shards and self._shards not in (check.shards, notes.shards) and (self._outdated or self._is_patient()):
+        metadata, data = await context.store.read(self.key)
+        header = metadata.header
+        if (
+            check.shards
+            and self._shards not in (check.shards, metadata.shards)
+            and (self._outdated or self._may_retry_load())
+        ):
             raise BrokerUnavailableError(f"the stream has {check.shards} shards in Redis, and {self._shards} here")
-        basis = header.basis if header.epoch == epoch else after_loss(header.basis, header.position, notes.began)
+        basis = header.basis if header.epoch == epoch else after_loss(header.basis, header.position, metadata.began)
         if not header.epoch:
             basis = from_nothing(check.lost_to)
         stopped = self._stopped
@@ -389,17 +393,17 @@ class Shard(Generic[S]):
             states.seen = SeenEvents.up_to(self.former_end)
             return states, (*entry_order(self.former_end), 0, 0), None
         states = States(await _convert(data, context.type.decode), header.position, context.apply, context.keep())
-        self._report_misfits(states)
-        states.seen = notes.seen or states.seen
-        states.count = notes.count
-        states.incomplete = notes.incomplete
+        self._report_invalid_states(states)
+        states.seen = metadata.seen or states.seen
+        states.count = metadata.count
+        states.incomplete = metadata.incomplete
         if header.position == check.moved:
             states.count = check.moved_count
         elif header.position == "0-0":
             states.count = 0
         if header.epoch != epoch:
-            if header.epoch and (notes.shards or check.shards) not in (0, self._shards):
-                self._take_from_other_layout(states, is_sure=bool(notes.shards))
+            if header.epoch and (metadata.shards or check.shards) not in (0, self._shards):
+                self._take_from_other_layout(states, is_sure=bool(metadata.shards))
             states.seen.lost(check.lost_to)
         if states.incomplete:
             _log.warning(
@@ -443,7 +447,7 @@ class Shard(Generic[S]):
         try:
             await gap.search(self._context.outbox, self.timers.clock.now())
         except Exception:
-            if self._is_patient():
+            if self._may_retry_load():
                 raise
 
     def _accept(self, gap: MissedEntries, states: States[S], basis: Basis) -> Basis:
@@ -458,22 +462,22 @@ class Shard(Generic[S]):
             self._basis = basis
         return basis
 
-    def _report_misfits(self, states: States[S]) -> None:
+    def _report_invalid_states(self, states: States[S]) -> None:
         """Raises ``ConfigurationError`` if the type of the state has changed."""
         if not states.set_aside:
             return
         context = self._context
-        key, misfit = next(iter(states.set_aside.items()))
+        key, invalid = next(iter(states.set_aside.items()))
         if is_other_type(states.set_aside, len(states.by_key)):
             raise ConfigurationError(
-                f"the snapshot of the projection {context.name!r} does not fit its state: {misfit.error}. Give new"
+                f"the snapshot of the projection {context.name!r} does not fit its state: {invalid.error}. Give new"
                 " fields a default, or raise its version to compute the states anew from what the stream still has"
             )
         _log.error(
             "saved states do not fit their type; their channels ignore all events until you repair them",
-            extra={"key": self.key, "states": len(states.set_aside), "example": key, "error": misfit.error},
+            extra={"key": self.key, "states": len(states.set_aside), "example": key, "error": invalid.error},
         )
-        context.observe(ListenerFailed(context.subscription.stream, misfit.error))
+        context.observe(ListenerFailed(context.subscription.stream, invalid.error))
 
 
 async def _convert(by_key: Mapping[str, S], convert: Callable[[S], T]) -> dict[str, T]:
@@ -481,6 +485,6 @@ async def _convert(by_key: Mapping[str, S], convert: Callable[[S], T]) -> dict[s
     converted = {}
     for key, value in dict(by_key).items():
         converted[key] = convert(value)
-        if len(converted) % _STATES_AT_ONCE == 0:
+        if len(converted) % _STATES_PER_ITERATION == 0:
             await asyncio.sleep(0)
     return converted

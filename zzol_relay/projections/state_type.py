@@ -17,7 +17,7 @@ _ENCODER = msgspec.json.Encoder()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Misfit:
+class InvalidState:
     """A saved state that cannot be read. It stays in the snapshot as it is."""
 
     saved: bytes
@@ -25,7 +25,7 @@ class Misfit:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Misfits:
+class ValidationErrors:
     """What operators see: how many states are ``set_aside``, how many events were ``refused``, and one example."""
 
     set_aside: int
@@ -42,18 +42,18 @@ class StateType(Generic[S]):
         self._restore = restore
         self._fields = ChangedFields.of(state)
 
-    def encode(self, state: S | Misfit | None) -> bytes:
+    def encode(self, state: S | InvalidState | None) -> bytes:
         """The state as JSON, or b'' for None."""
-        if isinstance(state, Misfit):
+        if isinstance(state, InvalidState):
             return state.saved
         return b"" if state is None else _ENCODER.encode(state)
 
-    def decode(self, saved: bytes) -> S | Misfit:
+    def decode(self, saved: bytes) -> S | InvalidState:
         try:
             state = self._decoder.decode(saved)
             return state if self._restore is None else self._restore(state)
         except Exception as error:
-            return Misfit(saved, _describe(error))
+            return InvalidState(saved, _describe(error))
 
     def fault(self, before: S | None, after: S | None) -> str | None:
         """Why ``after`` could not be read back from a snapshot; None if it can. ``before`` is known to fit."""
@@ -73,9 +73,9 @@ class StateType(Generic[S]):
         return None
 
 
-def is_other_type(misfits: Mapping[str, Misfit], fitting: int) -> bool:
+def is_other_type(invalid_states: Mapping[str, InvalidState], fitting: int) -> bool:
     """Whether a snapshot seems to be of another type, and does not just have some bad values."""
-    errors = [misfit.error for misfit in misfits.values()]
+    errors = [invalid.error for invalid in invalid_states.values()]
     if len(errors) <= fitting:
         return False
     return len(errors) > 1 or "missing required field" in errors[0] or " - at `$" not in errors[0]

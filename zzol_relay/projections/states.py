@@ -10,7 +10,7 @@ import msgspec
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.projections.state_type import Misfit
+from zzol_relay.projections.state_type import InvalidState
 from zzol_relay.subscriptions.seen_events import SeenEvents
 
 S = TypeVar("S")
@@ -36,9 +36,9 @@ class States(Generic[S]):
     Saved states that could not be read are ``set_aside``. Entries of their channels change nothing.
     """
 
-    def __init__(self, saved: dict[str, S | Misfit], position: str, apply: Apply[S], keep: int) -> None:
-        self.by_key = {key: state for key, state in saved.items() if not isinstance(state, Misfit)}
-        self.set_aside = {key: state for key, state in saved.items() if isinstance(state, Misfit)}
+    def __init__(self, saved: dict[str, S | InvalidState], position: str, apply: Apply[S], keep: int) -> None:
+        self.by_key = {key: state for key, state in saved.items() if not isinstance(state, InvalidState)}
+        self.set_aside = {key: state for key, state in saved.items() if isinstance(state, InvalidState)}
         self.position = position
         self.seen = SeenEvents.up_to(position)
         """The recorded events that were applied. They change nothing if a repair sends them again."""

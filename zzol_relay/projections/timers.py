@@ -23,12 +23,12 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.pydantic_models import encode_model
 
 _NAMESPACE = uuid.UUID("6f1d3c0e-5b57-4c0b-9a43-1f0c7a2e8d64")
-_OWNER_FIRST = 250
+_NON_OWNER_DELAY_MS = 250
 """How long other processes wait for the shard's owner to fire a timer first. This only saves commands."""
-_RETRY = 500
-_REPEAT = 4_000
+_RETRY_MS = 500
+_REPEAT_MS = 4_000
 """Milliseconds until a timer that the state still has is offered to Redis again, which may have lost it."""
-_MAX_SLEEP = 60_000
+_MAX_SLEEP_MS = 60_000
 """Clocks drift, so look at Redis's clock again after this many milliseconds."""
 
 
@@ -99,8 +99,8 @@ class Timers:
 
     def _wait(self, key: str, timers: tuple[Timer, ...]) -> None:
         left = min([timer.at for timer in timers]) - self.clock.now()
-        then = self._wait if left > _MAX_SLEEP else self._start
-        handle = asyncio.get_running_loop().call_later(min(left, _MAX_SLEEP) / 1000, then, key, timers)
+        then = self._wait if left > _MAX_SLEEP_MS else self._start
+        handle = asyncio.get_running_loop().call_later(min(left, _MAX_SLEEP_MS) / 1000, then, key, timers)
         self._running[key] = timers, handle
 
     def _start(self, key: str, timers: tuple[Timer, ...]) -> None:
@@ -113,21 +113,21 @@ class Timers:
             first = due.index(min(due))
             left = due[first] - self.clock.now()
             if left <= 0 and not self.owner:
-                left += _OWNER_FIRST
+                left += _NON_OWNER_DELAY_MS
             if left > 0:
-                await asyncio.sleep(min(left, _MAX_SLEEP) / 1000)
+                await asyncio.sleep(min(left, _MAX_SLEEP_MS) / 1000)
                 continue
-            pause = _REPEAT
+            delay = _REPEAT_MS
             try:
                 await self._fire(key, timers[first])
             except (BrokerUnavailableError, PublishUncertainError, PausedError):
                 # The relay reports outages and pauses. Later timers wait, so that they stay in order.
-                await asyncio.sleep(_RETRY / 1000)
+                await asyncio.sleep(_RETRY_MS / 1000)
                 continue
             except Exception as error:
                 self._failed("the event of a timer cannot be published", error)
-                pause = _MAX_SLEEP
-            due[first] = self.clock.now() + pause
+                delay = _MAX_SLEEP_MS
+            due[first] = self.clock.now() + delay
 
     async def _fire(self, key: str, timer: Timer) -> None:
         channel = f"{timer.stream or self._stream}:{key}"
@@ -141,4 +141,4 @@ class Timers:
                 return
             # Redis's clock was set back. If the state ignores the early event, it needs another one in time.
             event_id = uuid.uuid5(event_id, entry)
-            await asyncio.sleep(max(early, _RETRY) / 1000)
+            await asyncio.sleep(max(early, _RETRY_MS) / 1000)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.redis.deployments import Deployment, read_deployments
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.redis.counters import OriginCounters, ask
 
-RUNNING = 30
+RUNNING_TIMEOUT_SECONDS = 30
 """A deployment whose entry in Redis is younger than this, in seconds, is running."""
 _NEWEST_ENTRIES = 200
 # XREVRANGE alone would send the entries, which need not be text.
@@ -27,7 +27,7 @@ return 0
 def running_partners(servers: Servers, settings: Settings, own_id: str) -> list[Deployment]:
     """List the running partners. ``own_id`` is the id of our tables. Raises ``BrokerUnavailableError``."""
     now, listed = read_deployments(servers, settings.key_prefix)
-    running = [each for each in listed if now - each.at < RUNNING]
+    running = [each for each in listed if now - each.at < RUNNING_TIMEOUT_SECONDS]
     return [each for each in running if each.id != own_id and each.source != settings.source]
 
 

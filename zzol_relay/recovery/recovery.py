@@ -24,6 +24,7 @@ from zzol_relay.outbox.redis.publisher import OutboxPublisher
 from zzol_relay.outbox.safeguards import Duplicate, Gap, Safeguards
 from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.detector import SetbackDetector
+from zzol_relay.recovery.failover.fallback_counter import FallbackCounter
 from zzol_relay.recovery.failover.false_duplicates import false_duplicates
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes, prefix_of
 from zzol_relay.recovery.failover.own_databases import OwnDatabases
@@ -31,7 +32,6 @@ from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.refusals import Refusals
 from zzol_relay.recovery.failover.sql.store import TimelineStore
 from zzol_relay.recovery.failover.sql.undone import UndoneStore
-from zzol_relay.recovery.failover.stand_in import StandIn
 from zzol_relay.recovery.losses.gaps import Gaps
 from zzol_relay.recovery.losses.loss_check import LossCheck
 from zzol_relay.recovery.losses.redis.verification import Verifier
@@ -117,7 +117,9 @@ class Recovery(Part, Safeguards):
         )
         self._undone = UndoneStore(database, settings)
         self._shards = SetbackShards(redis, settings.sequence_ttl)
-        self._stand_in = StandIn(database, redis, settings, process=process_id.hex(), used=lambda: databases.used)
+        self._fallback_counter = FallbackCounter(
+            database, redis, settings, process=process_id.hex(), used=lambda: databases.used
+        )
 
     # What the process runs
 
@@ -129,7 +131,7 @@ class Recovery(Part, Safeguards):
             heartbeat,
             repairs_losses=True,
             redis=self._current_redis.id,
-            redis_standing=self._current_redis.standing,
+            redis_standing=self._current_redis.role,
             setback_waits=self.detector.problem,
         )
 
@@ -146,14 +148,14 @@ class Recovery(Part, Safeguards):
             self.loss_check.run_once(at_once=True)
         return is_watched
 
-    def note_sent_events(self) -> None:
+    def advance_timeline(self) -> None:
         """Advance the timeline after ``check_everything`` and a poll, so that the next check skips the new entries."""
         self.detector.run_once()
 
-    def stand_in_for_worker(self, published: int) -> None:
+    def update_fallback_counter(self, published: int) -> None:
         """See ``FallbackCounter``. This process has ``published`` this many events after their commits."""
         if not self._outbox.circuit.is_open:
-            self._stand_in.run_once(published)
+            self._fallback_counter.run_once(published)
 
     # The hooks of Safeguards
 
@@ -178,7 +180,7 @@ class Recovery(Part, Safeguards):
         self._refusals.add(rows)
 
     def marked(self, result: DeliveryResult) -> None:
-        self.loss_check.note_batch(result)
+        self.loss_check.cache_batch(result)
 
     # The job, and what the parts call
 

@@ -60,7 +60,7 @@ the drafts meanwhile, it installs the shards without them: the groups are back, 
 2. ``drafts``: the half that can be cancelled.
 3. ``moved_rows``: the last step, while the stream runs again.
 4. ``redis`` and ``reshard/sql.py``: the commands for Redis, and the SQL.
-5. ``app/shard_counts.py``, ``base/deployment/layouts.py`` and ``base/deployment/redis/layout_notes.py``: how
+5. ``app/shard_counts.py``, ``base/deployment/layouts.py`` and ``base/deployment/redis/layout_cache.py``: how
    processes learn the number.
 6. ``consumers/consumers.py``, ``subscriptions/shard.py`` and ``projections/shard.py``: how readers follow.
 7. ``cli/reshard.py``: the command.

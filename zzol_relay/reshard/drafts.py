@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.pauses import RESHARD_REASON, Pause
@@ -21,16 +22,15 @@ from zzol_relay.base.errors import ReshardError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import key_among
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.losses.shard_state import later
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.reshard.redis.entry_mover import EntryMover
 from zzol_relay.reshard.redis.shards import ReshardPlan, ShardMover, ShardView, States
 from zzol_relay.reshard.sql import ReshardStore, Unsent
 
-LOOK_EVERY = 0.1
-_MAX_UNSENT = 200_000
-_AT_ONCE = 500
+POLL_INTERVAL_SECONDS = 0.1
+_MAX_UNSENT_ROWS = 200_000
+_ROWS_PER_BATCH = 500
 
 
 class _NotYetError(ReshardError):
@@ -43,17 +43,17 @@ class StartAgainError(ReshardError):
 
 @dataclasses.dataclass
 class Change:
-    """The keys of the ``old`` and ``new`` shards. ``keep_lock`` raises if another command may have taken over."""
+    """The keys of the ``old`` and ``new`` shards. ``check_lock`` raises if another command may have taken over."""
 
     stream: str
     old: Sequence[str]
     new: Sequence[str]
     timeout: float
     progress: Callable[[str], None]
-    keep_lock: Callable[[], None]
+    check_lock: Callable[[], None]
     running: Callable[[], list[Instance]]
     _deadline: float = math.inf
-    _said: str = ""
+    _last_reason: str = ""
 
     @property
     def all(self) -> Sequence[str]:
@@ -63,14 +63,14 @@ class Change:
         if again or self._deadline == math.inf:
             self._deadline = time.monotonic() + self.timeout
 
-    def is_over(self) -> bool:
+    def has_timed_out(self) -> bool:
         """Whether the timeout has passed since the first wait."""
         self.begin_waiting()
         return time.monotonic() > self._deadline
 
     def waits_for(self, reason: object) -> None:
-        if self._said != str(reason):
-            self._said = str(reason)
+        if self._last_reason != str(reason):
+            self._last_reason = str(reason)
             self.progress(f"waiting: {reason}")
 
 
@@ -107,21 +107,21 @@ class Drafts:
         """Returns the pause, the plan, and the states for each shard. Nothing is sent to the stream any more."""
         change = self._change
         self._refuse_if_impossible()
-        self._epochs = {key: view.epoch for key, view in self._redis.look(change.all).items()}
+        self._epochs = {key: view.epoch for key, view in self._redis.inspect(change.all).items()}
         self._check_for_losses()
         self._unsent()
         self.begun = True
-        self._store.rehearse(change.stream)
+        self._store.check_permissions(change.stream)
         self._redis.discard(change.old[0])
-        self._redis.rehearse(change.old[0])
-        self._entries.copy(change.keep_lock, to_the_end=False)
+        self._redis.check_permissions(change.old[0])
+        self._entries.copy(change.check_lock, to_the_end=False)
         change.progress(f"copied {self._entries.count:,} entries")
-        self._entries.copy(change.keep_lock, to_the_end=False)
+        self._entries.copy(change.check_lock, to_the_end=False)
         self._projections = self._redis.projections(change.all)
         pause = self._pause_and_fence(actor)
         while True:
-            is_last = change.is_over()
-            change.keep_lock()
+            is_last = change.has_timed_out()
+            change.check_lock()
             try:
                 views = self._drain(pause)
                 plan, states = self._write(pause, views)
@@ -130,7 +130,7 @@ class Drafts:
                 if is_last:
                     raise
                 change.waits_for(error)
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_INTERVAL_SECONDS)
 
     def _refuse_if_impossible(self) -> None:
         """Check the preconditions. This runs before the copy and after the drain, so it can cancel a change late."""
@@ -142,7 +142,7 @@ class Drafts:
 
     def _pause_and_fence(self, actor: str) -> Pause:
         change = self._change
-        change.keep_lock()
+        change.check_lock()
         self._pauses.add("reshard", change.stream, RESHARD_REASON.format(len(change.old), len(change.new)), actor)
         (pause,) = (each for each in self._pauses.all() if (each.kind, each.name) == ("reshard", change.stream))
         change.progress(f"paused the stream {change.stream}")
@@ -153,8 +153,8 @@ class Drafts:
             self._epochs[key] = self._redis.fence(key, self._epochs[key])
         return pause
 
-    def _look(self, pause: Pause) -> dict[str, ShardView]:
-        views = self._redis.look(self._change.all)
+    def _inspect(self, pause: Pause) -> dict[str, ShardView]:
+        views = self._redis.inspect(self._change.all)
         if {key: view.epoch for key, view in views.items()} != self._epochs:
             raise StartAgainError("Redis was emptied or restarted")
         if pause not in self._pauses.all():
@@ -163,7 +163,7 @@ class Drafts:
 
     def _drain(self, pause: Pause) -> dict[str, ShardView]:
         """Raises ``_NotYetError`` until every reader has handled every event that was sent to the old shards."""
-        views = self._look(pause)
+        views = self._inspect(pause)
         old = {key: views[key] for key in self._change.old}
         running = self._change.running()
         self._check_consumers(old, running)
@@ -218,7 +218,7 @@ class Drafts:
         skips = self._settings.on_dead_letter == "skip"
         for key in self._change.old:
             ours = [row for row in rows if row.stream_key == key]
-            for some in batched(ours, _AT_ONCE):
+            for some in batched(ours, _ROWS_PER_BATCH):
                 # A frozen process must not mark a row later whose entry Redis has lost.
                 self._store.take_over([row.id for row in some if row.is_claimed])
                 entries = self._redis.entries_of(key, [(row.event_id, row.replays if skips else 0) for row in some])
@@ -244,19 +244,19 @@ class Drafts:
 
     def _unsent(self) -> list[Unsent]:
         losses = {key: self._redis.since_loss(key) for key in self._change.old}
-        rows = self._store.unsent(self._change.old, _MAX_UNSENT)
-        if len(rows) == _MAX_UNSENT:
-            raise ReshardError(f"{_MAX_UNSENT:,} events or more wait in the outbox; let a worker send them first")
+        rows = self._store.unsent(self._change.old, _MAX_UNSENT_ROWS)
+        if len(rows) == _MAX_UNSENT_ROWS:
+            raise ReshardError(f"{_MAX_UNSENT_ROWS:,} events or more wait in the outbox; let a worker send them first")
         # Redis may have lost these too, before they were marked. Only the readers of their old shard know them.
         # After a loss 10 seconds ago, that is true of a row that is 12 seconds old, and not of one that is 8.
-        doubtful = set()
+        possibly_lost = set()
         for row in rows:
             since_loss = losses[row.stream_key]
             if since_loss is not None and row.age > since_loss:
-                doubtful.add(row.channel)
-        if doubtful and self._settings.on_dead_letter == "block":
-            doubtful -= self._store.channels_with_dead_letters()
-        if doubtful or any(row.is_lost for row in rows):
+                possibly_lost.add(row.channel)
+        if possibly_lost and self._settings.on_dead_letter == "block":
+            possibly_lost -= self._store.channels_with_dead_letters()
+        if possibly_lost or any(row.is_lost for row in rows):
             raise StartAgainError("events that Redis has lost, or may have, wait for a worker or the end of a pause")
         return rows
 
@@ -266,14 +266,14 @@ class Drafts:
         self._projections = self._redis.projections(change.all)
         if self._names(change.old) != known:
             raise _NotYetError("a projection has just started")
-        self._entries.copy(change.keep_lock, to_the_end=True)
+        self._entries.copy(change.check_lock, to_the_end=True)
         plan = self._plan(pause, views)
         states = self._sorted_states()
         for key, view in views.items():
-            change.keep_lock()
+            change.check_lock()
             self._redis.draft(key, plan, states[key], view.last_id)
         self._entries.check()
-        for key, view in self._look(pause).items():
+        for key, view in self._inspect(pause).items():
             has_changed = view.last_id != views[key].last_id or view.groups != views[key].groups
             if has_changed and key in change.old:
                 raise _NotYetError("the old shards still change; stop programs that write to Redis by themselves")
@@ -302,15 +302,15 @@ class Drafts:
         """The projections' states by new shard. If two old shards have a channel's state, its own shard wins."""
         change = self._change
         names = self._names(change.old)
-        homes: list[dict[str, dict[str, str]]] = [{name: {} for name in names} for _ in change.new]
+        targets: list[dict[str, dict[str, str]]] = [{name: {} for name in names} for _ in change.new]
         for name in names:
             for key in change.old:
                 for each, state in self._redis.states(key, name).items():
                     channel = f"{change.stream}:{each}"
-                    home = key_among(homes, channel)[name]
-                    if each not in home or key_among(change.old, channel) == key:
-                        home[each] = state
-        return {key: homes[index] if index < len(homes) else {} for index, key in enumerate(change.all)}
+                    target = key_among(targets, channel)[name]
+                    if each not in target or key_among(change.old, channel) == key:
+                        target[each] = state
+        return {key: targets[index] if index < len(targets) else {} for index, key in enumerate(change.all)}
 
     def _names(self, keys: Collection[str]) -> list[str]:
         return sorted({name for key in keys for name in self._projections[key]})

@@ -28,7 +28,7 @@ def update_moved_rows(
     store = ReshardStore(database)
     checks = VerificationStore(database)
     stream = logical_stream(keys[0])
-    views = redis.look(keys)
+    views = redis.inspect(keys)
     progress = checks.read()
     plan = views[keys[0]].installed
     sealed = behind(plan.moved) if plan else ""
@@ -61,7 +61,7 @@ def update_moved_rows(
                 have_left.setdefault(rows[id_].stream_key, []).append((channel, event_id))
         for key, left in have_left.items():
             redis.forget(key, left)
-        places = {}
+        locations = {}
         for key, events in by_shard.items():
             _, found = redis.find_moved(key, [(rows[id_].entry_id, event_id) for id_, event_id in events])
             for (id_, _), entry_id in zip(events, found, strict=True):
@@ -69,11 +69,11 @@ def update_moved_rows(
                 if not entry_id and row.stream_key in bounds:
                     bounds[row.stream_key] = later(bounds[row.stream_key], behind(row.entry_id))
                 elif entry_id and (key, entry_id) != (row.stream_key, row.entry_id):
-                    places[row] = key, entry_id
-        changed += store.place(places)
+                    locations[row] = key, entry_id
+        changed += store.relocate(locations)
         after_page()
     # After a loss, later events have been sent again already. These must not come after them.
-    ends = redis.look(keys)
+    ends = redis.inspect(keys)
     intact = [key for key in waiting if ends[key].installed and ends[key].installed == views[key].installed]
     store.unseal({key: bounds[key] for key in intact if entry_order(bounds[key]) < entry_order(sealed)}, sealed)
     return changed

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.database.identity import read_identity
@@ -24,10 +25,9 @@ from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, Configur
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.moves.current_redis import why_not_current
 from zzol_relay.recovery.partners import has_sent_lately, running_partners, shards_by_deployment
-from zzol_relay.reshard.drafts import LOOK_EVERY, Change, Drafts, StartAgainError, change_id
+from zzol_relay.reshard.drafts import POLL_INTERVAL_SECONDS, Change, Drafts, StartAgainError, change_id
 from zzol_relay.reshard.moved_rows import update_moved_rows
 from zzol_relay.reshard.redis.shards import ReshardPlan, ShardMover, States
 from zzol_relay.reshard.sql import ReshardStore
@@ -60,9 +60,9 @@ class Resharding:
 
     def run(self) -> bool:
         """Finish an interrupted change, and make the requested one. Returns False if there was nothing to do."""
-        self._present()
-        with self._store.alone(self.stream) as self._keep_lock:
-            self._redis.look(self._keys(1))
+        self._current_shards()
+        with self._store.lock(self.stream) as self._check_lock:
+            self._redis.inspect(self._keys(1))
             self._require_current_redis()
             interrupted = self._pause()
             if interrupted:
@@ -71,18 +71,18 @@ class Resharding:
                 with contextlib.suppress(StartAgainError):
                     self._finish(change, interrupted, plan=None, states={})
             self._cancel()
-            present = self._present()
-            if present != self.shards:
-                self._require_no_partner(present)
-                self._carry_out(self._change(present, self.shards))
-            return self._tidy_up() or bool(interrupted) or present != self.shards
+            current = self._current_shards()
+            if current != self.shards:
+                self._require_no_partner(current)
+                self._run_attempts(self._change(current, self.shards))
+            return self._update_outbox() or bool(interrupted) or current != self.shards
 
     def _require_current_redis(self) -> None:
         reason = why_not_current(self.database, self.servers, self.settings)
         if reason:
             raise ReshardError(reason)
 
-    def _require_no_partner(self, present: int) -> None:
+    def _require_no_partner(self, current: int) -> None:
         """Refuse if a partner (a deployment with another database) sends to this stream.
 
         Its database would keep the old number, and we can neither pause it nor update its rows.
@@ -93,7 +93,7 @@ class Resharding:
             if self.stream not in partner.streams:
                 continue
             its_shards = shards_by_deployment(self.servers, self.settings).get(partner.id, {}).get(self.stream)
-            keys = stream_keys(self.settings.key_prefix, self.stream, present)
+            keys = stream_keys(self.settings.key_prefix, self.stream, current)
             if its_shards != self.shards and has_sent_lately(self.servers, partner, keys):
                 raise ReshardError(
                     f"the database {partner.database} sends to the stream {self.stream} too, and would keep the old"
@@ -105,22 +105,22 @@ class Resharding:
         self._require_current_redis()
         self.check_for_losses()
 
-    def _tidy_up(self) -> bool:
+    def _update_outbox(self) -> bool:
         """The steps that the stream need not wait for. Returns whether there was something to do."""
         keys = self._keys(self.shards)
         try:
-            rows = update_moved_rows(self.database, self._redis, keys, self._keep_lock)
+            rows = update_moved_rows(self.database, self._redis, keys, self._check_lock)
             if rows:
                 self.progress(f"updated {rows:,} rows of the outbox")
             # This waits for open transactions. Until it is done, the poller corrects the rows of the procedures.
-            return self._store.tell_procedures(self.stream, keys) or rows > 0
+            return self._store.update_procedures(self.stream, keys) or rows > 0
         except (BrokerError, ReshardError, SQLAlchemyError) as error:
             raise ReshardError(
                 f"{_why(error)}. The stream works with its new shards, but run 'zzol-relay reshard {self.stream}"
                 f" {self.shards}' again, so that the outbox and the stored procedures are brought up to date"
             ) from error
 
-    def _carry_out(self, change: Change) -> None:
+    def _run_attempts(self, change: Change) -> None:
         while True:
             drafts = Drafts(
                 change,
@@ -133,19 +133,19 @@ class Resharding:
                 try:
                     pause, plan, states = drafts.prepare(self.actor)
                 except (Exception, KeyboardInterrupt) as error:
-                    passes = isinstance(error, StartAgainError | BrokerUnavailableError)
-                    if not passes or isinstance(error, UnknownFormatError):
+                    is_transient = isinstance(error, StartAgainError | BrokerUnavailableError)
+                    if not is_transient or isinstance(error, UnknownFormatError):
                         self._give_up(error)
                     raise
                 return self._finish(change, pause, plan, states)
             except (StartAgainError, BrokerUnavailableError) as error:
-                if change.is_over():
+                if change.has_timed_out():
                     self._give_up(error)
                 change.waits_for(error)
                 if drafts.begun:
                     with contextlib.suppress(BrokerUnavailableError):
                         self._cancel()
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_INTERVAL_SECONDS)
 
     def _give_up(self, error: BaseException) -> None:
         """Cancel the change, and raise ``ReshardError`` unless the error is an interrupt or a bug."""
@@ -172,10 +172,10 @@ class Resharding:
                     self._install(change, pause, plan, states)
                     return self._resume()
                 except BrokerUnavailableError as error:
-                    if change.is_over():
+                    if change.has_timed_out():
                         raise
                     change.waits_for(error)
-                    time.sleep(LOOK_EVERY)
+                    time.sleep(POLL_INTERVAL_SECONDS)
         except StartAgainError:
             raise
         except (BrokerError, ReshardError, SQLAlchemyError) as error:
@@ -191,18 +191,18 @@ class Resharding:
             if not late:
                 return
             change.waits_for(f"{late} does not use the new shards yet")
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_INTERVAL_SECONDS)
             self._install(change, pause, plan, states)
 
     def _install(
         self, change: Change, pause: Pause, own: ReshardPlan | None, states: Mapping[str, States]
     ) -> ReshardPlan | None:
         """Install the shards that lack it, also after a loss in Redis, and switch the number. Returns the plan."""
-        self._keep_lock()
-        views = self._redis.look(change.all)
+        self._check_lock()
+        views = self._redis.inspect(change.all)
         ours = change_id(pause)
         done = {key: view.installed for key, view in views.items() if view.installed and view.installed.change == ours}
-        switched = self._present() == len(change.new)
+        switched = self._current_shards() == len(change.new)
         has_all_drafts = own is not None and all(view.drafted == own for view in views.values())
         if not done and not switched and not has_all_drafts:
             raise StartAgainError("Redis was emptied or restarted")
@@ -217,8 +217,8 @@ class Resharding:
             if drafted is None or drafted.change != ours:
                 self.progress(f"Redis has lost what was moved to {key}")
                 self._redis.draft(key, plan, states.get(key), "")
-                drafted = self._redis.look([key])[key].drafted or plan
-            self._keep_lock()
+                drafted = self._redis.inspect([key])[key].drafted or plan
+            self._check_lock()
             self._redis.install(key, drafted, retired=key not in change.new)
         if not switched:
             self._store.switch(
@@ -246,7 +246,7 @@ class Resharding:
             new=self._keys(new),
             timeout=self.timeout,
             progress=self.progress,
-            keep_lock=self._keep_lock,
+            check_lock=self._check_lock,
             running=lambda: self._store.running(self.settings.heartbeat_interval),
         )
 
@@ -255,7 +255,7 @@ class Resharding:
             f"{_why(error)}. The stream may be paused until you run 'zzol-relay reshard {self.stream} {shards}' again"
         )
 
-    def _present(self) -> int:
+    def _current_shards(self) -> int:
         layouts = LayoutStore(self.database).all()
         if self.stream not in layouts:
             known = ", ".join(sorted(layouts)) or "none"
@@ -266,7 +266,7 @@ class Resharding:
         return next((each for each in self._pauses.all() if (each.kind, each.name) == ("reshard", self.stream)), None)
 
     def _resume(self) -> None:
-        self._keep_lock()
+        self._check_lock()
         if self._pauses.remove("reshard", self.stream, self.actor):
             self.progress(f"lifted the pause of the stream {self.stream}")
 

@@ -50,32 +50,32 @@ class ReshardStore:
         self._t = database.tables
 
     @contextlib.contextmanager
-    def alone(self, stream: str) -> Iterator[Callable[[], None]]:
+    def lock(self, stream: str) -> Iterator[Callable[[], None]]:
         """Hold the stream's lock, which ends with this process. Yields a function that raises if it is lost."""
         if self._db.is_sqlite:
             yield lambda: None
             return
-        place = (self._t.metadata.schema or self._db.url.database, self._t.prefix, stream)
-        name = "zzol-reshard-" + hashlib.sha256(repr(place).encode()).hexdigest()[:32]
+        scope = (self._t.metadata.schema or self._db.url.database, self._t.prefix, stream)
+        name = "zzol-reshard-" + hashlib.sha256(repr(scope).encode()).hexdigest()[:32]
         try:
             connection = self._db.open_dedicated()
         except self._db.engine.dialect.loaded_dbapi.Error as error:
             raise OperationalError(None, None, error) from error
 
-        def ask(question: str, otherwise: str) -> None:
+        def require(query: str, otherwise: str) -> None:
             try:
                 cursor = connection.cursor()
-                cursor.execute(question, (name,))
-                (answer,) = cursor.fetchone()
+                cursor.execute(query, (name,))
+                (result,) = cursor.fetchone()
             except self._db.engine.dialect.loaded_dbapi.Error as error:
                 raise ReshardError("the connection to the database has ended") from error
-            if not answer:
+            if not result:
                 raise ReshardError(otherwise)
 
         try:
             # The server needs a moment to notice that a process was killed.
-            ask("SELECT GET_LOCK(%s, 1)", f"another command is changing the shards of {stream}; wait for it")
-            yield lambda: ask("SELECT IS_USED_LOCK(%s) = CONNECTION_ID()", "the lock in the database was lost")
+            require("SELECT GET_LOCK(%s, 1)", f"another command is changing the shards of {stream}; wait for it")
+            yield lambda: require("SELECT IS_USED_LOCK(%s) = CONNECTION_ID()", "the lock in the database was lost")
         finally:
             self._db.close_dedicated(connection)
 
@@ -125,7 +125,7 @@ class ReshardStore:
     def running(self, heartbeat_interval: float) -> list[Instance]:
         return [each for each in InstanceStore(self._db).all() if not each.is_silent(heartbeat_interval)]
 
-    def rehearse(self, stream: str) -> None:
+    def check_permissions(self, stream: str) -> None:
         """Raise now if this account may not make the last steps. Changes nothing."""
         t = self._t
 
@@ -181,13 +181,13 @@ class ReshardStore:
         rows = self._db.read("reshard", chosen) if ids else ()
         return [(id_, channel, str(uuid.UUID(bytes=bytes(event)))) for id_, channel, event in rows]
 
-    def place(self, places: Mapping[PublishedEntry, tuple[str, str]]) -> int:
+    def relocate(self, locations: Mapping[PublishedEntry, tuple[str, str]]) -> int:
         """Give published rows another shard and entry id, unless they have changed. Returns how many."""
-        if not places:
+        if not locations:
             return 0
         t = self._t.outbox
-        old = {row.id: row.entry_id for row in places}
-        keys, entries = (case({row.id: new[part] for row, new in places.items()}, value=t.c.id) for part in (0, 1))
+        old = {row.id: row.entry_id for row in locations}
+        keys, entries = (case({row.id: new[part] for row, new in locations.items()}, value=t.c.id) for part in (0, 1))
         unchanged = t.c.status == Status.PUBLISHED.value, t.c.stream_entry_id == case(old, value=t.c.id)
         change = update_by_id(t).where(t.c.id.in_(old), *unchanged).values(stream_key=keys, stream_entry_id=entries)
         return self._db.run("reshard", lambda connection: connection.execute(change).rowcount)
@@ -205,7 +205,7 @@ class ReshardStore:
         if bounds:
             self._db.run("reshard", work)
 
-    def tell_procedures(self, stream: str, keys: Sequence[str]) -> bool:
+    def update_procedures(self, stream: str, keys: Sequence[str]) -> bool:
         """Give the stored procedures these shards, if they know the stream with others. Returns whether they did."""
         t = self._t.stream
         if not self._db.read("reshard", select(t.c.name).where(t.c.name == stream, t.c.shards != len(keys))):

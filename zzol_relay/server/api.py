@@ -38,14 +38,14 @@ _CODES = {400: BAD_REQUEST, 401: 101, 404: 104, 413: 106, 429: 111}
 """Centrifugo's error code for each HTTP status."""
 _EMPTY = frozenset((b"null", b"false", b"0", b'""', b"[]", b"{}"))
 _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_LOG_INTERVAL = 10.0
+_LOG_INTERVAL_SECONDS = 10.0
 _PATHS = {f"/api/{method}": method for method in REQUESTS}
 _WITH_400 = ("publish", "broadcast", "presence", "history", "disconnect")
 """These calls and ``batch`` answer an unreadable request with the status 400, and backends rely on that. The others
 answer it with 200 and error 107, because libraries hide the body of a 400."""
-_BATCH_REPLIES = 4
+_BATCH_REPLY_SIZE_FACTOR = 4
 """The replies of a batch may be this many times as large as a request."""
-_BATCH_AT_ONCE = 32
+_BATCH_CONCURRENCY = 32
 """A parallel batch runs as many commands at once as one broadcast sends."""
 
 
@@ -58,8 +58,8 @@ class Api:
         self._limits = limits
         self._running = 0
         self._logged: dict[int, float] = {}
-        answers = Counter("zzol_api_calls", "Calls of the HTTP API, by error code or 0.", ("method", "code"))
-        self._answers = functools.cache(answers.labels)
+        responses = Counter("zzol_api_calls", "Calls of the HTTP API, by error code or 0.", ("method", "code"))
+        self._responses = functools.cache(responses.labels)
 
     def before(self, app: ASGIApp) -> ASGIApp:
         """An application that answers the calls itself, to save the time of the router. ``app`` gets the rest."""
@@ -71,7 +71,7 @@ class Api:
 
     def authorize(self, scope: Scope) -> None:
         given = next((value.strip() for name, value in scope["headers"] if name == b"x-api-key"), b"")
-        given = given or _older_key(scope)
+        given = given or _legacy_api_key(scope)
         if not any(hmac.compare_digest(given, key) for key in self._keys):
             raise HTTPException(401, "the header X-API-Key must have the value of the setting api_key")
 
@@ -101,11 +101,11 @@ class Api:
             body = await self._body(receive)
             if method in _WITH_400:
                 return await reply_of(self._calls[method](_decode(body, REQUESTS[method])))
-            return await (self._batch(body) if method == "batch" else self._explained(method, body or b"{}"))
+            return await (self._batch(body) if method == "batch" else self._call_or_error_reply(method, body or b"{}"))
         finally:
             self._running -= 1
 
-    async def _explained(self, method: str, body: bytes | bytearray) -> Reply:
+    async def _call_or_error_reply(self, method: str, body: bytes | bytearray) -> Reply:
         if method not in self._calls:
             return error_reply(_CODES[404], f"the calls are {', '.join(self._calls)}")
         try:
@@ -122,7 +122,7 @@ class Api:
         batch, limits = _decode(body, Batch), self._limits
         if len(batch.commands) > limits.api_channels:
             raise HTTPException(413, f"more than {limits.api_channels} commands (the limit api_channels)")
-        return await _run_batch(batch, self._explained, _BATCH_REPLIES * limits.api_body)
+        return await _run_batch(batch, self._call_or_error_reply, _BATCH_REPLY_SIZE_FACTOR * limits.api_body)
 
     async def _body(self, receive: Receive) -> bytearray:
         body = bytearray()
@@ -138,14 +138,14 @@ class Api:
         """Count the response, and log errors. A broadcast counts with the first error of its channels."""
         replies = reply.get("result", {}).get("responses", (reply,))
         code = next((each["error"]["code"] for each in replies if "error" in each), 0)
-        self._answers(method, code).inc()
+        self._responses(method, code).inc()
         # Rate-limited: everybody who can reach the port could fill the log.
-        if code and time.monotonic() - self._logged.get(code, -math.inf) > _LOG_INTERVAL:
+        if code and time.monotonic() - self._logged.get(code, -math.inf) > _LOG_INTERVAL_SECONDS:
             self._logged[code] = time.monotonic()
             _log.warning("the HTTP API refused a call", extra={"method": method, "code": code})
 
 
-def _older_key(scope: Scope) -> bytes:
+def _legacy_api_key(scope: Scope) -> bytes:
     """The API key from ``Authorization: apikey KEY`` or ``?api_key=KEY``."""
     scheme, _, key = next((value for name, value in scope["headers"] if name == b"authorization"), b"").partition(b" ")
     if scheme.lower() == b"apikey":
@@ -170,7 +170,7 @@ def _decode(body: bytes | bytearray, kind: type[T]) -> T:
 
 async def _run_batch(batch: Batch, call: Callable[[str, bytes], Awaitable[Reply]], max_bytes: int) -> Reply:
     """One reply for each command. When the replies have ``max_bytes``, the remaining commands are refused."""
-    places = asyncio.Semaphore(_BATCH_AT_ONCE if batch.parallel else 1)
+    slots = asyncio.Semaphore(_BATCH_CONCURRENCY if batch.parallel else 1)
     broadcasting = asyncio.Lock()
     size = 0
 
@@ -191,7 +191,7 @@ async def _run_batch(batch: Batch, call: Callable[[str, bytes], Awaitable[Reply]
 
     async def run(command: dict[str, msgspec.Raw]) -> msgspec.Raw:
         nonlocal size
-        async with places:
+        async with slots:
             encoded = msgspec.json.encode(await reply_to(command))
             size += len(encoded)
             return msgspec.Raw(encoded)

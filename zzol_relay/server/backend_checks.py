@@ -5,19 +5,19 @@ from __future__ import annotations
 import asyncio
 from http import HTTPStatus
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.http_client import Endpoint, NoAnswerError
 from zzol_relay.base.requirements.server_requirements import Check
-from zzol_relay.base.settings import Settings
 from zzol_relay.consumers.webhooks.requests import Request, Webhook, WebhookClient, WebhookError
 from zzol_relay.hub.auth.jwks import KeySet, KeysUnavailableError
 from zzol_relay.hub.backend.backend import CALLS
 from zzol_relay.server.config import Config, backend_of, webhooks_of
 
-_EMPTY_LISTS = 4
+_WEBHOOK_TEST_REQUESTS = 4
 """Test requests per webhook. A load balancer may route each to a different server."""
 _START_IT = "start it, or correct its URL"
 _NO_REDIRECTS = "write the final URL, because redirects are not followed"
-_OF_A_PROXY = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
+_PROXY_ERROR_STATUSES = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 
 async def check_backends(settings: Settings, config: Config) -> list[Check]:
@@ -46,7 +46,7 @@ async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
     if error is None:
         return Check(line, "ok", f"sends {stream}; the backend accepts an empty list")
     if accepted and error.status != HTTPStatus.TOO_MANY_REQUESTS:
-        found = f"{error}, but it accepts {accepted} of {_EMPTY_LISTS} empty lists"
+        found = f"{error}, but it accepts {accepted} of {_WEBHOOK_TEST_REQUESTS} empty lists"
         return Check(line, "warn", found, "one of the servers behind this address is sick")
     if error.status is None:
         return Check(line, "fail", str(error), _START_IT)
@@ -54,7 +54,7 @@ async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
         return Check(line, "warn", str(error), "check again later")
     if _is_redirect(error.status):
         return Check(line, "fail", str(error), _NO_REDIRECTS)
-    if error.status in _OF_A_PROXY:
+    if error.status in _PROXY_ERROR_STATUSES:
         return Check(line, "fail", str(error), "start the backend behind this address")
     return Check(line, "fail", str(error), "check the URL and the secret; it must answer an empty list with 2xx")
 
@@ -63,7 +63,7 @@ async def _send_empty_lists(client: WebhookClient) -> tuple[int, WebhookError | 
     """How many were accepted, and the last error."""
     accepted = 0
     last_error = None
-    for _ in range(_EMPTY_LISTS):
+    for _ in range(_WEBHOOK_TEST_REQUESTS):
         error = await client.post(Request.of([]))
         if error is None:
             accepted += 1
@@ -88,7 +88,7 @@ async def _check_call(call: str, url: str, timeout: float) -> Check:
     finally:
         await endpoint.close()
     found = f"{endpoint.host} answers GET with HTTP {status}"
-    if status in _OF_A_PROXY:
+    if status in _PROXY_ERROR_STATUSES:
         return Check(line, "fail", found, "start the backend behind this address")
     if _is_redirect(status):
         return Check(line, "warn", found, f"if it does so for POST too, {_NO_REDIRECTS}")

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import BrokerError, InvalidEventError, UnknownStreamError
 from zzol_relay.base.events.data import JsonText
@@ -28,13 +28,13 @@ Reply = dict[str, Any]
 
 INTERNAL, UNKNOWN_CHANNEL, LIMIT_EXCEEDED, BAD_REQUEST = 100, 102, 106, 107
 
-_CHANNELS_AT_ONCE = 32
+_BROADCAST_CONCURRENCY = 32
 """Per broadcast. With this limit, all calls together fit into ``direct_queue``, and none starves the others."""
-_SMALL = 1024
+_SMALL_EVENT_BYTES = 1024
 """Larger events wait until they fit into their half of ``direct_queue_bytes``."""
 
 # Never change it: two versions must turn an idempotency key into the same event id.
-_EVENT_IDS = uuid.UUID("6f1d3c0e-52b7-4a8e-9c41-7e0a5d2b8f63")
+_EVENT_ID_NAMESPACE = uuid.UUID("6f1d3c0e-52b7-4a8e-9c41-7e0a5d2b8f63")
 
 
 class Message(msgspec.Struct, kw_only=True):
@@ -134,7 +134,7 @@ class Calls(ClientCalls):
             raise RefusedError(text, code=LIMIT_EXCEEDED)
         data = request.content()
         responses: list[Reply] = []
-        for channels in batched(request.channels, _CHANNELS_AT_ONCE):
+        for channels in batched(request.channels, _BROADCAST_CONCURRENCY):
             responses += await asyncio.gather(*(reply_of(self._publish(each, request, data)) for each in channels))
         return {"responses": responses}
 
@@ -149,7 +149,7 @@ class Calls(ClientCalls):
 
     async def _publish(self, name: str, message: Message, data: JsonText | bytes) -> Reply:
         channel = self._channel(name)
-        if len(message.b64data or message.data) > _SMALL:
+        if len(message.b64data or message.data) > _SMALL_EVENT_BYTES:
             async with self._large:
                 entry_id = await self._send(channel, message, data)
         else:
@@ -169,7 +169,7 @@ class Calls(ClientCalls):
         tags = {name: value for name, value in (message.tags or {}).items() if value is not None}
         type_, latest, key = tags.pop("type", "message"), tags.pop("latest", None), message.idempotency_key
         if key or tags or latest is not None or isinstance(data, bytes):
-            event_id = uuid.uuid5(_EVENT_IDS, f"{channel}\n{key}") if key else None
+            event_id = uuid.uuid5(_EVENT_ID_NAMESPACE, f"{channel}\n{key}") if key else None
             event = Event(channel, type_, data, event_id=event_id, latest=latest, tags=tags)
             return self._relay.publish(event, once=bool(key))
         # The fast path, which client inputs use too.

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from zzol_relay.app import Relay
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.hub import CloseCode, Hub, RefusedError
 from zzol_relay.hub.hub import check_channel
 from zzol_relay.hub.wire.codes import ErrorCode
@@ -18,7 +18,7 @@ from zzol_relay.hub.wire.protocol import Reply
 from zzol_relay.server.config import Config
 from zzol_relay.server.patterns import matcher
 
-_SEARCHED = 50_000
+_MAX_SEARCHED_CHANNELS = 50_000
 """A pattern is compared with at most this many channels, the largest first."""
 
 
@@ -117,10 +117,10 @@ class ClientCalls:
     def __init__(self, relay: Relay, hub: Hub, config: Config) -> None:
         self._relay = relay
         self._hub = hub
-        self._most = config.limits.api_channels
+        self._max_results = config.limits.api_channels
         # These queries take a thread, and may take long in a large deployment.
-        self._looking = asyncio.Lock()
-        self._thread = OwnThreads("api")
+        self._query_lock = asyncio.Lock()
+        self._thread = ThreadPool("api")
 
     async def disconnect(self, request: Disconnect) -> Reply:
         if request.session:
@@ -134,7 +134,7 @@ class ClientCalls:
 
     async def subscribe(self, request: Subscribe) -> Reply:
         if request.session:
-            return self._for_nobody(request.channel)
+            return self._no_match_reply(request.channel)
         data = bytes(request.data)
         directive = self._hub.subscribe(
             request.channel,
@@ -149,7 +149,7 @@ class ClientCalls:
 
     async def unsubscribe(self, request: Unsubscribe) -> Reply:
         if request.session:
-            return self._for_nobody(request.channel)
+            return self._no_match_reply(request.channel)
         return await _done(self._hub.unsubscribe(request.channel, request.user, request.client))
 
     async def block_user(self, request: Block) -> Reply:
@@ -176,11 +176,11 @@ class ClientCalls:
             matches = matcher(request.pattern) if request.pattern else None
         except ValueError as error:
             raise RefusedError(str(error), ErrorCode.BAD_REQUEST) from None
-        async with self._looking:
+        async with self._query_lock:
             return await self._thread.run(self._channels, matches)
 
     async def info(self, request: Info) -> Reply:
-        async with self._looking:
+        async with self._query_lock:
             hubs = await self._thread.run(self._relay.clients.hubs)
         nodes = [
             {
@@ -188,7 +188,7 @@ class ClientCalls:
                 "num_clients": hub.connections, "num_users": hub.users, "num_subs": hub.subscriptions,
                 "num_channels": hub.channels,
             }
-            for uid, hub in sorted(hubs.items())[: self._most]
+            for uid, hub in sorted(hubs.items())[: self._max_results]
         ]  # fmt: skip
         return {"nodes": nodes, "truncated": len(nodes) < len(hubs)}
 
@@ -198,17 +198,19 @@ class ClientCalls:
         )
         raise RefusedError(text, ErrorCode.NOT_AVAILABLE)
 
-    def _for_nobody(self, channel: str) -> Reply:
+    def _no_match_reply(self, channel: str) -> Reply:
         """The reply to a call that matches no connection. An unknown channel is still an error."""
         check_channel(self._hub, channel)
         return {}
 
     def _channels(self, matches: Callable[[str], object] | None) -> Reply:
-        total, found = self._relay.clients.rooms(0, max(self._most, _SEARCHED) if matches else self._most)
+        total, found = self._relay.clients.rooms(
+            0, max(self._max_results, _MAX_SEARCHED_CHANNELS) if matches else self._max_results
+        )
         searched = len(found)
         if matches:
             found = [each for each in found if matches(each[0])]
-        channels = {channel: {"num_clients": members} for channel, members in found[: self._most]}
+        channels = {channel: {"num_clients": members} for channel, members in found[: self._max_results]}
         return {"channels": channels, "truncated": searched < total or len(channels) < len(found)}
 
 

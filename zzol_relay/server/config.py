@@ -9,12 +9,12 @@ from typing import Annotated, Any, get_type_hints
 import msgspec
 from msgspec import Meta
 
+from zzol_relay.base.config.parsing.key_forms import key_forms, unwrapped
+from zzol_relay.base.config.parsing.placeholders import refuse_placeholder
+from zzol_relay.base.config.parsing.values import read, read_limit
+from zzol_relay.base.config.settings import Settings, Stream
+from zzol_relay.base.config.settings_file import check_names
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.settings import Settings, Stream
-from zzol_relay.base.settings_file import check_names
-from zzol_relay.base.spellings.key_forms import key_forms, unwrapped
-from zzol_relay.base.spellings.placeholders import refuse_placeholder
-from zzol_relay.base.spellings.values import read, read_limit
 from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.hub import Backend, Limits, Tokens
 from zzol_relay.hub.backend.calls import check_backend
@@ -24,8 +24,8 @@ from zzol_relay.server.webhooks import ServedWebhook, load_webhook
 
 Port = Annotated[int, Meta(ge=0, le=65535)]
 
-_SHORTEST_API_KEY = 20
-_MAKE_ONE = "'openssl rand -hex 32' makes one"
+_MIN_API_KEY_CHARS = 20
+_GENERATE_KEY_HINT = "'openssl rand -hex 32' makes one"
 
 
 class ServedStream(Stream, frozen=True, kw_only=True):
@@ -65,7 +65,7 @@ class ServerLimits(Limits):
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """What the file has beside the settings. docs/serve.md explains each name.
 
-    Add a new name to ``settings_file.OF_THE_SERVER`` too.
+    Add a new name to ``settings_file.SERVER_KEYS`` too.
     """
 
     host: str = "127.0.0.1"
@@ -141,7 +141,7 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> L
 
 def backend_of(settings: Settings, config: Config) -> Backend | None:
     if config.backend and not settings.backend_secret:
-        raise ConfigurationError(f"[backend] needs a secret: set ZZOL_BACKEND_SECRET(_FILE); {_MAKE_ONE}")
+        raise ConfigurationError(f"[backend] needs a secret: set ZZOL_BACKEND_SECRET(_FILE); {_GENERATE_KEY_HINT}")
     if config.backend:
         refuse_placeholder("backend_secret", unwrapped(settings.backend_secret))
     try:
@@ -169,7 +169,9 @@ def client_tokens(settings: Settings, config: Config, *, dev: bool = False) -> T
 
 def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
     if not settings.token_key and not settings.token_jwks_url:
-        raise ConfigurationError(f"there is no key for the clients' tokens: set ZZOL_TOKEN_KEY(_FILE); {_MAKE_ONE}")
+        raise ConfigurationError(
+            f"there is no key for the clients' tokens: set ZZOL_TOKEN_KEY(_FILE); {_GENERATE_KEY_HINT}"
+        )
     keys = {"token_key": settings.token_key, "second_token_key": settings.second_token_key}
     given = {name: key.encode() for name, key in keys.items() if key}
     if dev:
@@ -196,10 +198,10 @@ def _padded(keys: Mapping[str, bytes]) -> dict[str, bytes]:
 def api_keys(settings: Settings, *, dev: bool = False) -> list[str]:
     """The keys of the HTTP API. Without any, it refuses every call."""
     keys = {"api_key": settings.api_key, "second_api_key": settings.second_api_key}
-    shortest = 1 if dev else _SHORTEST_API_KEY
+    shortest = 1 if dev else _MIN_API_KEY_CHARS
     # A header cannot carry line ends or spaces around its value, so only the cleaned form could ever match.
     if any(key and len(key.strip()) < shortest for key in keys.values()):
-        raise ConfigurationError(f"an API key needs at least {_SHORTEST_API_KEY} characters; {_MAKE_ONE}")
+        raise ConfigurationError(f"an API key needs at least {_MIN_API_KEY_CHARS} characters; {_GENERATE_KEY_HINT}")
     return [form for name, key in keys.items() for form in key_forms(name, key, shortest=shortest)]
 
 

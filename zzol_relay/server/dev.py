@@ -21,10 +21,10 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from zzol_relay.app import Relay
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.base.settings import Settings
 from zzol_relay.dashboard.headers import HostCheck, SecurityHeaders
 from zzol_relay.embedded import RedisServer, start_database
 from zzol_relay.hub import Hub
@@ -35,11 +35,11 @@ _log = get_logger("zzol_relay.server")
 
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
 _STATIC = Path(__file__).with_name("static")
-_COPIES = "room:zzol-dev-page"
+_MIRROR_CHANNEL = "room:zzol-dev-page"
 """The page subscribes to this channel, and gets a copy of every message there."""
-_KEPT = 100
+_MAX_MESSAGES = 100
 _SHOWN_BYTES = 2000
-_TOKEN_LIFETIME = 7 * 24 * 3600
+_TOKEN_LIFETIME_SECONDS = 7 * 24 * 3600
 
 
 @contextlib.contextmanager
@@ -67,7 +67,7 @@ class DevPage:
         self._relay = relay
         self._hub = hub
         self._address = address
-        self._messages: deque[dict[str, Any]] = deque(maxlen=_KEPT)
+        self._messages: deque[dict[str, Any]] = deque(maxlen=_MAX_MESSAGES)
         self._numbers = itertools.count(1)
         self._subscriptions = [relay.subscribe(stream, self._on_entries) for stream in relay.streams]
 
@@ -97,7 +97,7 @@ class DevPage:
         tokens = tokens_of(settings, dev=True)
         return {
             "WebSocket": f"ws{self._address.removeprefix('http')}{SOCKET_PATH}",
-            "Token": tokens.issue("dev", allow=list(self._relay.streams), lifetime=_TOKEN_LIFETIME),
+            "Token": tokens.issue("dev", allow=list(self._relay.streams), lifetime=_TOKEN_LIFETIME_SECONDS),
             "Token key": settings.token_key,
             "API": f"{self._address}/api",
             "API key": settings.api_key,
@@ -131,7 +131,12 @@ class DevPage:
 
     async def _state(self, request: Request) -> Response:
         return JSONResponse(
-            {"channel": _COPIES, "facts": self._facts(), "commands": self._commands(), "messages": list(self._messages)}
+            {
+                "channel": _MIRROR_CHANNEL,
+                "facts": self._facts(),
+                "commands": self._commands(),
+                "messages": list(self._messages),
+            }
         )
 
     def _on_entries(self, stream: str, entries: Sequence[Entry]) -> None:
@@ -144,7 +149,7 @@ class DevPage:
                 "sequence": entry.sequence,
                 "data": entry.data[:_SHOWN_BYTES].decode(errors="replace") + "…" * (len(entry.data) > _SHOWN_BYTES),
             }
-            for entry in entries[-_KEPT:]
+            for entry in entries[-_MAX_MESSAGES:]
         ]
         self._messages.extend(messages)
-        self._hub.send(_COPIES, messages)
+        self._hub.send(_MIRROR_CHANNEL, messages)

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sized
 INTERVAL = 10.0
 """Seconds between two calls of ``check``."""
 
-_BLOCKS_OF_A_CLIENT = 200
+_BLOCKS_PER_CLIENT = 200
 """The approximate number of Python memory blocks that a client in one room needs."""
 _NEVER = 1_000_000_000
 
@@ -25,10 +25,10 @@ class FullCollections:
 
     def __init__(self, clients: Sized) -> None:
         self._clients = clients
-        self._note_size()
+        self._record_baseline()
 
     @contextlib.contextmanager
-    def instead_of_python(self) -> Iterator[None]:
+    def disabling_automatic(self) -> Iterator[None]:
         young, middle, old = gc.get_threshold()
         # With another allocator than its own, Python counts no blocks.
         gc.set_threshold(young, middle, _NEVER if self._blocks else old)
@@ -38,10 +38,10 @@ class FullCollections:
             gc.set_threshold(young, middle, old)
 
     async def check(self) -> None:
-        of_new_clients = _BLOCKS_OF_A_CLIENT * max(0, len(self._clients) - self._count)
+        of_new_clients = _BLOCKS_PER_CLIENT * max(0, len(self._clients) - self._count)
         if sys.getallocatedblocks() > 2 * (self._blocks + of_new_clients):
             gc.collect()
-            self._note_size()
+            self._record_baseline()
 
-    def _note_size(self) -> None:
+    def _record_baseline(self) -> None:
         self._blocks, self._count = sys.getallocatedblocks(), len(self._clients)

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-PER_TURN = 8
+MAX_PER_ITERATION = 8
 _MAX_WAITING = 1000
-_REFUSALS_PER_TURN = 32
+_MAX_REFUSALS_PER_ITERATION = 32
 """More than the listener accepts per iteration, so the queue cannot grow for long."""
 _TEXT = b"the server is overloaded; come back\n"
 _REFUSAL = (
@@ -50,18 +50,18 @@ class Handshakes:
         """
         if transport.is_closing():
             return False
-        has_turn: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        admitted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         def decide(result: bool) -> None:
-            if not has_turn.done():
-                has_turn.set_result(result)
+            if not admitted.done():
+                admitted.set_result(result)
 
         self._add(_Waiting(transport, begin=lambda: decide(True), give_up=lambda: decide(False)))
-        return await has_turn
+        return await admitted
 
     def _add(self, handshake: _Waiting) -> None:
         self._schedule()
-        if self._begun < PER_TURN and not self._waiting:
+        if self._begun < MAX_PER_ITERATION and not self._waiting:
             self._begun += 1
             handshake.begin()
         else:
@@ -71,20 +71,20 @@ class Handshakes:
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._next_turn)
+            asyncio.get_running_loop().call_soon(self._next_iteration)
 
-    def _next_turn(self) -> None:
+    def _next_iteration(self) -> None:
         self._begun = 0
         self._scheduled = False
         if self._waiting:
             self._schedule()
-        for _number in range(min(_REFUSALS_PER_TURN, len(self._waiting) - _MAX_WAITING)):
+        for _number in range(min(_MAX_REFUSALS_PER_ITERATION, len(self._waiting) - _MAX_WAITING)):
             newest = self._waiting.pop()
             self._refused()
             if not newest.transport.is_closing():
                 newest.transport.resume_reading()
             newest.give_up()
-        while self._waiting and self._begun < PER_TURN:
+        while self._waiting and self._begun < MAX_PER_ITERATION:
             oldest = self._waiting.popleft()
             if oldest.transport.is_closing():
                 oldest.give_up()

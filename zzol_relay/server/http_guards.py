@@ -86,7 +86,7 @@ class GuardedHttp(FastHttp):
         self._handshakes = handshakes
         self._log = log
         self._has_sent_nothing = True
-        self._has_turn = False
+        self._is_admitted = False
         """Whether ``handshakes`` is calling, so that the handshake need not wait again."""
         self._deadline: asyncio.TimerHandle | None = None
         self._head_bytes = 0
@@ -122,16 +122,16 @@ class GuardedHttp(FastHttp):
         if begins_with_handshake:
             # Parsing waits too: thousands of handshakes can arrive in one loop iteration.
             self._cancel_deadline()
-            self._handshakes.add(self.transport, functools.partial(self._take_in_turn, data))
+            self._handshakes.add(self.transport, functools.partial(self._receive_admitted, data))
         else:
-            self._take(data)
+            self._receive(data)
 
-    def _take_in_turn(self, data: bytes) -> None:
-        self._has_turn = True
-        self._take(data)
-        self._has_turn = False
+    def _receive_admitted(self, data: bytes) -> None:
+        self._is_admitted = True
+        self._receive(data)
+        self._is_admitted = False
 
-    def _take(self, data: bytes) -> None:
+    def _receive(self, data: bytes) -> None:
         if self._refusal:
             return
         self._unset_keepalive_if_required()
@@ -140,7 +140,7 @@ class GuardedHttp(FastHttp):
             cut = next_cut(self._unparsed)
             piece = bytes(self._unparsed[:cut])
             del self._unparsed[:cut]
-            self._take_piece(piece)
+            self._receive_piece(piece)
         if self.pipeline:
             # ``flow`` has done that too. But it does not know it if ``handshakes`` has resumed reading.
             self.transport.pause_reading()
@@ -149,7 +149,7 @@ class GuardedHttp(FastHttp):
         else:
             self._cancel_deadline()
 
-    def _take_piece(self, piece: bytes) -> None:
+    def _receive_piece(self, piece: bytes) -> None:
         self._head_bytes += len(piece)
         try:
             self._feed(piece)
@@ -170,7 +170,7 @@ class GuardedHttp(FastHttp):
         if is_behind_unanswered_request:
             # Both would use the socket, and only one of them would learn that the client has gone.
             self._refuse_because("it is a WebSocket handshake behind a request that has no answer yet")
-        elif self._has_turn:
+        elif self._is_admitted:
             self.handle_websocket_upgrade()
         else:
             self._handshakes.add(self.transport, self.handle_websocket_upgrade)
@@ -205,7 +205,7 @@ class GuardedHttp(FastHttp):
         if self._refusal and was_last:
             self.send_400_response(self._refusal)
         elif not was_last:
-            self._take(b"")
+            self._receive(b"")
 
     def on_headers_complete(self) -> None:
         self._head_bytes = 0
@@ -233,14 +233,14 @@ class GuardedHttp(FastHttp):
     def _start_deadline(self) -> None:
         """Start the request timeout unless it is running, so that a client gains no time by sending byte after byte."""
         if self._deadline is None:
-            self._deadline = self.loop.call_later(self._timeout, self._time_is_up)
+            self._deadline = self.loop.call_later(self._timeout, self._on_request_timeout)
 
     def _cancel_deadline(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
 
-    def _time_is_up(self) -> None:
+    def _on_request_timeout(self) -> None:
         # Browsers and load balancers open connections that they never use.
         if not self._has_sent_nothing:
             self._log.refused("a request", "it was not complete within the limit http_timeout")

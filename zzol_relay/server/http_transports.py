@@ -43,7 +43,7 @@ class OfferingHttp(GuardedHttp):
 
     def __init__(self, *, limits: Limits, **options: Any) -> None:
         super().__init__(**options)
-        self._patience = limits.ping_interval + limits.ping_timeout
+        self._write_timeout = limits.ping_interval + limits.ping_timeout
 
     def on_headers_complete(self) -> None:
         super().on_headers_complete()
@@ -71,7 +71,7 @@ class OfferingHttp(GuardedHttp):
         chunked = cycle.scope["http_version"] != "1.0"
         # The default headers include Date.
         headers = [*self.server_state.default_headers, *headers]
-        return SocketResponse(self.transport, headers, chunked=chunked, patience=self._patience)
+        return SocketResponse(self.transport, headers, chunked=chunked, write_timeout=self._write_timeout)
 
 
 @dataclasses.dataclass(slots=True)

@@ -20,20 +20,20 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.hub.hub import Hub, note_overload
+from zzol_relay.hub.hub import Hub, record_overload
 from zzol_relay.hub.wire.request_limits import RefusalLog
-from zzol_relay.server.handshakes import PER_TURN, Handshakes
+from zzol_relay.server.handshakes import MAX_PER_ITERATION, Handshakes
 from zzol_relay.server.http_guards import UVICORN, GuardedHttp, check_uvicorn
 from zzol_relay.server.http_transports import OfferingHttp, with_http_transports
 from zzol_relay.server.websocket_server import WebSocketServer
 
 _log = get_logger("zzol_relay.server")
 
-_KEEP_ALIVE = 75
+_KEEP_ALIVE_SECONDS = 75
 """Longer than the 60 s of most load balancers, so that they do not send a call into a closing connection."""
 _BACKLOG = 2048
 """Connections that wait in the kernel to be accepted, such as a reconnect storm after a restart."""
-_GRACEFUL_SHUTDOWN = 3
+_GRACEFUL_SHUTDOWN_SECONDS = 3
 
 
 class Listener(uvicorn.Server):
@@ -43,7 +43,7 @@ class Listener(uvicorn.Server):
         self, app: ASGIApp, hub: Hub, *, http_timeout: float, local_pages: bool, http_transports: bool = False
     ) -> None:
         check_uvicorn()
-        handshakes = Handshakes(refused=functools.partial(note_overload, hub))
+        handshakes = Handshakes(refused=functools.partial(record_overload, hub))
         protocol: Callable[..., GuardedHttp] = GuardedHttp
         if http_transports:
             app = with_http_transports(app, hub, local_pages=local_pages)
@@ -62,8 +62,8 @@ class Listener(uvicorn.Server):
             backlog=_BACKLOG,
             # The hub and the API have limits of their own. This one would refuse the probes too.
             limit_concurrency=None,
-            timeout_keep_alive=_KEEP_ALIVE,
-            timeout_graceful_shutdown=_GRACEFUL_SHUTDOWN,
+            timeout_keep_alive=_KEEP_ALIVE_SECONDS,
+            timeout_graceful_shutdown=_GRACEFUL_SHUTDOWN_SECONDS,
         )
         super().__init__(config)
 
@@ -72,7 +72,7 @@ class Listener(uvicorn.Server):
         # probes would wait for seconds behind the clients that are to be refused.
         with contextlib.ExitStack() as stack:
             if sockets:
-                copies = [stack.enter_context(each.dup()) for each in sockets for _ in range(PER_TURN - 1)]
+                copies = [stack.enter_context(each.dup()) for each in sockets for _ in range(MAX_PER_ITERATION - 1)]
                 sockets = sockets + copies
             await super().serve(sockets)
 

@@ -49,11 +49,11 @@ def _outer_braces(parts: list[str]) -> list[int]:
     """The indexes of the first opening brace, its own commas and its closing brace. Empty if there is no such pair."""
     borders = []
     depth = 0
-    for place, part in enumerate(parts):
+    for index, part in enumerate(parts):
         if part == "{":
             depth += 1
         if depth == 1 and part in ("{", ",", "}"):
-            borders.append(place)
+            borders.append(index)
         if depth and part == "}":
             depth -= 1
             if not depth:

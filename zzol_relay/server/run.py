@@ -21,13 +21,13 @@ from starlette.routing import BaseRoute, Mount, Route
 
 from zzol_relay.app import Relay
 from zzol_relay.base.background.loops import LoopHealth, repeat
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.listening import http_url, listen
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.settings import Settings
 from zzol_relay.hub import Forward, Hub
-from zzol_relay.hub.hub import slips_of
-from zzol_relay.hub.per_user_slips import empty_name
+from zzol_relay.hub.hub import per_user_validator_of
+from zzol_relay.hub.per_user_validation import empty_name
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 from zzol_relay.server import garbage
@@ -42,9 +42,9 @@ from zzol_relay.server.webhooks import declare_webhooks
 _log = get_logger("zzol_relay.server")
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
-_STOP_WITHIN = 25.0
+_STOP_TIMEOUT_SECONDS = 25.0
 """Up to 10 s for the clients, 3 s for HTTP calls and 8 s for the poller."""
-_SWITCH_INTERVAL = 0.0005
+_SWITCH_INTERVAL_SECONDS = 0.0005
 
 
 def run(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
@@ -53,7 +53,7 @@ def run(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
         # At INFO, they would log each connection.
         logging.getLogger(name).setLevel(logging.WARNING)
     _allow_open_files(config.limits.connections + 1024)
-    _shorten_pauses()
+    _tune_gc_and_gil()
     uvloop.run(_serve(settings, config, dev))
 
 
@@ -85,8 +85,8 @@ async def _serve(settings: Settings, config: LoadedConfig, dev: bool) -> None:
             http_transports=settings.http_transports,
         )
         collections = garbage.FullCollections(hub)
-        stack.enter_context(collections.instead_of_python())
-        health = LoopHealth("garbage", _log, metrics, pauses=(garbage.INTERVAL, garbage.INTERVAL))
+        stack.enter_context(collections.disabling_automatic())
+        health = LoopHealth("garbage", _log, metrics, retry_delays=(garbage.INTERVAL, garbage.INTERVAL))
         async with asyncio.TaskGroup() as tasks:
             collecting = tasks.create_task(repeat(collections.check, garbage.INTERVAL, health))
             tasks.create_task(listener.serve(sockets))
@@ -116,7 +116,7 @@ def _make_hub(relay: Relay, config: LoadedConfig, dev: bool) -> Hub:
         limits=config.limits,
     )
     for stream in sorted(config.with_empty_per_user):
-        slips_of(hub).doubt_name(stream, empty_name(stream))
+        per_user_validator_of(hub).warn_of_name(stream, empty_name(stream))
     return hub
 
 
@@ -129,7 +129,7 @@ def _routes(relay: Relay, api: Api, dev: bool) -> list[BaseRoute]:
         health = relay.health()
         return _probe("ready", health.ready, health.problems if health.ready else health.reasons)
 
-    scrapes = OwnThreads("metrics", 4)
+    scrapes = ThreadPool("metrics", 4)
 
     async def metrics(request: Request) -> Response:
         if not dev:
@@ -165,7 +165,7 @@ def _stop_on_signal() -> asyncio.Event:
             end("a second signal")
         _log.info("stopping")
         stopping.set()
-        timer = threading.Timer(_STOP_WITHIN, end, ("it takes too long",))
+        timer = threading.Timer(_STOP_TIMEOUT_SECONDS, end, ("it takes too long",))
         timer.daemon = True
         timer.start()
 
@@ -174,12 +174,12 @@ def _stop_on_signal() -> asyncio.Event:
     return stopping
 
 
-def _shorten_pauses() -> None:
+def _tune_gc_and_gil() -> None:
     """Keep the garbage collector and the relay's threads from holding up the event loop."""
     # The garbage collector need not look at the imported modules again and again.
     gc.freeze()
     # The loop gives the interpreter lock away with each system call. A busy thread would then keep it for 5 ms.
-    sys.setswitchinterval(_SWITCH_INTERVAL)
+    sys.setswitchinterval(_SWITCH_INTERVAL_SECONDS)
 
 
 def _allow_open_files(needed: int) -> None:

@@ -11,19 +11,19 @@ from zzol_relay.hub.wire.request_limits import MAX_HEAD
 from zzol_relay.hub.wire.websockets import KERNEL_UNSENT
 
 _LAST_CHUNK = b"0\r\n\r\n"
-_LONGEST_PATIENCE = 24 * 3600
+_MAX_WRITE_TIMEOUT_SECONDS = 24 * 3600
 
 
 class SocketResponse(asyncio.Protocol):
     """An ``EndlessResponse``. The connection ends with it, so no further request is read.
 
     Without ``chunked`` it is for HTTP/1.0, which nginx speaks by default. The kernel ends the connection if the client
-    reads nothing for ``patience`` seconds. That finds a dead ``EventSource``, which cannot answer pings.
+    reads nothing for ``write_timeout`` seconds. That finds a dead ``EventSource``, which cannot answer pings.
     """
 
     __slots__ = ("_chunked", "_closing", "_head", "_ignored_bytes", "_lost", "_transport")
 
-    def __init__(self, transport: asyncio.Transport, headers: Headers, *, chunked: bool, patience: float) -> None:
+    def __init__(self, transport: asyncio.Transport, headers: Headers, *, chunked: bool, write_timeout: float) -> None:
         self._transport = transport
         self._chunked = chunked
         self._head = _head_of(headers, chunked)
@@ -40,7 +40,7 @@ class SocketResponse(asyncio.Protocol):
         with suppress(OSError, AttributeError):
             connected = transport.get_extra_info("socket")
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT)
-            milliseconds = round(1000 * min(patience, _LONGEST_PATIENCE))
+            milliseconds = round(1000 * min(write_timeout, _MAX_WRITE_TIMEOUT_SECONDS))
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
 
     @property

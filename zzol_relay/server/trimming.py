@@ -6,16 +6,16 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.app.relay import Relay
 from zzol_relay.base.background.loops import LoopHealth
-from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.settings import Stream
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.sql.groups import GroupStore
@@ -46,7 +46,7 @@ async def trimming(relay: Relay, observe: Observer) -> AsyncIterator[None]:
 async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observe: Observer) -> None:
     interval = min(max(stream.retention / 2, 0.1), 30.0)
     store = GroupStore(database, stream.name)
-    thread = OwnThreads("trimmer")
+    thread = ThreadPool("trimmer")
     known: dict[str, ShardState] = {}
     bookmarks: dict[str, dict[str, str]] = {}
     loops: dict[str, LoopHealth] = {}
@@ -54,7 +54,9 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
         await asyncio.sleep(interval)
         for key in stream_keys(relay.settings.key_prefix, stream.name, relay.streams[stream.name].shards):
             if key not in loops:
-                loops[key] = LoopHealth("trimmer", _log, observe, pauses=(interval, interval), explain=format_error)
+                loops[key] = LoopHealth(
+                    "trimmer", _log, observe, retry_delays=(interval, interval), explain=format_error
+                )
             group = Group(relay.settings, key, "")
             try:
                 try:
@@ -64,7 +66,7 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
                     # Direct events go on without the database, and must not fill Redis meanwhile.
                     if key not in known:
                         raise
-                if retention := process_of(relay).database.agreement.retention_of(stream):
+                if retention := process_of(relay).database.effective_settings.retention_of(stream):
                     await group.trim(retention, known[key], bookmarks.get(key))
             except Exception as error:
                 loops[key].failed(error, retry_in=interval, stream_key=key)

@@ -8,9 +8,9 @@ from typing import Any, Literal, get_type_hints
 import msgspec
 
 from zzol_relay.app import Relay
+from zzol_relay.base.config.parsing.values import read
+from zzol_relay.base.config.settings_file import check_names
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.settings_file import check_names
-from zzol_relay.base.spellings.values import read
 from zzol_relay.consumers.webhooks.requests import Timeout
 
 

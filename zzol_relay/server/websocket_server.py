@@ -26,11 +26,11 @@ _log = get_logger("zzol_relay.server")
 SOCKET_PATH = "/connection/websocket"
 
 LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
-_LOG_INTERVAL = 10.0
-_LONGEST_LOGGED_ORIGIN = 200
+_LOG_INTERVAL_SECONDS = 10.0
+_MAX_LOGGED_ORIGIN_CHARS = 200
 _MAX_QUEUED_FRAMES = 16
 """Frames of a client that the hub has not taken yet. With more, the connection stops reading."""
-_CLOSE_TIMEOUT = 10.0
+_CLOSE_TIMEOUT_SECONDS = 10.0
 
 
 class WebSocketServer:
@@ -43,7 +43,7 @@ class WebSocketServer:
         self._options = hub.websocket_options
         self.handler_tasks: set[asyncio.Task[Any] | None] = set()
 
-    def connection(self, **of_uvicorn: Any) -> ServerConnection:
+    def connection(self, **uvicorn_options: Any) -> ServerConnection:
         """uvicorn calls this for each handshake, as if it were the class of its own WebSocket protocol."""
         options = self._options
         protocol = ServerProtocol(select_subprotocol=options["select_subprotocol"], max_size=options["max_size"])
@@ -53,7 +53,7 @@ class WebSocketServer:
             # The hub has pings of its own.
             ping_interval=None,
             max_queue=_MAX_QUEUED_FRAMES,
-            close_timeout=_CLOSE_TIMEOUT,
+            close_timeout=_CLOSE_TIMEOUT_SECONDS,
         )
         return connection
 
@@ -75,8 +75,8 @@ class WebSocketServer:
         now = time.monotonic()
         if now < self._next_log:
             return
-        self._next_log = now + _LOG_INTERVAL
-        origin = _origin_of(request)[:_LONGEST_LOGGED_ORIGIN].encode("ascii", "replace").decode()
+        self._next_log = now + _LOG_INTERVAL_SECONDS
+        origin = _origin_of(request)[:_MAX_LOGGED_ORIGIN_CHARS].encode("ascii", "replace").decode()
         about = {"origin": origin}
         if origin == "null":
             _log.warning("refused a web page; if it is yours, serve it from an address, not a file", extra=about)

@@ -27,11 +27,11 @@ from zzol_relay.base.events.event import ORIGIN
 from zzol_relay.base.redis.entry import Entry, former_ids
 
 _ORIGIN = ORIGIN.encode()
-_GENERATION = 2048
+_EVENTS_PER_GENERATION = 2048
 """At least this many of the newest events are remembered by their ids, and at most twice as many."""
-_MARKS_OF_LOSSES = 4 * _GENERATION
+_MAX_CLOSED_MARKS = 4 * _EVENTS_PER_GENERATION
 """The closed spans together remember at most this many events by their ids. The older spans keep only their ranges."""
-_SPANS = 32
+_MAX_CLOSED_SPANS = 32
 """With more closed spans, the two oldest become one. What was lost unread between them then counts as read."""
 
 
@@ -59,7 +59,7 @@ class _Span(msgspec.Struct, array_like=True):
         return cls(begin=entry_id, floor=entry_id, middle=entry_id, end=entry_id)
 
     def add(self, mark: int, entry_id: str) -> None:
-        if len(self.newer) >= _GENERATION:
+        if len(self.newer) >= _EVENTS_PER_GENERATION:
             # The older generation becomes a part of the range, and the newer one takes its place.
             self.floor = self.middle
             self.middle = self.end
@@ -147,9 +147,9 @@ class SeenEvents(msgspec.Struct, array_like=True):
         marks = 0
         for span in reversed(self.closed):
             marks += len(span.older) + len(span.newer)
-            if marks > _MARKS_OF_LOSSES:
+            if marks > _MAX_CLOSED_MARKS:
                 span.keep_only_range()
-        if len(self.closed) > _SPANS:
+        if len(self.closed) > _MAX_CLOSED_SPANS:
             oldest = self.closed.pop(0)
             self.closed[0].begin = oldest.begin
 

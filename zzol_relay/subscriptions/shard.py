@@ -48,12 +48,12 @@ from zzol_relay.subscriptions.seen_events import SeenEvents
 
 _log = get_logger("zzol_relay.subscription")
 
-Ask = Callable[[Command], Awaitable[list[Any]]]
+Execute = Callable[[Command], Awaitable[list[Any]]]
 
 _FIELDS = ("birth", "lost_to", "retention_ms", "shards", "moved", "moved_count", "ended")
-_REMEMBERED = 4096
+_MAX_REMEMBERED_ENTRIES = 4096
 """Entries remembered per shard, some 150 bytes each."""
-_PATIENCE = 5.0
+_GAP_CHECK_AFTER_SECONDS = 5.0
 """After this time without a read, or half the retention, we make sure that nothing unread was trimmed."""
 
 
@@ -140,7 +140,7 @@ class DeliveredEntries:
     they have the same events as before. The new 5 is delivered.
     """
 
-    def __init__(self, limit: int = _REMEMBERED) -> None:
+    def __init__(self, limit: int = _MAX_REMEMBERED_ENTRIES) -> None:
         self.floor = ""
         self._limit = limit
         self._marks: OrderedDict[str, object] = OrderedDict()
@@ -222,12 +222,12 @@ class LiveShard:
         self.position = ""
         self.error = ""
         """Why the last attempt to read the shard failed; '' once a check has succeeded."""
-        self.ask_epoch: Command = ("HGET", ShardKeys(key).shard, "epoch")
+        self.epoch_query: Command = ("HGET", ShardKeys(key).shard, "epoch")
         self._deliver = deliver
         self._observe = observe
         self._loop_name = f"subscription {key}"
-        self._answered = time.monotonic()
-        self._wanted_since = self._answered if since is None else since
+        self._replied_at = time.monotonic()
+        self._wanted_since = self._replied_at if since is None else since
         self._attempt = asyncio.Event()
         # The last entry that Redis is known to have had.
         self._acknowledged = ""
@@ -252,18 +252,18 @@ class LiveShard:
         return self.check.last
 
     @property
-    def patience(self) -> float:
+    def gap_check_after(self) -> float:
         """For this many seconds after a read that reached the end, no unread entry can be trimmed."""
         own_retention = self._retention or math.inf
         stored_retention = (self.check.retention_ms or math.inf) / 1000
-        return min(_PATIENCE, own_retention / 2, stored_retention / 2)
+        return min(_GAP_CHECK_AFTER_SECONDS, own_retention / 2, stored_retention / 2)
 
     def state(self, read_at: float, deaf_after: float) -> SubscriptionState:
         """The reader's position and lag. ``read_at`` is when Redis last replied to a read of the shard. Thread-safe."""
         shard = self.check
         position = self.position
         counted = self.counted
-        silent_for = time.monotonic() - max(read_at, self._answered)
+        silent_for = time.monotonic() - max(read_at, self._replied_at)
         lag_entries = None
         if shard.added is not None and counted is not None:
             lag_entries = max(0, shard.added - counted)
@@ -296,17 +296,17 @@ class LiveShard:
             commands += (format_command(self.key, self._unreadable),)
         return commands
 
-    async def checked(self, replies: Sequence[Any], ask: Ask) -> None:
-        """Find our position, or find out whether it is still valid. ``ask`` sends a command to the same server."""
+    async def checked(self, replies: Sequence[Any], execute: Execute) -> None:
+        """Find our position, or find out whether it is still valid. ``execute`` sends a command to the same server."""
         self._unreadable = ""
         before = self.check
         shard = _Check.from_replies(replies)
         self.check = shard
-        self._answered = time.monotonic()
+        self._replied_at = time.monotonic()
         if not self.position:
-            await self._begin(shard, ask)
+            await self._begin(shard, execute)
         elif shard.epoch != self._epoch:
-            await self._enter_epoch(shard, before, ask)
+            await self._enter_epoch(shard, before, execute)
         self._report_missed(shard)
         if not shard.length:
             # All entries were trimmed, so no read would bring us to the end.
@@ -324,7 +324,7 @@ class LiveShard:
         self._observe(LoopSucceeded(self._loop_name, seconds))
 
     def is_in(self, epoch: bytes | None) -> bool:
-        """Whether this reply to ``ask_epoch`` is our epoch. If not, check the shard before you deliver more of it."""
+        """Whether this reply to ``epoch_query`` is our epoch. If not, check the shard before you deliver more of it."""
         return epoch == self._epoch
 
     def may_have_gap(self, rows: int, full: int) -> bool:
@@ -427,11 +427,11 @@ class LiveShard:
         self._observe(loss)
         self._lost(loss)
 
-    async def _begin(self, shard: _Check, ask: Ask) -> None:
+    async def _begin(self, shard: _Check, execute: Execute) -> None:
         if self._begins_in_the_past or self.error:
             # The shard was not in use when the subscription started, or Redis was unavailable. Begin at that moment, by
             # Redis's clock.
-            ((seconds, microseconds),) = await ask(("TIME",))
+            ((seconds, microseconds),) = await execute(("TIME",))
             waited = time.monotonic() - self._wanted_since
             now_ms = int(seconds) * 1000 + int(microseconds) // 1000
             began_ms = max(0, now_ms - round(waited * 1000))
@@ -463,15 +463,15 @@ class LiveShard:
         self._began = max(position, began, key=entry_order)
         self._seen = SeenEvents.up_to(self._began)
 
-    async def _enter_epoch(self, shard: _Check, before: _Check, ask: Ask) -> None:
-        doubt = DataLossDetected(self.key, loss_reason(EpochCause.RESTART))
+    async def _enter_epoch(self, shard: _Check, before: _Check, execute: Execute) -> None:
+        suspected_loss = DataLossDetected(self.key, loss_reason(EpochCause.RESTART))
         same_birth = shard.birth == self._birth
         was_resharded = bool(shard.moved) and shard.layout != before.layout
         if was_resharded and same_birth and entry_order(shard.moved) >= entry_order(self.position):
             # The stream has another number of shards now. All that was moved here is history.
             had_unread_entries = entry_order(self.position) < entry_order(shard.ended)
             self._begin_at(shard, position=shard.moved, counted=shard.moved_count)
-            self._lost(doubt)
+            self._lost(suspected_loss)
             if had_unread_entries:
                 self._missed(1)
         elif shard.cause == EpochCause.RESTART and same_birth and self._acknowledged:
@@ -479,11 +479,11 @@ class LiveShard:
             self._epoch = shard.epoch
             self.behind = True
             self._seen.lost(shard.lost_to)
-            self._lost(doubt)
+            self._lost(suspected_loss)
         else:
-            await self._read_again(shard, ask)
+            await self._read_again(shard, execute)
 
-    async def _read_again(self, shard: _Check, ask: Ask) -> None:
+    async def _read_again(self, shard: _Check, execute: Execute) -> None:
         # Is the stream an older copy of itself, or did it begin empty? In an older copy, everything up to the floor is
         # known. In a new stream, nothing is. A copy may also be from before Redis was last emptied.
         same_birth = shard.birth == self._birth
@@ -491,7 +491,7 @@ class LiveShard:
         restored = same_birth or not born_in_this_epoch
         floor = self._delivered.floor
         if not restored and floor not in ("", "0-0"):
-            (found,) = await ask(("XRANGE", self.key, floor, floor))
+            (found,) = await execute(("XRANGE", self.key, floor, floor))
             restored = bool(found)
         unread = self._trimmed_unread(shard) if restored else shard.trimmed
         history = shard.moved

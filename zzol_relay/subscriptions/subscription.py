@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Self
 
 from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
@@ -21,7 +22,6 @@ from zzol_relay.base.redis.entry import Entry, is_repeat
 from zzol_relay.base.redis.epochs import EpochCause, loss_reason
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.reporting.tracebacks import hiding
-from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.base.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer
 from zzol_relay.subscriptions.redis.reader import LiveReaders
 from zzol_relay.subscriptions.shard import LiveShard
@@ -38,7 +38,7 @@ Loss = DataLossDetected | EntriesMissed
 """Why a subscription does not deliver some entries of a shard."""
 
 
-def is_doubt(loss: Loss) -> bool:
+def is_suspected_loss(loss: Loss) -> bool:
     """Whether Redis was restarted or the shards were changed, and all that was read is still there."""
     return isinstance(loss, DataLossDetected) and loss.reason == loss_reason(EpochCause.RESTART)
 

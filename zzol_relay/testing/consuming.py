@@ -7,7 +7,7 @@ import time
 from contextlib import AsyncExitStack, suppress
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 from zzol_relay.base.telemetry import (
     ConsumerDeadLettered,
@@ -22,7 +22,7 @@ from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.publishing import count_unpublished
 
-_PAUSE = 0.005
+_POLL_INTERVAL_SECONDS = 0.005
 _MAX_REPLAYS = 1000
 
 
@@ -48,7 +48,7 @@ async def _run_consumers(relay: Relay, timeout: float) -> None:
     # Consumers wait until they know the pauses and the shards.
     await asyncio.to_thread(process.deployment.refresh)
     progress = _Progress(relay)
-    await asyncio.to_thread(progress.note_replays)
+    await asyncio.to_thread(progress.track_replays)
     async with AsyncExitStack() as stack:
         for group in progress.groups:
             stack.push_async_callback(group.close)
@@ -104,7 +104,7 @@ class _Progress:
                 return
             if time.monotonic() >= deadline:
                 raise AssertionError(f"the consumers are not done after {timeout:g} s: {self._reason(work)}")
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(_POLL_INTERVAL_SECONDS)
 
     async def _work_left(self) -> str:
         """The first thing that is left to do, or an empty text."""
@@ -122,20 +122,20 @@ class _Progress:
 
     def _work_in_database(self) -> str:
         # First the replays, because their handlers may record events.
-        if self.note_replays():
+        if self.track_replays():
             return "replayed dead letters are not handled yet"
-        self._note_failed_replays()
+        self._detect_failed_replays()
         self._relay.run_once()
         unpublished = count_unpublished(self._relay)
         return f"{unpublished} events are still unpublished" if unpublished else ""
 
-    def note_replays(self) -> bool:
+    def track_replays(self) -> bool:
         """Remember the replays that are open. Returns whether there are any."""
         found = [id_ for name in self._consumers for id_ in self._dead_letters.open_replays(name, _MAX_REPLAYS)]
         self._replays.update(found)
         return bool(found)
 
-    def _note_failed_replays(self) -> None:
+    def _detect_failed_replays(self) -> None:
         """Detect replays that became dead letters again. No telemetry reports these."""
         while self._replays:
             with suppress(DeadLetterError):

@@ -17,8 +17,8 @@ from zzol_relay.loadtest.game.player import Device, Player
 from zzol_relay.loadtest.game.shared import Shared
 from zzol_relay.testing.clock import running_clock
 
-_TIME_TO_START = 60.0
-_POLL = 0.01
+_START_TIMEOUT_SECONDS = 60.0
+_POLL_INTERVAL_SECONDS = 0.01
 
 
 class _Server(uvicorn.Server):
@@ -41,9 +41,9 @@ async def serving(app: Any) -> AsyncIterator[int]:
         task = asyncio.create_task(server.serve_on(listener))
         try:
             with running_clock():
-                async with asyncio.timeout(_TIME_TO_START):
+                async with asyncio.timeout(_START_TIMEOUT_SECONDS):
                     while not server.started and not task.done():
-                        await asyncio.wait([task], timeout=_POLL)
+                        await asyncio.wait([task], timeout=_POLL_INTERVAL_SECONDS)
             if not server.started:
                 raise RuntimeError("the application of zzol_app has not started; the log has its error")
             yield listener.getsockname()[1]
@@ -62,7 +62,7 @@ class Players:
         self._port = port
         self._loop = asyncio.get_running_loop()
         self._devices: list[Device] = []
-        self._objection: BaseException | None = None
+        self._watch_error: BaseException | None = None
 
     def __call__(self, count: int, *, path: str = "/ws", patience: float = 10.0) -> list[Player]:
         """Create ``count`` players, who share their ``room``. ``path`` is that of the hub's WebSocket."""
@@ -72,7 +72,7 @@ class Players:
                 ' with pytest.mark.asyncio(loop_scope="session").'
             )
         advice = "Pass the path of your hub: zzol_players(2, path=...)."
-        shared = Shared(patience, self._on_objection, about_the_address=advice)
+        shared = Shared(patience, self._on_watch_error, connect_hint=advice)
         target = f"ws://{HOST}:{self._port}/{path.removeprefix('/')}"
         group = secrets.token_hex(4)
         room: dict[str, Any] = {}
@@ -80,14 +80,14 @@ class Players:
         self._devices += devices
         return [Player(shared, device, f"test-{group}-{seat}", seat, room) for seat, device in enumerate(devices)]
 
-    def _on_objection(self, error: BaseException) -> None:
-        self._objection = self._objection or error
+    def _on_watch_error(self, error: BaseException) -> None:
+        self._watch_error = self._watch_error or error
 
     async def _close(self) -> None:
         """Disconnect all players. Raises the first error of a function of ``Player.watch``."""
         await asyncio.gather(*(device.close() for device in self._devices))
-        if self._objection:
-            raise self._objection
+        if self._watch_error:
+            raise self._watch_error
 
     def _is_on_its_loop(self) -> bool:
         try:

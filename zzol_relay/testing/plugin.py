@@ -19,9 +19,9 @@ from sqlalchemy import Engine, NullPool, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, EmbeddedServiceError
-from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.embedded import DatabaseServer, RedisServer, Server
 from zzol_relay.migrations import migrate
 from zzol_relay.testing.clock import running_clock

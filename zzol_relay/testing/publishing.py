@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.errors import UnknownStreamError
 from zzol_relay.base.events.entry_ids import entry_order
@@ -56,12 +56,12 @@ def _publish_all(relay: Relay, timeout: float) -> list[Entry]:
             time.sleep(0.005)
     finally:
         process_of(relay).observers.remove(observe)
-    places = []
+    ranges = []
     for event_id in published:
         record = relay.events.find(event_id)
         if record is not None and record.stream_entry_id:
-            places.append((record.stream_key, record.stream_entry_id, record.stream_entry_id))
-    return read_entries(relay.settings, places)
+            ranges.append((record.stream_key, record.stream_entry_id, record.stream_entry_id))
+    return read_entries(relay.settings, ranges)
 
 
 def _run_and_count(relay: Relay) -> int:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.recorder import RecordingListener
 from zzol_relay.testing.stored_data import Spelling, StoredData

@@ -16,7 +16,7 @@ from sqlalchemy.pool import PoolProxiedConnection
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
 from zzol_relay.base.database.dialect import from_now, utc_now
-from zzol_relay.base.deployment.sql.agreement import SETTINGS_ROWS
+from zzol_relay.base.effective_settings.sql import SETTINGS_ROWS
 from zzol_relay.outbox.scheduled.job import ScheduledEvents
 
 _TRANSACTIONS_WITH_LOCKS = text(
@@ -24,9 +24,9 @@ _TRANSACTIONS_WITH_LOCKS = text(
     " WHERE db = DATABASE() AND id <> CONNECTION_ID() AND trx_lock_structs > 0"
 )
 _NEEDS_PRIVILEGE = 1227
-_BEFORE_ENDING = 5
+_GRACE_PERIOD_SECONDS = 5
 """Seconds that a transaction of another engine gets to end by itself. A thread of the test may still be at work."""
-_LONGEST_WAIT = 50
+_LOCK_TIMEOUT_SECONDS = 50
 """Seconds. It is the default of ``innodb_lock_wait_timeout``."""
 
 
@@ -99,28 +99,28 @@ class Cleaner:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._lent: weakref.WeakSet[PoolProxiedConnection] = weakref.WeakSet()
+        self._checked_out: weakref.WeakSet[PoolProxiedConnection] = weakref.WeakSet()
         event.listen(engine, "checkout", self._on_checkout)
 
     def empty(self) -> None:
-        for connection in list(self._lent):
+        for connection in list(self._checked_out):
             if connection.is_valid:
                 connection.invalidate()
         try:
-            self._delete_rows(patience=_BEFORE_ENDING)
+            self._delete_rows(lock_timeout=_GRACE_PERIOD_SECONDS)
         except OperationalError as error:
             if not is_lock_timeout(error):
                 raise
             self._end_transactions_of_other_engines()
-            self._delete_rows(patience=_LONGEST_WAIT)
+            self._delete_rows(lock_timeout=_LOCK_TIMEOUT_SECONDS)
 
-    def _on_checkout(self, _connection: Any, _record: Any, lent: PoolProxiedConnection) -> None:
-        self._lent.add(lent)
+    def _on_checkout(self, _connection: Any, _record: Any, checked_out: PoolProxiedConnection) -> None:
+        self._checked_out.add(checked_out)
 
-    def _delete_rows(self, patience: int) -> None:
+    def _delete_rows(self, lock_timeout: int) -> None:
         names = [name for name in inspect(self._engine).get_table_names() if not name.endswith("alembic_version")]
         with self._engine.begin() as connection:
-            connection.execute(text(f"SET SESSION foreign_key_checks = 0, innodb_lock_wait_timeout = {patience}"))
+            connection.execute(text(f"SET SESSION foreign_key_checks = 0, innodb_lock_wait_timeout = {lock_timeout}"))
             for name in names:
                 connection.execute(table(name).delete())
 

@@ -14,13 +14,13 @@ from contextlib import nullcontext
 from datetime import timedelta
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.consuming import run_consumers
 from zzol_relay.testing.publishing import run_relay_once
 from zzol_relay.testing.sql import holding_timers, move_timers, read_timers, release_timers
 
-_PAUSE = 0.01
+_POLL_INTERVAL_SECONDS = 0.01
 
 
 async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> None:
@@ -80,7 +80,7 @@ async def _fire(relay: Relay, firing: Collection[int], timeout: float) -> None:
                 f"a scheduled event is not recorded after {timeout:g} s: an open transaction holds its channel, or the"
                 " log says why"
             )
-        await asyncio.sleep(_PAUSE)
+        await asyncio.sleep(_POLL_INTERVAL_SECONDS)
 
 
 async def _deliver_and_handle(relay: Relay, timeout: float) -> None:

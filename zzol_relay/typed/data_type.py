@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.pydantic_models import is_model_class
 from zzol_relay.typed.core_schema import fields_in
-from zzol_relay.typed.inputs import InputReader, Misfit
+from zzol_relay.typed.inputs import InputReader, InvalidInput
 from zzol_relay.typed.model_rules import check_validates
 from zzol_relay.typed.pruning import without_forbidden_keys
 from zzol_relay.typed.shapes import Shapes
@@ -20,7 +20,7 @@ from zzol_relay.typed.shapes import Shapes
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
-_OLDEST_PYDANTIC = (2, 12)
+_MIN_PYDANTIC_VERSION = (2, 12)
 """The first version that can ignore extra fields in a single call."""
 _UNKNOWN_KEY = ("extra_forbidden", "unexpected_keyword_argument")
 """The errors of a model and of a dataclass with ``extra="forbid"``."""
@@ -73,7 +73,7 @@ class DataType:
         except self._invalid as error:
             problems = [self._without_values(each) for each in error.errors(include_input=False)]
         # Outside of the except block, so that the error does not carry Pydantic's, which has the values.
-        raise self._misfit(problems)
+        raise self._validation_error(problems)
 
     @functools.cached_property
     def read_input(self) -> Callable[[bytes], Any]:
@@ -85,8 +85,8 @@ class DataType:
 
     def _read_input(self, reader: InputReader, text: bytes) -> Any:
         result = reader.read(text)
-        if type(result) is Misfit:
-            raise self._misfit([_problem(each.path, each.message) for each in result.problems])
+        if type(result) is InvalidInput:
+            raise self._validation_error([_problem(each.path, each.message) for each in result.problems])
         return result
 
     def _validate(self, text: bytes) -> Any:
@@ -110,7 +110,7 @@ class DataType:
         may_quote_data = is_from_application or "error" in context or "tag" in context
         return _problem(path, f"is invalid ({problem['type']})" if may_quote_data else problem["msg"])
 
-    def _misfit(self, problems: list[str]) -> InvalidEventError:
+    def _validation_error(self, problems: list[str]) -> InvalidEventError:
         shown = [each[:_MAX_PROBLEM_LENGTH] for each in problems[:_MAX_PROBLEMS]]
         if len(problems) > _MAX_PROBLEMS:
             shown.append(f"and {len(problems) - _MAX_PROBLEMS} more")
@@ -127,7 +127,7 @@ def _require_pydantic(where: str) -> None:
     except ImportError:
         is_usable = False
     else:
-        is_usable = tuple(map(int, VERSION.split(".")[:2])) >= _OLDEST_PYDANTIC
+        is_usable = tuple(map(int, VERSION.split(".")[:2])) >= _MIN_PYDANTIC_VERSION
     if not is_usable:
         raise ConfigurationError(
             f"{where}: this needs Pydantic 2.12 or later; run pip install '.[typed]' in a clone of zzol-relay"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from zzol_relay.base.config.parsing.values import suggestion
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import MAX_TYPE, Event, validate_name
-from zzol_relay.base.spellings.values import suggestion
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.model_rules import check_aliases
 from zzol_relay.typed.private_names import check_private_field

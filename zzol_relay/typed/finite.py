@@ -29,8 +29,8 @@ _FOLD = bytes.maketrans(
 """Python reads the digits of every script."""
 _SEPARATORS = f"{string.punctuation} ".encode().replace(b"\\", b"")
 _HINTS = (b"nan", b"inf", b"e000", b"0" * 200, b"\\")
-_NAME = re.compile(r"(nan|inf|infinity)j?(?![a-z])|\de\d{3}|\d{200}|\\u", re.IGNORECASE)
-_HUGE = 1e200
+_NON_FINITE_SPELLING = re.compile(r"(nan|inf|infinity)j?(?![a-z])|\de\d{3}|\d{200}|\\u", re.IGNORECASE)
+_OVERFLOW_THRESHOLD = 1e200
 """A validator that multiplies such a number may get infinity."""
 _SEPARATOR = re.compile(r"[\W_]+")
 _BETWEEN_STRINGS = "é"
@@ -68,7 +68,7 @@ def names_non_finite(text: bytes) -> bool:
     # As pairs, so that a key that comes twice hides nothing.
     values = set(_values_in(json.loads(text, object_pairs_hook=list)))
     strings = {each for each in values if isinstance(each, str)}
-    if any(isinstance(each, int | float) and abs(each) >= _HUGE for each in values - strings):
+    if any(isinstance(each, int | float) and abs(each) >= _OVERFLOW_THRESHOLD for each in values - strings):
         return True
     return _may_be_non_finite(_BETWEEN_STRINGS.join(strings))
 
@@ -84,12 +84,12 @@ def misspelled(text: bytes) -> bytes:
 
 def non_finite_in(value: object) -> list[tuple[int, str]]:
     """Each non-finite number as text, with its position among all values."""
-    return [(place, str(each)) for place, each in enumerate(_values_in(value)) if _is_non_finite(each)]
+    return [(position, str(each)) for position, each in enumerate(_values_in(value)) if _is_non_finite(each)]
 
 
 def _may_be_non_finite(text: str) -> bool:
     # A validator may remove separators, as from "1,000".
-    return bool(_NAME.search(text) or _NAME.search(_SEPARATOR.sub("", text)))
+    return bool(_NON_FINITE_SPELLING.search(text) or _NON_FINITE_SPELLING.search(_SEPARATOR.sub("", text)))
 
 
 def _is_non_finite(value: object) -> bool:
@@ -99,16 +99,16 @@ def _is_non_finite(value: object) -> bool:
 
 
 def _values_in(root: object, except_in: Fields = ()) -> Iterator[object]:
-    left: list[Any] = [root]
+    stack: list[Any] = [root]
     # A validator may have linked a child to its parent.
     seen: set[int] = set()
-    while left:
-        value = left.pop()
+    while stack:
+        value = stack.pop()
         if isinstance(value, _SCALARS):
             yield value
         elif id(value) not in seen:
             seen.add(id(value))
-            left += _parts_of(value, except_in)
+            stack += _parts_of(value, except_in)
 
 
 def _parts_of(value: Any, except_in: Fields) -> list[object]:

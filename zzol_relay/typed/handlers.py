@@ -49,8 +49,8 @@ def handling_of(
     where = f"consumer {name!r}"
     annotation = _annotation(handler, position, where)
     try:
-        asked = _asked_for(_events_in(annotation, handler, where), where)
-        return _handling(event_types, handler, asked, where=where, stream=stream, types=types, upcasts=upcasts)
+        requested = _requested_type(_events_in(annotation, handler, where), where)
+        return _handling(event_types, handler, requested, where=where, stream=stream, types=types, upcasts=upcasts)
     except ConfigurationError as error:
         if all(map(_is_typed_event, members_of(annotation))):
             raise
@@ -65,47 +65,49 @@ def handling_of(
 def _handling(
     event_types: EventTypes,
     handler: Handler,
-    asked: DataType | None,
+    requested: DataType | None,
     *,
     where: str,
     stream: str,
     types: frozenset[str] | None,
     upcasts: bool,
 ) -> Handling:
-    if asked is None:
+    if requested is None:
         return Handling(handler, types)
     declared = event_types.events.get(stream)
     if declared is None:
-        raise ConfigurationError(f"{where} asks for {asked.name}, so declare the types of {stream!r} before it")
-    fitting = {type_: each for type_, each in declared.items() if _members_among(each, asked) == each.members}
+        raise ConfigurationError(f"{where} asks for {requested.name}, so declare the types of {stream!r} before it")
+    fitting = {type_: each for type_, each in declared.items() if _members_among(each, requested) == each.members}
     readers = dict(fitting)
     for type_ in declared.keys() - fitting.keys():
         # Of a type that is declared as OldRolled | Rolled, the handler may ask for Rolled alone.
-        if members := _members_among(declared[type_], asked):
+        if members := _members_among(declared[type_], requested):
             readers[type_] = DataType(functools.reduce(operator.or_, members), where)
     if types is None:
         # Then the types of a newer release are unknown to it, and do not fail.
         types = frozenset(readers)
         if not types:
-            raise ConfigurationError(f"{where} asks for {asked.name}, but no type of {stream!r} is declared as that")
-    misfits = sorted(types & declared.keys() - fitting.keys())
+            raise ConfigurationError(
+                f"{where} asks for {requested.name}, but no type of {stream!r} is declared as that"
+            )
+    mismatches = sorted(types & declared.keys() - fitting.keys())
     # An upcast may turn another model into the one that is asked for.
-    if misfits and not upcasts:
+    if mismatches and not upcasts:
         raise ConfigurationError(
-            f"{where} asks for {asked.name}, but {misfits[0]!r} is declared as {declared[misfits[0]].name}"
+            f"{where} asks for {requested.name}, but {mismatches[0]!r} is declared as {declared[mismatches[0]].name}"
         )
     wrapper = _AsyncWithModel if _is_async(handler) else _WithModel
-    return Handling(wrapper(handler, readers, asked, upcasts), types)
+    return Handling(wrapper(handler, readers, requested, upcasts), types)
 
 
 class _WithModel:
     """Calls a handler with the model. Consumers read its package and signature from ``func`` and ``__wrapped__``."""
 
-    def __init__(self, handler: Handler, by_type: Mapping[str, DataType], asked: DataType, upcasts: bool) -> None:
+    def __init__(self, handler: Handler, by_type: Mapping[str, DataType], requested: DataType, upcasts: bool) -> None:
         self.__wrapped__ = handler
         self.func = getattr(handler, "func", handler)
         self._by_type = by_type
-        self._asked = asked
+        self._requested = requested
         self._upcasts = upcasts
 
     def __call__(self, *arguments: Any) -> Any:
@@ -113,7 +115,7 @@ class _WithModel:
         # An upcast changes ``data``, and leaves ``raw_data`` as it was sent.
         text = encode_data(event.data, sys.maxsize) if self._upcasts else event.raw_data
         # The type chooses the model, because two models may have the same fields.
-        model = self._by_type.get(event.type, self._asked).read(text)
+        model = self._by_type.get(event.type, self._requested).read(text)
         return self.__wrapped__(*others, dataclasses.replace(event, data=model))
 
 
@@ -126,8 +128,8 @@ def _is_async(handler: Handler) -> bool:
     return inspect.iscoroutinefunction(handler if inspect.isroutine(handler) else type(handler).__call__)
 
 
-def _members_among(declared: DataType, asked: DataType) -> tuple[Any, ...]:
-    return tuple(each for each in declared.members if issubclass(each, asked.members))
+def _members_among(declared: DataType, requested: DataType) -> tuple[Any, ...]:
+    return tuple(each for each in declared.members if issubclass(each, requested.members))
 
 
 def _is_typed_event(annotation: Any) -> bool:
@@ -137,7 +139,7 @@ def _is_typed_event(annotation: Any) -> bool:
 def _events_in(annotation: Any, handler: Handler, where: str) -> list[Any]:
     """What the annotation allows, without None: a handler always gets an event."""
     try:
-        return [each for each in _spelled_out(annotation, handler) if each is not NoneType]
+        return [each for each in _expanded(annotation, handler) if each is not NoneType]
     except Exception as error:
         # An alias may name something that only type checkers import, or itself.
         raise ConfigurationError(
@@ -145,16 +147,16 @@ def _events_in(annotation: Any, handler: Handler, where: str) -> list[Any]:
         ) from None
 
 
-def _spelled_out(annotation: Any, handler: Handler) -> Iterator[Any]:
+def _expanded(annotation: Any, handler: Handler) -> Iterator[Any]:
     for member in members_of(_evaluated(annotation, handler)):
-        meaning = _meaning_of(member)
+        meaning = _alias_target(member)
         if meaning is None:
             yield member
         else:
-            yield from _spelled_out(meaning, handler)
+            yield from _expanded(meaning, handler)
 
 
-def _meaning_of(annotation: Any) -> Any:
+def _alias_target(annotation: Any) -> Any:
     """What a name stands for, such as ``InboundEvent[Rolled]`` for ``MyEvent[Rolled]``. None if it is no such name."""
     if isinstance(annotation, str | typing.ForwardRef):
         return annotation
@@ -175,7 +177,7 @@ def _meaning_of(annotation: Any) -> Any:
     return value[arguments] if arguments else value
 
 
-def _asked_for(allowed: list[Any], where: str) -> DataType | None:
+def _requested_type(allowed: list[Any], where: str) -> DataType | None:
     """The models in the annotation of the handler's event. None if it wants plain data."""
     events = list(filter(_is_typed_event, allowed))
     if not events:

@@ -24,13 +24,13 @@ from zzol_relay.typed.core_schema import (
 )
 from zzol_relay.typed.input_schema import InputSchema
 
-_SMALL = 512
+_MAX_UNCHECKED_BYTES = 512
 """An input up to this size is not checked, because copies of it cost little."""
-_FEW = 24
+_MAX_UNCHECKED_VALUES = 24
 """Pydantic validates a collection up to this size faster than this check does."""
-_SHALLOW = 16
+_MAX_UNCHECKED_DEPTH = 16
 """Up to this depth, checking each item of a collection costs valid inputs more than it saves on invalid ones."""
-_ENOUGH = 3
+_MAX_PROBLEMS = 3
 """The error for the client lists no more than this."""
 
 
@@ -39,25 +39,25 @@ class Problem(NamedTuple):
     message: str
 
 
-class _Question(NamedTuple):
+class _Subcheck(NamedTuple):
     schema: Schema
     value: Any
     config: Schema
 
 
-_Check = Generator[_Question, list[Problem], list[Problem]]
+_Check = Generator[_Subcheck, list[Problem], list[Problem]]
 """A check that yields subchecks and receives their problems. Recursive calls would exceed Python's recursion limit."""
 
 
 def outline_problems(schema: InputSchema, text: bytes) -> list[Problem]:
-    if len(text) <= _SMALL:
+    if len(text) <= _MAX_UNCHECKED_BYTES:
         return []
     try:
         value = decode_data(text)
     except ValueError:
         return []
-    outline = _Outline(schema, opens_collections=schema.is_recursive and is_deeper_than(text, _SHALLOW))
-    return outline.answer(_Question(schema.root, value, {}))
+    outline = _Outline(schema, opens_collections=schema.is_recursive and is_deeper_than(text, _MAX_UNCHECKED_DEPTH))
+    return outline.run(_Subcheck(schema.root, value, {}))
 
 
 class _Outline:
@@ -65,27 +65,27 @@ class _Outline:
         self._schema = schema
         self._opens_collections = opens_collections
 
-    def answer(self, first: _Question) -> list[Problem]:
+    def run(self, first: _Subcheck) -> list[Problem]:
         """Run a check and its subchecks. Results are memoized, because the members of a union may repeat one."""
-        answers: dict[tuple[int, int], list[Problem]] = {}
+        results: dict[tuple[int, int], list[Problem]] = {}
         open_checks = [((0, 0), self._check(*first))]
-        answer: Any = None
+        result: Any = None
         while open_checks:
             key, check = open_checks[-1]
             try:
-                question = check.send(answer)
+                subcheck = check.send(result)
             except StopIteration as end:
-                answer = answers[key] = end.value[:_ENOUGH]
+                result = results[key] = end.value[:_MAX_PROBLEMS]
                 open_checks.pop()
                 continue
-            schema = self._schema.resolve(question.schema)
-            key = (id(schema), id(question.value))
-            answer = answers.get(key)
-            if answer is None:
+            schema = self._schema.resolve(subcheck.schema)
+            key = (id(schema), id(subcheck.value))
+            result = results.get(key)
+            if result is None:
                 # A type alias may have itself as a member.
-                answers[key] = []
-                open_checks.append((key, self._check(schema, question.value, question.config)))
-        return list(answer)
+                results[key] = []
+                open_checks.append((key, self._check(schema, subcheck.value, subcheck.config)))
+        return list(result)
 
     def _check(self, schema: Schema, value: Any, config: Schema) -> _Check:
         schema = self._schema.resolve(schema)
@@ -117,9 +117,9 @@ class _Outline:
             elif len(found) == 1 and len(found[0]) == 1 and field.get("init", True):
                 key = found[0][0]
                 if not _is_small_collection(value[key]):
-                    problems += _inside(key, (yield _Question(field["schema"], value[key], config)))
+                    problems += _inside(key, (yield _Subcheck(field["schema"], value[key], config)))
         if extra_behavior(schema, config) == "forbid":
-            unknown = itertools.islice((key for key in value if key not in known), _ENOUGH)
+            unknown = itertools.islice((key for key in value if key not in known), _MAX_PROBLEMS)
             problems += [Problem((key,), "Extra inputs are not permitted") for key in unknown]
         return problems
 
@@ -133,7 +133,7 @@ class _Outline:
         of_members: list[list[Problem]] = []
         for choice in union_members(schema):
             member = self._schema.resolve(choice)
-            problems = yield _Question(member, value, config)
+            problems = yield _Subcheck(member, value, config)
             if not problems:
                 return []
             name = member["cls"].__name__ if "cls" in member else member["type"]
@@ -152,7 +152,7 @@ class _Outline:
             if not isinstance(item, (dict, list)) or _is_small_collection(item):
                 continue
             item_schema = _item_schema(schema, key)
-            if item_schema is not None and (problems := (yield _Question(item_schema, item, config))):
+            if item_schema is not None and (problems := (yield _Subcheck(item_schema, item, config))):
                 return _inside(key, problems)
         return []
 
@@ -164,7 +164,7 @@ def _is_small_collection(value: object) -> bool:
     # The list grows during the loop.
     for each in values:
         if isinstance(each, (dict, list)):
-            if len(values) + len(each) > _FEW:
+            if len(values) + len(each) > _MAX_UNCHECKED_VALUES:
                 return False
             values += each.values() if isinstance(each, dict) else each
     return True
@@ -188,7 +188,7 @@ def _check_tagged(schema: Schema, value: Any, config: Schema) -> _Check:
     is_plain = all(len(path) == 1 for path in paths) and len(tags) == 1 and isinstance(tags[0], str | int)
     if not is_plain or isinstance(tags[0], bool) or tags[0] not in schema["choices"]:
         return []
-    return _inside(tags[0], (yield _Question(schema["choices"][tags[0]], value, config)))
+    return _inside(tags[0], (yield _Subcheck(schema["choices"][tags[0]], value, config)))
 
 
 def _scalar_problems(schema: Schema, value: object) -> list[Problem]:
@@ -205,13 +205,13 @@ def _has_wrong_tag(problems: list[Problem]) -> bool:
     return any(len(each.path) == 2 and each.message.startswith("Input should be '") for each in problems)
 
 
-def _item_schema(collection: Schema, place: Any) -> Schema | None:
+def _item_schema(collection: Schema, position: Any) -> Schema | None:
     if collection["type"] != "tuple":
         return collection.get("items_schema") or collection.get("values_schema")
     items: list[Schema] = collection["items_schema"]
     if "variadic_item_index" in collection:
         return items[0] if len(items) == 1 else None
-    return items[place] if place < len(items) else None
+    return items[position] if position < len(items) else None
 
 
 def _inside(key: int | str, problems: list[Problem]) -> list[Problem]:

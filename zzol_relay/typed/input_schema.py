@@ -21,7 +21,7 @@ from zzol_relay.typed.core_schema import (
     validation_nodes,
 )
 from zzol_relay.typed.finite import EXTRAS, Fields, require_finite
-from zzol_relay.typed.input_unions import chosen_by_tag, refusing_once, tags_of
+from zzol_relay.typed.input_unions import caching_refusals, chosen_by_tag, tags_of
 
 if TYPE_CHECKING:
     from pydantic_core import SchemaValidator
@@ -31,7 +31,7 @@ _CLASSES = ("model", "dataclass")
 _ARRAYS = ("list", "tuple", "set", "frozenset", "deque")
 
 
-class _Place(NamedTuple):
+class _Context(NamedTuple):
     """The context that a schema node inherits from its ancestors."""
 
     config: int = 0
@@ -47,10 +47,10 @@ class InputSchema:
         has_definitions = core_schema["type"] == "definitions"
         self.root: Schema = core_schema["schema"] if has_definitions else core_schema
         self._definitions = definitions_of(core_schema)
-        self._parts = list(self._reachable(self.root))
+        self._nodes = list(self._reachable(self.root))
         self._recursive = {ref for ref, each in self._definitions.items() if ref in self._refs_in(each)}
         self._finite = True
-        self._copied: dict[tuple[str, _Place], str] = {}
+        self._copied: dict[tuple[str, _Context], str] = {}
 
     @property
     def is_recursive(self) -> bool:
@@ -59,29 +59,29 @@ class InputSchema:
     @property
     def runs_code(self) -> bool:
         """Whether numbers can come from elsewhere than from Pydantic's reading of the input."""
-        return any(_runs_code(each) or _validates_defaults(each) for each in self._parts)
+        return any(_runs_code(each) or _validates_defaults(each) for each in self._nodes)
 
     @property
     def allowing_non_finite(self) -> Fields:
         """The fields that allow NaN and infinities, or whose config does."""
         return {
             (owner["cls"], name)
-            for owner in self._parts
+            for owner in self._nodes
             if owner["type"] in _CLASSES
             for name, field in _fields_of(owner).items()
             if self._allows_non_finite(field, owner)
         }
 
     def _allows_non_finite(self, field: Schema, owner: Schema) -> bool:
-        parts = list(self._reachable(field))
+        nodes = list(self._reachable(field))
         # A class in the field decides for itself.
-        if any(each["type"] in _CLASSES for each in parts):
+        if any(each["type"] in _CLASSES for each in nodes):
             return False
-        own = [each["allow_inf_nan"] for each in parts if "allow_inf_nan" in each]
-        return any(own or [each.get("config", {}).get("allow_inf_nan") for each in (owner, *parts)])
+        own = [each["allow_inf_nan"] for each in nodes if "allow_inf_nan" in each]
+        return any(own or [each.get("config", {}).get("allow_inf_nan") for each in (owner, *nodes)])
 
-    def resolve(self, part: Schema) -> Schema:
-        return resolve(part, self._definitions)
+    def resolve(self, node: Schema) -> Schema:
+        return resolve(node, self._definitions)
 
     def validator(self, *, finite: bool) -> SchemaValidator:
         from pydantic_core import SchemaValidator
@@ -90,10 +90,10 @@ class InputSchema:
         self._copied = {}
         # The original definitions serve references in a kind of schema that is newer than this module.
         originals = list(self._definitions.values())
-        schema = {"type": "definitions", "schema": self._copy(self.root, _Place()), "definitions": originals}
+        schema = {"type": "definitions", "schema": self._copy(self.root, _Context()), "definitions": originals}
         # For a complete class, Pydantic would take the class's own validator and ignore the copy.
         # Version 2.12 has no argument against that.
-        classes = {each["cls"] for each in self._parts if isinstance(each.get("cls"), type)}
+        classes = {each["cls"] for each in self._nodes if isinstance(each.get("cls"), type)}
         complete = [each for each in classes if vars(each).get("__pydantic_complete__")]
         try:
             for each in complete:
@@ -107,68 +107,68 @@ class InputSchema:
         """The root's config. Some settings, such as ``cache_strings``, are read only from the outermost config."""
         return self.resolve(self.root).get("config")
 
-    def _copy(self, part: Schema, place: _Place) -> Schema:
-        kind = part["type"]
+    def _copy(self, node: Schema, context: _Context) -> Schema:
+        kind = node["type"]
         if kind == "definition-ref":
-            return self._copy_definition(part["schema_ref"], place)
-        if "config" in part:
-            config = part["config"]
-            place = place._replace(config=id(config), allows_non_finite=bool(config.get("allow_inf_nan")))
-        if kind == "function-wrap" and _runs_code(part):
-            place = place._replace(keeps_all_errors=True)
-        copy = {key: self._copy_all(value, place) if key in CHILD_KEYS else value for key, value in part.items()}
+            return self._copy_definition(node["schema_ref"], context)
+        if "config" in node:
+            config = node["config"]
+            context = context._replace(config=id(config), allows_non_finite=bool(config.get("allow_inf_nan")))
+        if kind == "function-wrap" and _runs_code(node):
+            context = context._replace(keeps_all_errors=True)
+        copy = {key: self._copy_all(value, context) if key in CHILD_KEYS else value for key, value in node.items()}
         copy.pop("ref", None)
-        if kind in _COLLECTIONS and not place.keeps_all_errors:
+        if kind in _COLLECTIONS and not context.keeps_all_errors:
             copy["fail_fast"] = True
         if kind == "union":
-            return self._cheap_union(part, copy, place)
-        allows_non_finite = part.get("allow_inf_nan", place.allows_non_finite)
-        return self._only_finite(part, copy) if self._finite and not allows_non_finite else copy
+            return self._cheap_union(node, copy, context)
+        allows_non_finite = node.get("allow_inf_nan", context.allows_non_finite)
+        return self._only_finite(node, copy) if self._finite and not allows_non_finite else copy
 
-    def _copy_all(self, value: Any, place: _Place) -> Any:
+    def _copy_all(self, value: Any, context: _Context) -> Any:
         if is_node(value):
-            return self._copy(value, place)
+            return self._copy(value, context)
         if isinstance(value, dict):
-            return {key: self._copy_all(each, place) for key, each in value.items()}
+            return {key: self._copy_all(each, context) for key, each in value.items()}
         if isinstance(value, list | tuple):
-            return type(value)(self._copy_all(each, place) for each in value)
+            return type(value)(self._copy_all(each, context) for each in value)
         return value
 
-    def _copy_definition(self, ref: str, place: _Place) -> Schema:
+    def _copy_definition(self, ref: str, context: _Context) -> Schema:
         """Copy a definition to where it is first used, because a type alias takes the config of the model around it."""
         definition = self._definitions[ref]
         if "config" in definition:
-            place = place._replace(config=0, allows_non_finite=False)
-        is_first_use = (ref, place) not in self._copied
-        name = self._copied.setdefault((ref, place), f"{ref}:{len(self._copied)}")
+            context = context._replace(config=0, allows_non_finite=False)
+        is_first_use = (ref, context) not in self._copied
+        name = self._copied.setdefault((ref, context), f"{ref}:{len(self._copied)}")
         reference = {"type": "definition-ref", "schema_ref": name}
         if not is_first_use:
             return reference
-        copy = {**self._copy(definition, place), "ref": name}
+        copy = {**self._copy(definition, context), "ref": name}
         return {"type": "definitions", "schema": reference, "definitions": [copy]}
 
-    def _only_finite(self, part: Schema, copy: Schema) -> Schema:
-        kind = part["type"]
+    def _only_finite(self, node: Schema, copy: Schema) -> Schema:
+        kind = node["type"]
         if kind in ("float", "decimal"):
             copy["allow_inf_nan"] = False
         # Inside a Json[] field, Pydantic reads NaN without quotes, and 1e999 as infinity.
-        is_open_json = kind == "json" and ("schema" not in part or any(map(_is_open, self._reachable(part))))
+        is_open_json = kind == "json" and ("schema" not in node or any(map(_is_open, self._reachable(node))))
         if is_open_json or kind in ("complex", "decimal"):
             function = {"type": "no-info", "function": require_finite}
             return {"type": "function-after", "function": function, "schema": copy}
         return copy
 
-    def _cheap_union(self, part: Schema, copy: Schema, place: _Place) -> Schema:
-        members = union_members(part)
+    def _cheap_union(self, node: Schema, copy: Schema, context: _Context) -> Schema:
+        members = union_members(node)
         doubles = self._doubles_with_each_level(members)
         # The application's validators run for all members, as they do without the hub, unless that is too expensive.
-        is_observed = place.keeps_all_errors or "custom_error_type" in part or self._has_validators(part)
+        is_observed = context.keeps_all_errors or "custom_error_type" in node or self._has_validators(node)
         tags = tags_of(members, self.resolve) if doubles or not is_observed else None
         if doubles:
-            copy = refusing_once(copy, identity=(id(part), place))
+            copy = caching_refusals(copy, identity=(id(node), context))
         if tags is None:
             return copy
-        return chosen_by_tag(tags, {each: self._copy(members[each], place) for each in tags.names}, copy)
+        return chosen_by_tag(tags, {each: self._copy(members[each], context) for each in tags.names}, copy)
 
     def _doubles_with_each_level(self, members: list[Schema]) -> bool:
         """Whether two members may follow the same value into a recursion."""
@@ -178,36 +178,36 @@ class InputSchema:
         is_one_of_each = arrays == objects == 1 and len(kinds) == 2
         return len(kinds) > 1 and not is_one_of_each
 
-    def _has_validators(self, part: Schema) -> bool:
-        return any(map(_runs_code, self._reachable(part)))
+    def _has_validators(self, node: Schema) -> bool:
+        return any(map(_runs_code, self._reachable(node)))
 
-    def _refs_in(self, part: Schema) -> set[str]:
-        return {each["schema_ref"] for each in self._reachable(part) if each["type"] == "definition-ref"}
+    def _refs_in(self, node: Schema) -> set[str]:
+        return {each["schema_ref"] for each in self._reachable(node) if each["type"] == "definition-ref"}
 
     def _reachable(self, start: Schema) -> Iterator[Schema]:
         return validation_nodes(start, self._definitions)
 
 
 def _fields_of(owner: Schema) -> dict[str, Schema]:
-    part = fields_node_of(owner)
-    if part is None:
+    node = fields_node_of(owner)
+    if node is None:
         return {"root": owner["schema"]}
-    return {**fields_by_name(owner), EXTRAS: part.get("extras_schema", {"type": "any"})}
+    return {**fields_by_name(owner), EXTRAS: node.get("extras_schema", {"type": "any"})}
 
 
-def _is_open(part: Schema) -> bool:
+def _is_open(node: Schema) -> bool:
     """Whether it lets values through that no schema describes."""
-    allows_extras = part.get("config", {}).get("extra_fields_behavior") == "allow"
-    return part["type"] == "any" or allows_extras or _runs_code(part)
+    allows_extras = node.get("config", {}).get("extra_fields_behavior") == "allow"
+    return node["type"] == "any" or allows_extras or _runs_code(node)
 
 
-def _runs_code(part: Schema) -> bool:
+def _runs_code(node: Schema) -> bool:
     """Whether it calls the application. Pydantic has functions of its own, as for a ``deque``."""
-    if part["type"].startswith("function-"):
-        module = getattr(part["function"]["function"], "__module__", None) or ""
+    if node["type"].startswith("function-"):
+        module = getattr(node["function"]["function"], "__module__", None) or ""
         return module.partition(".")[0] != "pydantic"
-    return bool(part.get("custom_init") or part.get("post_init"))
+    return bool(node.get("custom_init") or node.get("post_init"))
 
 
-def _validates_defaults(part: Schema) -> bool:
-    return bool(part.get("validate_default") or part.get("config", {}).get("validate_default"))
+def _validates_defaults(node: Schema) -> bool:
+    return bool(node.get("validate_default") or node.get("config", {}).get("validate_default"))

@@ -25,7 +25,7 @@ _NO_STRINGS = (NoneType, bool, int, float, list, dict)
 _ALL = f"{HIDDEN}all"
 _NONE = f"{HIDDEN}none"
 
-_WORK_OF_A_TRY = 200
+_WORK_PER_ATTEMPT = 200
 """Work is counted in the bytes of the values that recursive unions try. A try also costs this much by itself."""
 _MAX_WORK = 4_000_000
 _MAX_WORK_PER_BYTE = 256
@@ -64,29 +64,29 @@ class _TagField(NamedTuple):
 def tags_of(members: list[Schema], resolve: Callable[[Schema], Schema]) -> Tags | None:
     """Find a field whose value rules out all members but one. None if there is no such tag."""
     models: dict[int, Schema] = {}
-    for place, member in enumerate(map(resolve, members)):
+    for position, member in enumerate(map(resolve, members)):
         while member["type"] == "function-after":
             member = resolve(member["schema"])
         if member["type"] not in _NEVER_OBJECTS:
-            models[place] = member
+            models[position] = member
     if len(models) < 2:
         return None
-    fields = {place: _tag_fields(model) for place, model in models.items()}
+    fields = {position: _tag_fields(model) for position, model in models.items()}
     for key in next(iter(fields.values())):
         if any(key not in each for each in fields.values()):
             continue
-        pairs = [(value, place) for place, each in fields.items() for value in each[key].values]
+        pairs = [(value, position) for position, each in fields.items() for value in each[key].values]
         is_unique = len(dict(pairs)) == len(pairs)
         if is_unique:
-            names = {place: model["cls"].__name__ for place, model in models.items()}
+            names = {position: model["cls"].__name__ for position, model in models.items()}
             return Tags(key, dict(pairs), names, any(each[key].has_default for each in fields.values()))
     return None
 
 
 def chosen_by_tag(tags: Tags, members: dict[int, Schema], union: Schema) -> Schema:
     """Build a tagged union. It falls back to ``union`` if the tag does not decide, as when it has a default."""
-    labels = {place: f"{HIDDEN}{place}{HIDDEN}{name}" for place, name in tags.names.items()}
-    by_tag = {value: labels[place] for value, place in tags.members.items()}
+    labels = {position: f"{HIDDEN}{position}{HIDDEN}{name}" for position, name in tags.names.items()}
+    by_tag = {value: labels[position] for value, position in tags.members.items()}
     without_tag = _ALL if tags.has_default else _NONE
 
     def choose(value: object) -> str:
@@ -101,11 +101,11 @@ def chosen_by_tag(tags: Tags, members: dict[int, Schema], union: Schema) -> Sche
 
     tag_field = {"type": "typed-dict-field", "schema": {"type": "literal", "expected": list(tags.members)}}
     refusal = {"type": "typed-dict", "fields": {tags.key: tag_field}}
-    choices = {labels[place]: member for place, member in members.items()}
+    choices = {labels[position]: member for position, member in members.items()}
     return {"type": "tagged-union", "discriminator": choose, "choices": {**choices, _ALL: union, _NONE: refusal}}
 
 
-def refusing_once(union: Schema, identity: object) -> Schema:
+def caching_refusals(union: Schema, identity: object) -> Schema:
     """Wrap a union so that it caches the values that it has refused. The cache needs ``one_input``."""
     from pydantic_core import PydanticCustomError
 
@@ -114,7 +114,7 @@ def refusing_once(union: Schema, identity: object) -> Schema:
         if reading is None:
             return _ALL
         fingerprint = _fingerprint(value)
-        reading.work_left -= _WORK_OF_A_TRY + len(fingerprint or b"")
+        reading.work_left -= _WORK_PER_ATTEMPT + len(fingerprint or b"")
         if reading.work_left < 0:
             raise TooAmbiguousError
         return _NONE if (identity, fingerprint) in reading.refused else _ALL

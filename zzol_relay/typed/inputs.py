@@ -19,7 +19,7 @@ _MAX_STRINGS = 500
 _NOT_FINITE = "NaN and infinities are not allowed"
 
 
-class Misfit(NamedTuple):
+class InvalidInput(NamedTuple):
     problems: list[Problem]
 
 
@@ -37,23 +37,23 @@ class InputReader:
         self._allowing = schema.allowing_non_finite
 
     def read(self, text: bytes) -> Any:
-        """The model, or a ``Misfit``."""
+        """The model, or a ``InvalidInput``."""
         if problems := outline_problems(self._schema, text):
-            return Misfit(problems)
+            return InvalidInput(problems)
         result = self._read(self._finite, text)
         if self._any_numbers is None:
             return result
-        if type(result) is Misfit:
+        if type(result) is InvalidInput:
             # A default may be infinite, and a validator may turn "unlimited" into infinity.
             has_such_a_number = any(each.message == _NOT_FINITE for each in result.problems)
             return self._read_if_harmless(self._any_numbers, text, result) if has_such_a_number else result
         # A validator may call float() itself, and a model with its own __init__ is read without the copied schema.
         is_suspect = may_name_non_finite(text) and has_non_finite(result, self._allowing)
         if is_suspect and names_non_finite(text):
-            return self._read_if_harmless(self._any_numbers, text, Misfit([Problem((), _NOT_FINITE)]))
+            return self._read_if_harmless(self._any_numbers, text, InvalidInput([Problem((), _NOT_FINITE)]))
         return result
 
-    def _read_if_harmless(self, any_numbers: SchemaValidator, text: bytes, refusal: Misfit) -> Any:
+    def _read_if_harmless(self, any_numbers: SchemaValidator, text: bytes, refusal: InvalidInput) -> Any:
         """Reads an input whose non-finite numbers all come from the application.
 
         "Adnan" looks like such a number, and so does many a UUID. They are harmless if the same numbers come without
@@ -71,14 +71,14 @@ class InputReader:
         except Exception:
             # The application's validators may raise anything for a misspelled value.
             return refusal
-        if type(expected) is Misfit:
+        if type(expected) is InvalidInput:
             return refusal
         # Only the validator for finite numbers sees a default.
-        has_own_number = has_non_finite(expected) or type(self._read(self._finite, harmless)) is Misfit
+        has_own_number = has_non_finite(expected) or type(self._read(self._finite, harmless)) is InvalidInput
         if not has_own_number:
             return refusal
         result = self._read(any_numbers, text)
-        is_harmless = type(result) is not Misfit and non_finite_in(result) == non_finite_in(expected)
+        is_harmless = type(result) is not InvalidInput and non_finite_in(result) == non_finite_in(expected)
         return result if is_harmless else refusal
 
     def _read(self, validator: SchemaValidator, text: bytes) -> Any:
@@ -88,15 +88,15 @@ class InputReader:
             with one_input(len(text)):
                 return validator.validate_json(text)
         except TooAmbiguousError:
-            return Misfit(
+            return InvalidInput(
                 [Problem((), "too many levels could each be several members of a union; nest less, or send tags")]
             )
         except self._invalid as error:
             if error.error_count() > _MAX_ERRORS:
-                return Misfit([Problem((), f"more than {_MAX_ERRORS} fields are unknown, missing or wrong")])
+                return InvalidInput([Problem((), f"more than {_MAX_ERRORS} fields are unknown, missing or wrong")])
             errors = error.errors(include_url=False, include_context=False, include_input=False)
         shown = [each for each in errors if each["type"] != HIDDEN]
-        return Misfit([_problem(each) for each in shown or errors])
+        return InvalidInput([_problem(each) for each in shown or errors])
 
 
 def _problem(error: ErrorDetails) -> Problem:

@@ -10,8 +10,8 @@ from zzol_relay.typed.core_schema import Field, class_nodes
 
 
 def check_validates(core_schema: object, where: str) -> None:
-    for part in class_nodes(core_schema):
-        model = part["cls"]
+    for node in class_nodes(core_schema):
+        model = node["cls"]
         if is_model_class(model) and model.model_config.get("table"):
             raise ConfigurationError(
                 f"{where}: {model.__name__} is a table of SQLModel, which checks no data;"

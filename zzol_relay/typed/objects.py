@@ -70,11 +70,11 @@ def matches_in(shape: Shape | None, data: Any, max_consumed: int = 0) -> Iterato
 
     It consumes up to ``max_consumed`` items of each iterator. Further items are ``UNKNOWN``.
     """
-    left: list[_Batch] = [([shape], [data])]
+    stack: list[_Batch] = [([shape], [data])]
     # It holds the values, because a computed field makes temporary ones, whose ids could be reused.
     seen: dict[object, dict[int, Any]] = defaultdict(dict)
-    while left:
-        shapes, batch = left.pop()
+    while stack:
+        shapes, batch = stack.pop()
         forms = _forms(shapes)
         if not forms:
             continue
@@ -83,20 +83,20 @@ def matches_in(shape: Shape | None, data: Any, max_consumed: int = 0) -> Iterato
             if first is UNKNOWN:
                 yield from (Match(UNKNOWN, record) for record in records_in(*forms))
             elif is_root_model(first):
-                left.append((shapes, [each.root for each in values]))
+                stack.append((shapes, [each.root for each in values]))
             elif isinstance(first, COLLECTIONS):
-                left += _items_of(forms, values)
+                stack += _items_of(forms, values)
             elif is_object(first) or isinstance(first, Mapping):
                 records = [each for each in forms if isinstance(each, Record)]
                 nearest = nearest_base(records, first)
                 for record in [nearest] if nearest else records:
                     yield from map(Match, values, itertools.repeat(record))
-                    left += _children(record, values)
+                    stack += _children(record, values)
                 if isinstance(first, Mapping):
                     inner: list[Shape | None] = [each.values for each in forms if isinstance(each, Entries)]
-                    left.append((inner, [value for each in values for value in each.values()]))
+                    stack.append((inner, [value for each in values for value in each.values()]))
             elif isinstance(first, Iterable) and not isinstance(first, str | bytes):
-                left += _items_of(forms, [_consumed(each, max_consumed) for each in values])
+                stack += _items_of(forms, [_consumed(each, max_consumed) for each in values])
 
 
 def _new_by_type(values: list[Any], seen: dict[int, Any]) -> Iterable[list[Any]]:
@@ -296,19 +296,19 @@ def stored_value(holder: Any, name: str, key: str) -> Any:
 
 def keys_of_objects(value: Any, declared: Collection[type]) -> Iterator[str]:
     """The names and aliases of the fields of all objects in ``value`` whose class is not declared."""
-    left = [value]
+    stack = [value]
     seen = set()
-    while left:
-        value = left.pop()
+    while stack:
+        value = stack.pop()
         if type(value) in SCALARS or id(value) in seen:
             continue
         seen.add(id(value))
         if isinstance(value, (*COLLECTIONS, Mapping)):
             items = value if isinstance(value, COLLECTIONS) else value.values()
             if not SCALARS.issuperset(map(type, items)):
-                left += items
+                stack += items
         elif is_object(value):
-            left += [stored_value(value, name, name) for name in _aliases_by_name(value)]
+            stack += [stored_value(value, name, name) for name in _aliases_by_name(value)]
             if type(value) not in declared:
                 yield from _keys_of(_aliases_by_name(value))
 

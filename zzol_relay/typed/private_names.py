@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from zzol_relay.base.config.parsing.field_names import Likeness, likeness
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.spellings.field_names import Likeness, likeness
 from zzol_relay.typed.core_schema import Field
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.written_keys import Key, written_keys
@@ -23,16 +23,16 @@ def check_private_field(stream: str, types: Mapping[str, DataType], private: str
     is_at_top = any(key.path == (private,) for of_type in keys.values() for key in of_type)
     # A serializer of the application may write the field, although no model shows it.
     may_be_at_top = any(key.is_at_top and not key.is_certain for of_type in keys.values() for key in of_type)
-    doubts = []
+    warnings = []
     for name, of_type in keys.items():
         for key in _suspects(of_type, private):
             missed = f"the type {name!r} of {stream!r} {_missed(key, private)}"
             is_typo = likeness(private, key.name) >= Likeness.TYPO and not is_at_top and not may_be_at_top
             if key.is_dict and key.is_certain and (key.name == private or is_typo):
-                raise MissedFieldError(f"{missed}; {_cure(key, private)}")
-            doubts.append(missed)
-    if doubts:
-        return doubts[0]
+                raise MissedFieldError(f"{missed}; {_fix(key, private)}")
+            warnings.append(missed)
+    if warnings:
+        return warnings[0]
     if is_at_top:
         return None
     return (
@@ -41,7 +41,7 @@ def check_private_field(stream: str, types: Mapping[str, DataType], private: str
     )
 
 
-def may_prove_right(types: Mapping[str, DataType], private: str) -> bool:
+def warning_may_clear(types: Mapping[str, DataType], private: str) -> bool:
     """Whether the warning is only that no type has the field. It then clears when some data has the field."""
     keys = [written_keys(each.adapter.core_schema, private) for each in types.values()]
     return not any(key.path == (private,) for of_type in keys for key in of_type)
@@ -59,11 +59,11 @@ def _suspects(keys: Sequence[Key], private: str) -> list[Key]:
 
 
 def _missed(key: Key, private: str) -> str:
-    place = "" if key.is_at_top else " below the top level"
-    return f"writes {'.'.join(key.path)!r}{place}, and per_user={private!r} does not hide that from any client"
+    location = "" if key.is_at_top else " below the top level"
+    return f"writes {'.'.join(key.path)!r}{location}, and per_user={private!r} does not hide that from any client"
 
 
-def _cure(key: Key, private: str) -> str:
+def _fix(key: Key, private: str) -> str:
     move = "move the field to the top level, or leave it out. If all may see it, give it another name"
     if key.name == private:
         return move

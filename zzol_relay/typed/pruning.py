@@ -49,7 +49,7 @@ from zzol_relay.typed.shapes import Choice, Entries, Items, Quoted, Record, Refe
 Key = tuple[str, str]
 """The name of a declared class, and a key in its JSON."""
 
-_WRITTEN_BY_HAND = (dict, *COLLECTIONS, NoneType, Mapping, JsonText, orjson.Fragment, bytes, bytearray, memoryview)
+_PLAIN_DATA_TYPES = (dict, *COLLECTIONS, NoneType, Mapping, JsonText, orjson.Fragment, bytes, bytearray, memoryview)
 """The caller has chosen the keys of such data. Those of all other data come from its class, as with a row."""
 _OBJECT = ord("{")
 _ARRAY = ord("[")
@@ -79,11 +79,11 @@ class _Mode(NamedTuple):
 
 
 class Pruning:
-    """One pass over the data of one event. It leaves the keys ``spared`` in place."""
+    """One pass over the data of one event. It leaves the keys ``kept_keys`` in place."""
 
-    def __init__(self, shapes: Shapes, spared: Iterable[Key] = ()) -> None:
+    def __init__(self, shapes: Shapes, kept_keys: Iterable[Key] = ()) -> None:
         self._shapes = shapes
-        self._spared = frozenset(spared)
+        self._kept_keys = frozenset(kept_keys)
         self.removed: Counter[Key] = Counter()
         self.ambiguous: dict[tuple[str, bytes], Key] = {}
         """The removed keys that a serializer may have made of public fields, by name and the JSON of their object."""
@@ -135,7 +135,7 @@ class Pruning:
         is_made_string = opening == _STRING and not isinstance(original, str | bytes)
         if shape is None or not (opening in (_OBJECT, _ARRAY) or is_made_string):
             return None
-        if not mode.removes and not isinstance(original, _WRITTEN_BY_HAND):
+        if not mode.removes and not isinstance(original, _PLAIN_DATA_TYPES):
             mode = mode._replace(removes=True)
         if is_root_model(original):
             is_declared = any(is_written_as(original, cls) for cls in self._shapes.root_models)
@@ -190,10 +190,12 @@ class Pruning:
                     changes[key] = None
             if pruned is not None:
                 changes[key] = pruned
-        self._note_ambiguous(record, text, changes, mode)
+        self._track_ambiguous(record, text, changes, mode)
         return self._without_removed(values, changes)
 
-    def _note_ambiguous(self, record: Record | None, text: Raw, changes: Mapping[str, Raw | None], mode: _Mode) -> None:
+    def _track_ambiguous(
+        self, record: Record | None, text: Raw, changes: Mapping[str, Raw | None], mode: _Mode
+    ) -> None:
         if mode.given is None or not changes:
             return
         whole = bytes(text)
@@ -205,17 +207,17 @@ class Pruning:
         if is_object(original):
             is_row = record.cls not in type(original).__mro__
             if is_row or not mode.is_own:
-                self._note_bypassed(record, type(original), keys)
+                self._track_bypassed(record, type(original), keys)
             mode = mode._replace(is_own=is_written_as(original, record.cls), in_row=is_row)
         elif mode.in_row and original is not None:
-            self._note_bypassed(record, type(original), keys)
+            self._track_bypassed(record, type(original), keys)
         if record.extra == "forbid" and not mode.removes:
             mode = mode._replace(removes=True)
         if record.has_serializer and mode.is_own:
             return self._in_serializer(record, original, mode)
         return mode
 
-    def _note_bypassed(self, record: Record, cls: type, keys: Collection[str]) -> None:
+    def _track_bypassed(self, record: Record, cls: type, keys: Collection[str]) -> None:
         """Record the serializers and aliases of ``record`` that ``cls`` bypassed when it wrote ``keys``."""
         if record.has_serializer and model_serializers(cls) != model_serializers(record.cls):
             self.bypassed[record.cls.__name__, "*"] = None
@@ -242,7 +244,7 @@ class Pruning:
     def _removes(self, key: Key, value: Raw, mode: _Mode) -> bool:
         if _OBJECT in (text := bytes(value)):
             self.with_objects.add((key, text))
-        removes = mode.removes and key not in self._spared
+        removes = mode.removes and key not in self._kept_keys
         if removes:
             self.removed[key] += 1
         else:
@@ -304,7 +306,7 @@ class Pruning:
                 changes[key] = None
             elif (pruned := self._in_unknown_form(value, mode)) is not None:
                 changes[key] = pruned
-        self._note_ambiguous(None, text, changes, mode)
+        self._track_ambiguous(None, text, changes, mode)
         return self._without_removed(values, changes)
 
 
@@ -342,25 +344,25 @@ def is_declared_dict(root: Shape | None, data: object) -> bool:
 
     It checks all values of one shape together, and skips fields without records, so it is cheap for large data.
     """
-    left: list[tuple[Shape | None, list[Any]]] = [(root, [data])]
-    while left:
-        shape, values = left.pop()
+    stack: list[tuple[Shape | None, list[Any]]] = [(root, [data])]
+    while stack:
+        shape, values = stack.pop()
         values = [each for each in values if each is not None]
         if shape is None or not values:
             continue
         types = set(map(type, values))
         match shape:
             case Reference():
-                left.append((shape.target, values))
+                stack.append((shape.target, values))
             case Record() if types == {dict} and shape.allowed_keys.issuperset(itertools.chain(*values)):
                 for key, inner in shape.nested.items():
-                    left.append((inner, [each.get(key) for each in values]))
+                    stack.append((inner, [each.get(key) for each in values]))
             case Items(shapes=[item]) if types <= {list, tuple}:
-                left.append((item, list(itertools.chain(*values))))
+                stack.append((item, list(itertools.chain(*values))))
             case Entries() if types == {dict}:
-                left.append((shape.values, [value for each in values for value in each.values()]))
+                stack.append((shape.values, [value for each in values for value in each.values()]))
             case Choice() if (by_member := _by_member(shape, values)) is not None:
-                left += by_member.items()
+                stack += by_member.items()
             case _:
                 return False
     return True

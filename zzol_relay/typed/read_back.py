@@ -36,27 +36,27 @@ _FOR_OTHERS = (
 class Change(NamedTuple):
     model: str
     field: str
-    cure: str
+    fix: str
 
 
 def changes_in(recorded: Any, read: Any, shapes: Shapes) -> Iterator[Change]:
     """Yield the fields that differ between ``recorded`` and ``read``, which a reader has parsed from its JSON."""
-    return _changes(recorded, read, shapes, open_values=set())
+    return _changes(recorded, read, shapes, ancestor_ids=set())
 
 
-def _changes(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) -> Iterator[Change]:
+def _changes(recorded: Any, read: Any, shapes: Shapes, ancestor_ids: set[int]) -> Iterator[Change]:
     """Compare recursively. ``ancestor_ids`` ends cycles: a validator may have linked a child to its parent."""
-    if id(recorded) in open_values:
+    if id(recorded) in ancestor_ids:
         return
     if is_base_model(type(read)) or is_same_model(recorded, read):
         return
-    open_values.add(id(recorded))
+    ancestor_ids.add(id(recorded))
     if is_object(read) and (is_object(recorded) or isinstance(recorded, Mapping)):
-        yield from _in_fields(recorded, read, shapes, open_values)
+        yield from _in_fields(recorded, read, shapes, ancestor_ids)
     else:
         for pair in _pairs(recorded, read):
-            yield from _changes(*pair, shapes, open_values)
-    open_values.remove(id(recorded))
+            yield from _changes(*pair, shapes, ancestor_ids)
+    ancestor_ids.remove(id(recorded))
 
 
 def is_same_model(recorded: Any, read: Any) -> bool:
@@ -68,7 +68,7 @@ def is_same_model(recorded: Any, read: Any) -> bool:
         return False
 
 
-def _in_fields(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) -> Iterator[Change]:
+def _in_fields(recorded: Any, read: Any, shapes: Shapes, ancestor_ids: set[int]) -> Iterator[Change]:
     # The values of a row or a dict are meant to be converted, such as its text into an Enum.
     is_converted = not isinstance(recorded, type(read)) and type(recorded) not in shapes.classes
     for name in _written_fields(read if is_converted else recorded, type(read)):
@@ -76,10 +76,10 @@ def _in_fields(recorded: Any, read: Any, shapes: Shapes, open_values: set[int]) 
         after = _value_of(read, name)
         if before is _MISSING or _is_unchanged(before, after):
             continue
-        yield from _changes(before, after, shapes, open_values)
+        yield from _changes(before, after, shapes, ancestor_ids)
         takes_any_sequence = (type(read), name) in shapes.sequence_fields
-        if cure := _cure(before, after, shapes, is_converted, takes_any_sequence):
-            yield Change(type(read).__name__, name, cure)
+        if fix := _fix(before, after, shapes, is_converted, takes_any_sequence):
+            yield Change(type(read).__name__, name, fix)
 
 
 def _is_unchanged(before: Any, after: Any) -> bool:
@@ -90,7 +90,7 @@ def _is_unchanged(before: Any, after: Any) -> bool:
         return False
 
 
-def _cure(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any_sequence: bool) -> str | None:
+def _fix(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any_sequence: bool) -> str | None:
     """What to do if a value has changed. The fields of objects in it are checked separately."""
     if is_base_model(type(after)):
         return _FOR_ROWS if hasattr(before, "_sa_instance_state") else _FOR_BASE_MODEL
@@ -102,9 +102,9 @@ def _cure(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any
     if takes_any_sequence and isinstance(before, _SEQUENCES) and isinstance(after, list):
         before = list(before)
     if pairs := list(_pairs(before, after)):
-        cures = (_cure(*pair, shapes, is_converted, takes_any_sequence) for pair in pairs)
-        if cure := next(filter(None, cures), None):
-            return cure
+        fixes = (_fix(*pair, shapes, is_converted, takes_any_sequence) for pair in pairs)
+        if fix := next(filter(None, fixes), None):
+            return fix
         return None if is_converted or _has_same_form(before, after) else _FOR_OTHERS
     if _is_equal(before, after):
         return None

@@ -97,12 +97,12 @@ def _require_tag(part: Schema, definitions: Schema) -> None:
     if not _is_tagged_union(part):
         return
     tag = part["discriminator"]["propertyName"]
-    for place, member in enumerate(part["oneOf"]):
+    for position, member in enumerate(part["oneOf"]):
         model = definitions.get(member.get("$ref", "").removeprefix("#/$defs/"), member)
         if tag not in model.get("required", ()):
             # Draft 7 ignores what stands beside a $ref. Generators require only a property that they know.
             any_tag = {"type": ["string", "number", "boolean", "null"]}
-            part["oneOf"][place] = {"allOf": [member, _object({tag: any_tag})]}
+            part["oneOf"][position] = {"allOf": [member, _object({tag: any_tag})]}
 
 
 def _is_tagged_union(part: Schema) -> bool:

@@ -157,51 +157,51 @@ class Shapes:
         self.root = self._field(holder, "root", core_schema)
         self.classes = frozenset(record.cls for record in self.records)
 
-    def _shape(self, part: Schema) -> Shape | None:
-        shape = self._read_shape(part)
+    def _shape(self, node: Schema) -> Shape | None:
+        shape = self._read_shape(node)
         if shape is None:
             return None
-        has_serializer = self._note_serializers([part])
-        is_record = part["type"] in CLASS_KINDS and not part.get("root_model")
+        has_serializer = self._track_serializers([node])
+        is_record = node["type"] in CLASS_KINDS and not node.get("root_model")
         return Serialized(shape) if has_serializer and not is_record else shape
 
-    def _note_serializers(self, parts: Sequence[Schema]) -> bool:
+    def _track_serializers(self, nodes: Sequence[Schema]) -> bool:
         """Update the serializer flags from the nodes of a value with records. Returns whether one is custom."""
-        has_serializer = any(map(_has_serializer, parts))
+        has_serializer = any(map(_has_serializer, nodes))
         self.has_serializers |= has_serializer
-        self.writes_only_declared &= not any(map(_writes_subclasses, parts))
+        self.writes_only_declared &= not any(map(_writes_subclasses, nodes))
         return has_serializer
 
-    def _read_shape(self, part: Schema) -> Shape | None:
-        kind = part["type"]
+    def _read_shape(self, node: Schema) -> Shape | None:
+        kind = node["type"]
         if kind not in _KNOWN_KINDS:
             self.unknown_kinds.add(kind)
         if kind == "definitions":
-            self._definitions |= definitions_of(part)
+            self._definitions |= definitions_of(node)
         if kind == "definition-ref":
-            return self._reference(part["schema_ref"])
-        if part.get("root_model"):
-            self.root_models.add(part["cls"])
-            return self._field(part["cls"], "root", part["schema"])
+            return self._reference(node["schema_ref"])
+        if node.get("root_model"):
+            self.root_models.add(node["cls"])
+            return self._field(node["cls"], "root", node["schema"])
         if kind in CLASS_KINDS:
-            return self._record(part)
-        if kind == "json" and "schema" in part:
-            quoted = self._shape(part["schema"])
+            return self._record(node)
+        if kind == "json" and "schema" in node:
+            quoted = self._shape(node["schema"])
             return None if quoted is None else Quoted(quoted)
         if kind in ("union", "tagged-union"):
-            return self._choice(part)
+            return self._choice(node)
         if kind in _NAMED_TUPLES:
-            return self._named_tuple(part)
-        if "items_schema" in part:
-            items = part["items_schema"]
+            return self._named_tuple(node)
+        if "items_schema" in node:
+            items = node["items_schema"]
             return _items([self._shape(each) for each in (items if isinstance(items, list) else [items])])
-        if "values_schema" in part:
-            values = self._shape(part["values_schema"])
+        if "values_schema" in node:
+            values = self._shape(node["values_schema"])
             return None if values is None else Entries(values)
-        inner = [part[key] for key in WRAPPED_KEYS if key in part] or part.get("steps", [])
-        if not inner and "schema" in serializer_of(part):
+        inner = [node[key] for key in WRAPPED_KEYS if key in node] or node.get("steps", [])
+        if not inner and "schema" in serializer_of(node):
             # With SkipValidation or a PlainValidator, only the serializer knows the field's type.
-            shape = self._shape(part["serialization"]["schema"])
+            shape = self._shape(node["serialization"]["schema"])
             self.writes_only_declared &= shape is None
             return shape
         shapes = (self._shape(each) for each in inner)
@@ -215,10 +215,10 @@ class Shapes:
 
     def _field(self, cls: type, name: str, schema: Schema) -> Shape | None:
         """The shape of a field. It comes from the annotation if the schema has lost the field's type."""
-        if any(map(_takes_any_sequence, self._parts(schema, without=("model", "dataclass")))):
+        if any(map(_takes_any_sequence, self._nodes(schema, without=("model", "dataclass")))):
             self.sequence_fields.add((cls, name))
-        parts = list(self._parts(schema, without=CLASS_KINDS + _NAMED_TUPLES))
-        if not any(map(_has_lost_its_type, parts)):
+        nodes = list(self._nodes(schema, without=CLASS_KINDS + _NAMED_TUPLES))
+        if not any(map(_has_lost_its_type, nodes)):
             return self._shape(schema)
         if (cls, name) not in self._references:
             reference = self._references[cls, name] = Reference()
@@ -228,26 +228,26 @@ class Shapes:
                 return None
         shape = self._references[cls, name]
         # Without validation, a dict stays a dict, and a serializer may write it whole.
-        self.writes_only_declared &= not any(each["type"] == "any" for each in parts)
-        return Serialized(shape) if self._note_serializers(parts) else shape
+        self.writes_only_declared &= not any(each["type"] == "any" for each in nodes)
+        return Serialized(shape) if self._track_serializers(nodes) else shape
 
-    def _parts(self, schema: Schema, without: Sequence[str], with_roots: bool = False) -> Iterator[Schema]:
+    def _nodes(self, schema: Schema, without: Sequence[str], with_roots: bool = False) -> Iterator[Schema]:
         """A schema and all that is inside it. It leaves out the kinds ``without``, and what is inside those.
 
         With ``with_roots``, it does not leave out a ``RootModel``.
         """
 
-        def skip(part: Schema) -> bool:
-            return part["type"] in without and not (with_roots and part.get("root_model"))
+        def skip(node: Schema) -> bool:
+            return node["type"] in without and not (with_roots and node.get("root_model"))
 
         return value_nodes(schema, self._definitions, skip)
 
-    def _named_tuple(self, part: Schema) -> Choice | None:
+    def _named_tuple(self, node: Schema) -> Choice | None:
         """The shape of a ``NamedTuple``, which is read from an array or from an object."""
-        if part["type"] == "call":
-            cls, fields = part["function"], part["arguments_schema"].get("arguments_schema", ())
+        if node["type"] == "call":
+            cls, fields = node["function"], node["arguments_schema"].get("arguments_schema", ())
         else:
-            cls, fields = part["cls"], part["fields"]
+            cls, fields = node["cls"], node["fields"]
         items = _items([self._field(cls, each["name"], each["schema"]) for each in fields])
         if items is None:
             return None
@@ -255,37 +255,37 @@ class Shapes:
         slots = {name: Slot(name, shape, name) for name, shape in zip(names, items.shapes, strict=True)}
         return Choice([items, Record(tuple, "allow", slots)], choose=lambda text: int(text.startswith(b"{")))
 
-    def _record(self, part: Schema) -> Record | None:
-        fields_part = fields_node_of(part)
-        if is_base_model(part.get("cls")):
+    def _record(self, node: Schema) -> Record | None:
+        fields_node = fields_node_of(node)
+        if is_base_model(node.get("cls")):
             return None
-        if fields_part is None:
-            self.unknown_kinds.add(part.get("schema", part)["type"])
+        if fields_node is None:
+            self.unknown_kinds.add(node.get("schema", node)["type"])
             return None
-        extra = extra_behavior(fields_part, part.get("config", {}))
-        record = Record(part.get("cls", dict), extra, has_serializer=_has_serializer(part))
+        extra = extra_behavior(fields_node, node.get("config", {}))
+        record = Record(node.get("cls", dict), extra, has_serializer=_has_serializer(node))
         self.records.append(record)
-        for name, each in fields_by_name(part).items():
-            self._add_field(record, part, name, each)
-        for each in fields_part.get("computed_fields", ()):
-            self._add_computed_field(record, part, each)
-        for name, each in fields_by_name(part).items():
+        for name, each in fields_by_name(node).items():
+            self._add_field(record, node, name, each)
+        for each in fields_node.get("computed_fields", ()):
+            self._add_computed_field(record, node, each)
+        for name, each in fields_by_name(node).items():
             if each.get("serialization_exclude"):
                 other_keys = {name, *(path[0] for path in alias_paths(each.get("validation_alias", name)))}
                 record.excluded |= other_keys - record.slots.keys()
         if record.excluded and extra == "allow":
             # Under another key, Pydantic takes an excluded field for an extra one, and writes it.
             self.writes_only_declared = False
-        if "extras_schema" in fields_part:
-            record.extra_values = self._shape(fields_part["extras_schema"])
+        if "extras_schema" in fields_node:
+            record.extra_values = self._shape(fields_node["extras_schema"])
         return record
 
     def _add_field(self, record: Record, owner: Schema, name: str, schema: Schema) -> None:
         field = field_of(owner, name, schema)
         keys = {field.alias, *map(str, field.names_read)}
         shape = self._field(record.cls, name, schema["schema"])
-        parts = self._parts(schema["schema"], without=CLASS_KINDS, with_roots=True)
-        has_serializer = "serialization_exclude_if" in schema or any(map(has_custom_serializer, parts))
+        nodes = self._nodes(schema["schema"], without=CLASS_KINDS, with_roots=True)
+        has_serializer = "serialization_exclude_if" in schema or any(map(has_custom_serializer, nodes))
         record.slots |= dict.fromkeys(keys, Slot(name, shape, field.alias, has_serializer))
         if field.excluded:
             record.excluded |= keys
@@ -303,29 +303,29 @@ class Shapes:
             record.unused_aliases.append(name)
 
     def _choice(self, union: Schema) -> Choice | None:
-        parts = union_members(union)
-        members = [self._shape(each) for each in parts]
+        nodes = union_members(union)
+        members = [self._shape(each) for each in nodes]
         if not any(members):
             return None
-        containers = [member for member, part in zip(members, parts, strict=True) if part["type"] not in SCALAR_KINDS]
+        containers = [member for member, node in zip(members, nodes, strict=True) if node["type"] not in SCALAR_KINDS]
         if len(containers) == 1:
             # No validation is needed to tell which member an object or an array is.
             return Choice(containers, choose=lambda text: 0)
         self.has_choices = True
-        without_records = [part for member, part in zip(members, parts, strict=True) if member is None]
-        dicts = [part for part in without_records if self._has_dict(part)]
+        without_records = [node for member, node in zip(members, nodes, strict=True) if member is None]
+        dicts = [node for node in without_records if self._has_dict(node)]
         definitions = list(self._definitions.values())
-        choice = Choice(members, _Chooser(union, parts, definitions))
+        choice = Choice(members, _Chooser(union, nodes, definitions))
         if union["type"] == "union":
             choice.choose_alone = [
-                _Chooser({"type": "union", "choices": [each]}, [each], definitions) for each in parts
+                _Chooser({"type": "union", "choices": [each]}, [each], definitions) for each in nodes
             ]
         if dicts:
             choice.choose_dict = _Chooser({"type": "union", "choices": dicts}, dicts, definitions)
         return choice
 
     def _has_dict(self, schema: Schema) -> bool:
-        return any(each["type"] == "dict" for each in self._parts(schema, without=CLASS_KINDS))
+        return any(each["type"] == "dict" for each in self._nodes(schema, without=CLASS_KINDS))
 
 
 class _Chooser:
@@ -376,20 +376,20 @@ def _items(shapes: Sequence[Shape | None]) -> Items | None:
     return Items(shapes) if any(shapes) else None
 
 
-def _takes_any_sequence(part: Schema) -> bool:
-    return part["type"] == "is-instance" and getattr(part["cls"], "__origin__", part["cls"]) is Sequence
+def _takes_any_sequence(node: Schema) -> bool:
+    return node["type"] == "is-instance" and getattr(node["cls"], "__origin__", node["cls"]) is Sequence
 
 
-def _writes_subclasses(part: Schema) -> bool:
-    is_polymorphic = bool(part.get("config", {}).get("polymorphic_serialization"))
-    writes_as_any: bool = serializer_of(part).get("type") == "any"
+def _writes_subclasses(node: Schema) -> bool:
+    is_polymorphic = bool(node.get("config", {}).get("polymorphic_serialization"))
+    writes_as_any: bool = serializer_of(node).get("type") == "any"
     return is_polymorphic or writes_as_any
 
 
-def _has_lost_its_type(part: Schema) -> bool:
+def _has_lost_its_type(node: Schema) -> bool:
     """Both its validator and its serializer are replaced, as in ``SerializeAsAny[SkipValidation[User]]``."""
-    is_replaced = part["type"] in ("any", "function-plain") and "serialization" in part
-    return is_replaced and "schema" not in part["serialization"]
+    is_replaced = node["type"] in ("any", "function-plain") and "serialization" in node
+    return is_replaced and "schema" not in node["serialization"]
 
 
 def _schema_of_annotation(cls: Any, name: str) -> Any:
@@ -421,12 +421,12 @@ def _bare(annotation: Any, open_aliases: tuple[object, ...] = ()) -> Any:
     return origin[arguments] if arguments else annotation
 
 
-def _has_serializer(part: Schema) -> bool:
+def _has_serializer(node: Schema) -> bool:
     while True:
-        if has_custom_serializer(part):
+        if has_custom_serializer(node):
             return True
         # The serializer of a class may stand on a validator inside it.
-        is_class_or_validator = part["type"] in ("model", "dataclass") or part["type"].startswith("function-")
-        if not is_class_or_validator or "schema" not in part:
+        is_class_or_validator = node["type"] in ("model", "dataclass") or node["type"].startswith("function-")
+        if not is_class_or_validator or "schema" not in node:
             return False
-        part = part["schema"]
+        node = node["schema"]

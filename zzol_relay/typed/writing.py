@@ -103,7 +103,7 @@ class TypeWriter:
         if pruning.ambiguous and (public := self._public_json(pruned)):
             pruned = pruning.restored(text, pruned, public)
         if pruning.removed:
-            read_as_sent = self._read_or_not(pruned)
+            read_as_sent = self._try_read(pruned)
             if read_as_sent is _UNREADABLE:
                 pruning, pruned = self._readable(data, text, read, pruning)
             elif rewritten := self._with_lost_values(data, text, read, read_as_sent, pruning.removed):
@@ -119,7 +119,7 @@ class TypeWriter:
     def decoded(self, pruned: bytes) -> Any:
         """The result of ``write`` as plain data that can be written again."""
         data = decode_data(pruned)
-        if not isinstance(data, dict | list) or self._read_or_not(pruned) is not _UNREADABLE:
+        if not isinstance(data, dict | list) or self._try_read(pruned) is not _UNREADABLE:
             return data
         marked = _PrunedDict(data) if isinstance(data, dict) else _PrunedList(data)
         marked.text = encode_data(data, sys.maxsize)
@@ -155,7 +155,7 @@ class TypeWriter:
 
     def _builds_undeclared_objects(self, text: bytes) -> bool:
         """Whether a validator, a default or a computed field builds objects with undeclared keys."""
-        matches = matches_in(self._shapes.root, self._read_or_not(text), max_consumed=len(text))
+        matches = matches_in(self._shapes.root, self._try_read(text), max_consumed=len(text))
         return any(each.value is UNKNOWN or each.is_extended for each in matches)
 
     def _public_json(self, pruned: bytes) -> bytes | None:
@@ -189,7 +189,7 @@ class TypeWriter:
         """
         is_misread = self._is_read_as_other_member(data, read)
         # It is read again, because a field that is an Iterable can be written only once.
-        if not is_misread and (rewritten := self._own_json(self._read_or_not(text))):
+        if not is_misread and (rewritten := self._own_json(self._try_read(text))):
             pruning.bypassed.clear()
             return pruning, rewritten
         needed = set(pruning.removed)
@@ -197,7 +197,7 @@ class TypeWriter:
         while groups:
             group = groups.pop()
             without_group = Pruning(self._shapes, needed.difference(group)).of(data, text)
-            if self._read_or_not(without_group) is not _UNREADABLE:
+            if self._try_read(without_group) is not _UNREADABLE:
                 needed.difference_update(group)
             elif half := len(group) // 2:
                 groups += [group[:half], group[half:]]
@@ -241,7 +241,7 @@ class TypeWriter:
         if given != self._given_values(self._read_with_unknown_keys(data, text)):
             return None
         # It is read again, because a field that is an Iterable can be written only once.
-        rewritten = self._own_json(self._read_or_not(text)) or b""
+        rewritten = self._own_json(self._try_read(text)) or b""
         # It may also copy keys that it knows into a dict. They must not leave that way.
         declared = {key for record in self._shapes.records for key in record.slots.keys() - record.excluded}
         has_removed_key = any(encode_data(key, sys.maxsize) in rewritten for _, key in removed if key not in declared)
@@ -269,11 +269,11 @@ class TypeWriter:
         """The model's own JSON, pruned. None if the model cannot write it, or cannot read it back."""
         with suppress(InvalidEventError):
             rewritten = Pruning(self._shapes).of(read, encode_data(read, sys.maxsize))
-            if self._read_or_not(rewritten) is not _UNREADABLE:
+            if self._try_read(rewritten) is not _UNREADABLE:
                 return rewritten
         return None
 
-    def _read_or_not(self, text: bytes) -> Any:
+    def _try_read(self, text: bytes) -> Any:
         try:
             return self._data_type.read(text)
         except Exception:
@@ -289,7 +289,7 @@ class TypeWriter:
             if self._is_first((change.model, change.field)):
                 _log.warning(
                     "a model does not read back what it writes, or readers get more of a field than it may seem",
-                    extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.cure},
+                    extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.fix},
                 )
 
     def _warn_of_unreadable(self, keys: Collection[Key]) -> None:

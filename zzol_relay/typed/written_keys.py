@@ -48,9 +48,9 @@ def written_keys(core_schema: Any, private: str) -> list[Key]:
     walk = _Walk()
     keys = []
     seen: set[tuple[int, bool]] = set()
-    left: deque[tuple[tuple[str, ...], _Value]] = deque([((), _Value(core_schema))])
-    while left:
-        path, value = left.popleft()
+    pending: deque[tuple[tuple[str, ...], _Value]] = deque([((), _Value(core_schema))])
+    while pending:
+        path, value = pending.popleft()
         for form in walk.forms(value):
             # The top level does not count as seen: a model that contains itself has its keys at both levels.
             identity = (id(form.schema), form.is_certain)
@@ -58,12 +58,12 @@ def written_keys(core_schema: Any, private: str) -> list[Key]:
                 continue
             if path:
                 seen.add(identity)
-            left += [((*path, _ITEM), form._replace(schema=item)) for item in _items_of(form.schema)]
+            pending += [((*path, _ITEM), form._replace(schema=item)) for item in _items_of(form.schema)]
             for name, field in _fields_of(form):
                 key = walk.key((*path, name), field)
                 keys.append(key)
                 if key.path != (private,):
-                    left.append((key.path, field))
+                    pending.append((key.path, field))
     return keys
 
 
@@ -83,17 +83,17 @@ class _Walk:
 
     def forms(self, value: _Value) -> Iterator[_Value]:
         """What a value may be in JSON: the members of a union, without the validators and defaults around them."""
-        left = [value]
+        pending = [value]
         seen: set[int] = set()
-        while left:
-            value = left.pop()
+        while pending:
+            value = pending.pop()
             schema = value.schema
             if id(schema) in seen:
                 continue
             seen.add(id(schema))
             if may_have_custom_serializer(schema):
                 returned = schema["serialization"].get("return_schema", {"type": "any"})
-                left.append(value._replace(schema=returned))
+                pending.append(value._replace(schema=returned))
                 # A serializer that returns a plain dict often returns the fields, but it need not.
                 if returned["type"] not in ("any", "dict"):
                     continue
@@ -101,7 +101,7 @@ class _Walk:
             if "config" in schema:
                 value = value._replace(writes_aliases=writes_aliases(schema))
             inner = self._inside(schema)
-            left += [value._replace(schema=each) for each in inner]
+            pending += [value._replace(schema=each) for each in inner]
             if not inner:
                 yield value
 

@@ -28,7 +28,7 @@ def health(facts, caplog, clock):
     def explain(error):
         return "the database is away" if isinstance(error, ConnectionError) else None
 
-    return LoopHealth("poller", get_logger("zzol_relay.test"), facts, pauses=(0.001, 0.004), explain=explain)
+    return LoopHealth("poller", get_logger("zzol_relay.test"), facts, retry_delays=(0.001, 0.004), explain=explain)
 
 
 def test_the_pause_doubles_up_to_the_longest_and_begins_anew_after_a_success(health, facts):

@@ -238,7 +238,7 @@ def test_a_worker(make_user, engine, database, producer, make_relay, redis_clien
 
 @SERVERS
 async def test_an_application(make_user, engine, producer, make_relay, redis_client, facts, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL", 0.2)
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL_SECONDS", 0.2)
     prepare_work(engine, producer, redis_client)
     # A consumer that has died has read the first of two events.
     add_entry(redis_client, "A", 1)

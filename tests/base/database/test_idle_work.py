@@ -151,7 +151,7 @@ def test_a_proxy_that_reports_the_wrong_mode_changes_no_transaction(reported, en
 
     open_all_connections(database)
     monkeypatch.setattr(pymysql.Connection, "get_autocommit", lambda self: reported)
-    database.run_singly("test", lambda connection: connection.execute(lease.insert().values(name="alone")))
+    database.run_autocommit("test", lambda connection: connection.execute(lease.insert().values(name="alone")))
     database.run("test", lambda connection: connection.execute(lease.insert().values(name="committed")))
     with pytest.raises(RuntimeError):
         database.run("test", fail)
@@ -169,7 +169,7 @@ def test_a_server_that_chains_transactions_leaves_no_write_open(engine, make_eng
         open_all_connections(database)
         with pytest.raises(DBAPIError):
             database.read("test", text("SELECT no_such_column"))
-        database.run_singly("test", lambda connection: connection.execute(lease.insert().values(name="alone")))
+        database.run_autocommit("test", lambda connection: connection.execute(lease.insert().values(name="alone")))
         connection = stack.enter_context(engine.connect())
         assert "alone" in set(connection.scalars(select(lease.c.name)))
 

@@ -247,8 +247,8 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
             limits[f"{store} {order} {after}, no match"] = (SCAN_LIMIT * 3, partial(page, nothing))
     check(tools, limits)
     # A search without an index stops after its time, but reads one piece at least.
-    monkeypatch.setattr("zzol_relay.operations.sql.find_events.PIECE", 1000)
-    monkeypatch.setattr("zzol_relay.operations.find.PIECE", 1000)
+    monkeypatch.setattr("zzol_relay.operations.sql.find_events.SCAN_BATCH_ROWS", 1000)
+    monkeypatch.setattr("zzol_relay.operations.find.SCAN_BATCH_ROWS", 1000)
     check(tools, {"slow search": (2100, lambda: tools.events.search("none", seconds=0.0))})
     check(tools, {"history": (4200, lambda: tools.events.history(letter.event_id, seconds=0.0))})
 

@@ -25,7 +25,7 @@ def test_threads(size, consumers, most):
     def take_all(**kind):
         with suppress(PoolTimeoutError):
             for _ in range(size + 1):
-                context, place = contextvars.Context(), share.place(**kind)
+                context, place = contextvars.Context(), share.slot(**kind)
                 context.run(place.__enter__)
                 held.append((context, place))
         return len(held)
@@ -51,7 +51,7 @@ async def test_tasks(size, consumers, most):
     held = []
 
     async def hold(has_place, **kind):
-        async with share.async_place(**kind):
+        async with share.async_slot(**kind):
             has_place.set_result(None)
             await asyncio.Future()
 
@@ -85,7 +85,7 @@ def test_the_first_snapshot_does_not_wait_for_handlers_on_threads():
     share = share_of(15)
 
     def enter(**kind):
-        context, place = contextvars.Context(), share.place(**kind)
+        context, place = contextvars.Context(), share.slot(**kind)
         context.run(place.__enter__)
         held.callback(context.run, place.__exit__, None, None, None)
 
@@ -103,7 +103,7 @@ async def test_the_first_snapshot_does_not_wait_for_handlers_in_tasks():
     all_running = asyncio.Barrier(13)
 
     async def handler():
-        async with share.async_place():
+        async with share.async_slot():
             await all_running.wait()
             await all_running.wait()
 
@@ -111,6 +111,6 @@ async def test_the_first_snapshot_does_not_wait_for_handlers_in_tasks():
         handlers = [tasks.create_task(handler()) for _ in range(12)]
         await all_running.wait()
         share.expect_snapshots()
-        async with share.async_place(for_snapshot=True):
+        async with share.async_slot(for_snapshot=True):
             assert not any(each.done() for each in handlers)
         await all_running.wait()

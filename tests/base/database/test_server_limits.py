@@ -30,8 +30,8 @@ def dump(engine):
 
 @pytest.mark.parametrize("lock", LOCKS_OF_A_DUMP)
 def test_a_write_under_the_locks_of_a_dump_keeps_its_connection(lock, engine, dump, monkeypatch):
-    monkeypatch.setattr(connections, "_TRIES", 2)
-    monkeypatch.setattr("zzol_relay.base.database.connections.limits._LOCK_WAIT", 1)
+    monkeypatch.setattr(connections, "_MAX_ATTEMPTS", 2)
+    monkeypatch.setattr("zzol_relay.base.database.connections.limits._MAX_LOCK_WAIT_SECONDS", 1)
     database = Database(engine, Settings(database_pool=1, database_timeout=15))
     session = database.read("test", text("SELECT CONNECTION_ID()"))
     dump.execute(text(lock))

@@ -5,11 +5,11 @@ from unittest.mock import Mock
 import pytest
 from redis.exceptions import RedisError, ResponseError
 
-from zzol_relay.base.deployment.redis.layout_notes import LayoutNotes
+from zzol_relay.base.deployment.redis.layout_cache import LayoutCache
 
 
 def notes_with(reply):
-    return LayoutNotes(Mock(ask=lambda commands: [reply]), "zzol", trust=2.0)
+    return LayoutCache(Mock(ask=lambda commands: [reply]), "zzol", trust=2.0)
 
 
 @pytest.mark.parametrize("reply", ["LOADING Redis is loading the dataset in memory", "BUSY Redis is busy"])

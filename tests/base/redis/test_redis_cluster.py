@@ -101,7 +101,7 @@ def test_the_dashboard_sees_every_node(sqlite_engine, make_relay, cluster, prefi
         relay.publish_sync(tap(room, number))
     keys = stream_keys(prefix, "room", SHARDS)
     with contextlib.closing(Inspector(relay.settings)) as inspector:
-        state = inspector.look(keys)
+        state = inspector.read_state(keys)
     lengths = [(stream.key, stream.length or 0) for stream in state.streams]
     assert lengths == [(key, len(cluster.entries(key))) for key in keys]
     assert (state.policy, sum(stream.length or 0 for stream in state.streams)) == ("noeviction", len(ROOMS))

@@ -8,9 +8,9 @@ import redis
 
 from loadtest.harness.sentinel import SentinelServer
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay
+from zzol_relay.base.config.parsing.urls import warn
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.sync_client import connect
-from zzol_relay.base.spellings.urls import warn
 from zzol_relay.embedded import RedisServer, free_port
 
 PASSWORD = "Sale50%Dec"

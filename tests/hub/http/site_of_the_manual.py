@@ -39,7 +39,7 @@ def block(language, containing):
     return next(each for each in re.findall(rf"```{language}\n(.*?)```", MANUAL, re.DOTALL) if containing in each)
 
 
-event_format.SOON = event_format.LATER = (50, 50)
+event_format.SHORT_RETRY_MS = event_format.LONG_RETRY_MS = (50, 50)
 engine = create_engine(os.environ["DATABASE_URL"], connect_args={"timeout": 60})
 relay = Relay(engine, [Stream(name="room", durable=True)], worker=False, redis_timeout=30, http_transports=True)
 tokens = Tokens({"k": b"k" * 32}, leeway=0)

@@ -23,7 +23,7 @@ def echo(client, method, data):
 
 @pytest.fixture
 def few_tries(monkeypatch):
-    monkeypatch.setattr("zzol_relay.hub.http.sessions._PAUSES", (0.01,))
+    monkeypatch.setattr("zzol_relay.hub.http.sessions._RETRY_DELAYS_SECONDS", (0.01,))
 
 
 @pytest.fixture

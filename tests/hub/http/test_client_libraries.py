@@ -73,8 +73,8 @@ async def cutting_proxy(port, marker):
 @pytest.mark.parametrize("library", LIBRARIES)
 async def test_it_misses_nothing_after_a_restart_or_a_broken_event(serve_http, redis_client, monkeypatch, library):
     installed(f"node_modules/{library}")
-    monkeypatch.setattr(event_format, "SOON", (50, 50))
-    monkeypatch.setattr(event_format, "LATER", (50, 50))
+    monkeypatch.setattr(event_format, "SHORT_RETRY_MS", (50, 50))
+    monkeypatch.setattr(event_format, "LONG_RETRY_MS", (50, 50))
     served = await serve_http(tokens=None)
     async with cutting_proxy(served.port, json.dumps("cut").encode()) as port:
         url = f"http://127.0.0.1:{port}/connection/events?channel=room:A"

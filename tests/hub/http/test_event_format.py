@@ -114,7 +114,7 @@ def test_the_delay_is_random_and_keeps_the_id():
     delays = set()
     for _ in range(20):
         parser = EventParser("7:e")
-        assert parser.feed(event_format.come_back(event_format.LATER, "full\r\ndata: x\n\n")) == []
+        assert parser.feed(event_format.retry_field(event_format.LONG_RETRY_MS, "full\r\ndata: x\n\n")) == []
         assert parser.last_event_id == "7:e"
         delays.add(parser.retry)
     assert len(delays) > 1

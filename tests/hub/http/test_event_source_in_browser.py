@@ -76,8 +76,8 @@ def scripts(*paths):
 @pytest.fixture
 async def visit(serve_http, tab, monkeypatch):
     """``await visit(html, **options)`` starts a hub, and opens the page. ``served.line`` is the proxy between them."""
-    monkeypatch.setattr(event_format, "SOON", (50, 50))
-    monkeypatch.setattr(event_format, "LATER", (50, 50))
+    monkeypatch.setattr(event_format, "SHORT_RETRY_MS", (50, 50))
+    monkeypatch.setattr(event_format, "LONG_RETRY_MS", (50, 50))
 
     async def visit(html, *, knows_pings=True, **options):
         served = await serve_http(**options)

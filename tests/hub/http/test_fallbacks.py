@@ -78,7 +78,7 @@ async def test_the_client_has_time_to_read_its_close_code_and_end_the_response(s
     await polite.next_message()
 
     with monkeypatch.context() as patch:
-        patch.setattr("zzol_relay.hub.http.fallbacks._TIME_TO_LEAVE", 3600)
+        patch.setattr("zzol_relay.hub.http.fallbacks._CLOSE_GRACE_SECONDS", 3600)
         await server.hub.disconnect("ann")
         assert "3503" in await polite.next_message()
     await server.hub.disconnect("bob")
@@ -146,7 +146,7 @@ async def test_all_transports_share_the_limit_of_connections(serve_http, http):
 async def test_serve_refuses_a_crowd_for_which_it_has_no_turn(serve_http, http, monkeypatch):
     server = await serve_http(origins=["https://game.example"])
     monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 0)
-    monkeypatch.setattr("zzol_relay.server.handshakes.PER_TURN", 0)
+    monkeypatch.setattr("zzol_relay.server.handshakes.MAX_PER_ITERATION", 0)
     stream = await open_stream(http, server.port, "sse", connect_command(), headers={"Origin": "https://game.example"})
     assert (stream.response.status, server.refused()) == (503, ["overload"])
     assert stream.response.headers["Access-Control-Allow-Origin"] == "https://game.example"
@@ -177,7 +177,7 @@ async def test_a_request_behind_an_endless_one_does_not_hide_that_the_client_has
 
 @pytest.mark.extended
 async def test_the_timeouts_of_a_request_do_not_end_its_response(serve_http, monkeypatch):
-    monkeypatch.setattr("zzol_relay.server.listener._KEEP_ALIVE", 0.2)
+    monkeypatch.setattr("zzol_relay.server.listener._KEEP_ALIVE_SECONDS", 0.2)
     monkeypatch.setattr("tests.support.hub.HTTP_TIMEOUT", 0.5)
     server = await serve_http(ping_interval=1.5)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)

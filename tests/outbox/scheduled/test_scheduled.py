@@ -133,7 +133,7 @@ def test_open_transactions_delay_only_their_own_channels(relay_tables, make_rela
 
 @ON_ONE_DATABASE
 def test_the_wake_query_notices_the_time(engine, relay_tables, make_relay, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.outbox.sql.wake_query._RECENT", 600.0)
+    monkeypatch.setattr("zzol_relay.outbox.sql.wake_query._LOOKBACK_SECONDS", 600.0)
     relay = make_relay(engine, poll_interval=600)
     schedule(relay, engine, 1, timedelta(seconds=0.3))
     wait_until(lambda: values(redis_client) == [1])
@@ -158,7 +158,7 @@ def test_refusals(sqlite_engine, make_relay):
 
 @ON_ONE_DATABASE
 def test_a_refused_event_holds_up_no_other_and_an_operator_cancels_it(relay, engine, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.dashboard.scheduled._PAGE", 1)
+    monkeypatch.setattr("zzol_relay.dashboard.scheduled._PAGE_SIZE", 1)
     refused = str(schedule(relay, engine, "secret", event_id=record(relay, engine)[0].event_id))
     schedule(relay, engine, 1)
     later = str(schedule(relay, engine, 2, HOUR, "room:<b>방"))

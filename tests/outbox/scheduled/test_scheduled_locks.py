@@ -102,7 +102,7 @@ def test_a_busy_channel_does_not_wait_for_those_of_an_open_transaction(relay, en
     schedule(relay, engine, *stuck, "room:writers")
     store, turns = relay._process.scheduled._store, []
     record_when_free = store.record_when_free
-    monkeypatch.setattr("zzol_relay.outbox.scheduled.job._LATE", 0.0)
+    monkeypatch.setattr("zzol_relay.outbox.scheduled.job._LATE_WARNING_SECONDS", 0.0)
 
     with Session(engine) as holder, Session(engine) as writer:
         relay.record_all(holder, [Event(channel, "t") for channel in stuck])

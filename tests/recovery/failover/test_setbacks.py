@@ -585,9 +585,9 @@ def test_run_once_does_not_read_its_own_entries_again(engine, relay):
     settle(relay, engine)
     send(relay, engine, "a", "b")
     assert relay.run_once() == 2
-    with mock.patch.object(UndoneStore, "judge", autospec=True, return_value=[]) as judge:
+    with mock.patch.object(UndoneStore, "classify", autospec=True, return_value=[]) as classify:
         relay.run_once()
-    judge.assert_not_called()
+    classify.assert_not_called()
 
 
 @ON_ONE_DATABASE

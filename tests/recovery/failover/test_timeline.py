@@ -14,17 +14,17 @@ from zzol_relay.recovery.failover.timeline import (
     OriginCounter,
     Step,
     Timeline,
+    classify_databases,
     next_step,
-    sort_databases,
 )
 from zzol_relay.recovery.failover.undone import (
     BrokenChannels,
     ChannelFacts,
-    Fate,
     RecordedRow,
     SentEntry,
-    fate_of,
+    Verdict,
     is_lost,
+    verdict_of,
 )
 
 OLD = Identity(deployment="d", server="a:3306", started=1, server_id="1", tables="app.zzol_", address="db")
@@ -35,7 +35,7 @@ COUNTER = OriginCounter(identity=OLD, count=9, process="them", shards={"room": 1
 
 
 def relation(own, **signs):
-    known = sort_databases(own, TIMELINE, [COUNTER], **signs)
+    known = classify_databases(own, TIMELINE, [COUNTER], **signs)
     found = {
         "replaced": known.replaced,
         "original": known.original,
@@ -70,13 +70,13 @@ def test_whose_counter_it_is(own, signs, expected):
 def test_an_original_lives_on_after_a_restart():
     earlier = replace(COUNTER, identity=replace(OLD, started=0), count=2, at=0)
     restarted = replace(COUNTER, identity=replace(OLD, started=2), count=20, at=9000)
-    known = sort_databases(ELSEWHERE, TIMELINE, [earlier, COUNTER, restarted])
+    known = classify_databases(ELSEWHERE, TIMELINE, [earlier, COUNTER, restarted])
     assert (known.original, known.history) == (restarted, [COUNTER, restarted])
 
 
 def test_production_does_not_count_the_counter_of_its_copy():
     copy = OriginCounter(identity=ELSEWHERE, count=99, process="them", shards={})
-    assert sort_databases(OLD, TIMELINE, [COUNTER, copy]).highest_count == 9
+    assert classify_databases(OLD, TIMELINE, [COUNTER, copy]).highest_count == 9
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_production_does_not_count_the_counter_of_its_copy():
     ],
 )
 def test_a_database_takes_over_only_from_the_silent(own, process, now, waiting_since, expected):
-    known = sort_databases(own, TIMELINE, [COUNTER])
+    known = classify_databases(own, TIMELINE, [COUNTER])
     assert next_step(own, known, process=process, now=now, lease_ms=3000, waiting_since=waiting_since) is expected
 
 
@@ -124,19 +124,19 @@ ROW = RecordedRow(id=1, channel="room:A", sequence=5, occurred_at=AT, status=Sta
 @pytest.mark.parametrize(
     ("row", "was_lost", "follows_undone", "is_in_order", "expected"),
     [
-        (ROW, False, False, True, Fate.SURVIVED),
-        (ROW._replace(status=Status.PENDING), False, False, True, Fate.UNMARKED),
-        (ROW._replace(sequence=6), False, False, True, Fate.UNDONE),
-        (ROW, False, True, True, Fate.REPLACED),
-        (ROW, False, True, False, Fate.SURVIVED),
-        (None, True, False, True, Fate.UNDONE),
-        (None, False, True, True, Fate.UNDONE),
-        (None, False, False, True, Fate.SURVIVED),
+        (ROW, False, False, True, Verdict.SURVIVED),
+        (ROW._replace(status=Status.PENDING), False, False, True, Verdict.UNMARKED),
+        (ROW._replace(sequence=6), False, False, True, Verdict.UNDONE),
+        (ROW, False, True, True, Verdict.REPLACED),
+        (ROW, False, True, False, Verdict.SURVIVED),
+        (None, True, False, True, Verdict.UNDONE),
+        (None, False, True, True, Verdict.UNDONE),
+        (None, False, False, True, Verdict.SURVIVED),
     ],
 )
 def test_the_fate_of_an_entry(row, was_lost, follows_undone, is_in_order, expected):
     entry = SentEntry(EVENT, is_in_order)
-    assert fate_of(entry, row, was_lost=was_lost, follows_undone=follows_undone) is expected
+    assert verdict_of(entry, row, was_lost=was_lost, follows_undone=follows_undone) is expected
 
 
 @pytest.mark.parametrize(
@@ -157,10 +157,10 @@ def test_which_entries_behind_undone_ones_are_replaced(stream, replaced):
     for word in stream.split():
         sequence = int(word.rstrip("ur"))
         entry = SentEntry(dataclasses.replace(EVENT, sequence=sequence), is_in_order=True, is_reused="r" in word)
-        fate = Fate.UNDONE if "u" in word else Fate.SURVIVED
-        if fate is Fate.SURVIVED and broken.follows_undone(entry):
-            fate = Fate.REPLACED
+        verdict = Verdict.UNDONE if "u" in word else Verdict.SURVIVED
+        if verdict is Verdict.SURVIVED and broken.follows_undone(entry):
+            verdict = Verdict.REPLACED
             found.append(sequence)
         broken = broken.copy()
-        broken.note(entry, fate)
+        broken.track(entry, verdict)
     assert found == replaced

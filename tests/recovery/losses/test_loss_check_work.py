@@ -50,7 +50,7 @@ def lose(here, lost):
 
 
 def let_all_markings_commit(monkeypatch):
-    monkeypatch.setattr(loss_check, "SLOWEST_MARKING", timedelta(0))
+    monkeypatch.setattr(loss_check, "MAX_MARK_COMMIT_LAG", timedelta(0))
 
 
 @pytest.mark.extended
@@ -157,7 +157,7 @@ def test_a_row_that_has_got_another_entry_is_not_sent_again(here):
 
 @pytest.mark.extended
 def test_known_markings_are_bounded(monkeypatch):
-    monkeypatch.setattr(known_markings, "_ROOM", 4)
+    monkeypatch.setattr(known_markings, "_MAX_CACHED_ITEMS", 4)
     known, markings = known_markings.KnownMarkings(), [Marking.of(second, [second]) for second in range(3)]
     for marking in markings:
         known.add(marking, ["entry"])

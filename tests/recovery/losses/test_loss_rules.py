@@ -185,7 +185,7 @@ def test_the_state_after_a_round(doubted_at, held, in_new_epoch, caught_up, expe
 )
 def test_a_copy_from_before_a_change_of_shards_is_recognised(sorted_for, was_resharded, expected):
     held = holdings()._replace(sorted_for=sorted_for)
-    assert rules.is_sorted_otherwise(held, 2, was_resharded=was_resharded) == expected
+    assert rules.has_other_shard_count(held, 2, was_resharded=was_resharded) == expected
 
 
 def test_a_failed_round_keeps_how_far_a_loss_reaches():

@@ -47,10 +47,10 @@ class Reader:
 @pytest.fixture
 async def start(deploy, monkeypatch):  # noqa: F811
     """``await start(relay)`` gives a running ``Reader``."""
-    monkeypatch.setattr(shard, "_ROUND", 0.05)
-    monkeypatch.setattr(shard, "_GAP_WAIT", 0.05)
-    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL", 0.0)
-    monkeypatch.setattr(live_reader, "_BLOCK", 0.1)
+    monkeypatch.setattr(shard, "_ROUND_SECONDS", 0.05)
+    monkeypatch.setattr(shard, "_GAP_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(live_reader, "_BLOCK_SECONDS", 0.1)
     async with contextlib.AsyncExitStack() as exits:
 
         async def start(relay):
@@ -79,7 +79,7 @@ def numbers(last):
     ("losses", "memory"), [("empty", 2048), ("older older", 2), ("empty older", 2), ("older empty", 2048)]
 )
 async def test_a_repair_repeats_nothing_and_brings_what_was_missed(losses, memory, deploy, start, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(seen_events, "_GENERATION", memory)
+    monkeypatch.setattr(seen_events, "_EVENTS_PER_GENERATION", memory)
     here = deploy()
     one = await start(process(here))
     here.publish("A", 3)
@@ -340,7 +340,7 @@ async def test_a_process_sorts_its_own_states_if_the_moved_ones_are_lost(deploy,
 @pytest.mark.extended
 async def test_a_process_that_does_not_learn_of_new_shards_keeps_its_states(deploy, start, monkeypatch):  # noqa: F811
     """As if it were cut off from the database. The moved snapshots have channels that it would look for elsewhere."""
-    monkeypatch.setattr("zzol_relay.projections.shard._PATIENCE", 0.0)
+    monkeypatch.setattr("zzol_relay.projections.shard._LOAD_TIMEOUT_SECONDS", 0.0)
     here = deploy(heartbeat_interval=0.5)
     one, keys = await start(here.make(start=False)), "ABCDEFGH"
     for key in keys:

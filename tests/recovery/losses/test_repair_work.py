@@ -108,7 +108,7 @@ def search_in_small_pages(here, monkeypatch):
         search_page(*arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(loss_check, "_SEARCH_PAGE", 5)
+        patch.setattr(loss_check, "_SEARCH_PAGE_ROWS", 5)
         patch.setattr(loss_check._Round, "_search_page", poll_and_search)
         here.worker._process.recovery.loss_check.run_once(at_once=True)
     here.settle()

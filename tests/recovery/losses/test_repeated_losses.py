@@ -117,12 +117,12 @@ def test_old_entries_that_are_lost_while_their_server_is_away_are_reported(behin
     app = here.make(worker=False)
     record(app, here.engine, "A")
     app.stop()
-    ask = Verifier._ask
+    ask = Verifier._execute
 
     def without_the_shard(verifier, commands):
         return ask(verifier, {key: each for key, each in commands.items() if key != KEY})
 
-    with mock.patch.object(Verifier, "_ask", without_the_shard):
+    with mock.patch.object(Verifier, "_execute", without_the_shard):
         here.settle()
     assert "unverified" in column(here.engine, f"SELECT witness FROM zzol_relay_shard WHERE stream_key = '{KEY}'")[0]
     here.redis.flushall()

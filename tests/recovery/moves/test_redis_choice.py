@@ -27,7 +27,7 @@ def test_whether_b_takes_over_from_a(living, at_once, when_overdue):
 
 
 def test_the_time_of_an_outage_is_no_silence():
-    outages = Outages(longest_pause=10)
+    outages = Outages(max_interval=10)
     for now in (990, 995, 1000):
         outages.succeeded(now)
     assert outages.without(70, now=1000) == 70
@@ -40,7 +40,7 @@ def test_the_time_of_an_outage_is_no_silence():
 
 
 def test_a_process_that_starts_in_an_outage_does_not_know_its_beginning():
-    outages = Outages(longest_pause=10)
+    outages = Outages(max_interval=10)
     outages.failed()
     outages.succeeded(1000)
     assert outages.without(3600, now=1020) == 20

@@ -31,8 +31,8 @@ def sent(client):
     return [entry.data for entry in entries(client, "orders")]
 
 
-def standing(relay):
-    return relay._process.deployment.current_redis.standing
+def redis_role(relay):
+    return relay._process.deployment.current_redis.role
 
 
 def test_the_new_redis_takes_over_when_the_old_one_has_no_process(
@@ -52,7 +52,7 @@ def test_the_new_redis_takes_over_when_the_old_one_has_no_process(
         sell(new if number % 2 else old, engine, number)
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 8})
     assert (sent(redis_client), sent(own_client)) == (list(range(1, 9)), [])
-    assert (standing(new), new.health().ready, new.circuit) == ("next", True, "closed")
+    assert (redis_role(new), new.health().ready, new.circuit) == ("next", True, "closed")
 
     old.stop()
     sell(new, engine, 9, 10)
@@ -93,14 +93,14 @@ def test_a_redis_that_was_left_comes_back_when_all_processes_use_it(
 ):
     make_relay(engine, [ORDERS]).stop()
     new = make_relay(engine, [ORDERS], redis_url=own_redis.url)
-    wait_until(lambda: standing(new) == "current")
+    wait_until(lambda: redis_role(new) == "current")
     straggler = make_relay(engine, [ORDERS])
     sell(straggler, engine, 1)
     wait_until(lambda: sent(own_client) == [1])
     redis_client.flushall()
     wait_until(lambda: redis_client.keys("zzol:redis:*"))
     straggler.run_once()
-    assert (standing(straggler), sent(redis_client)) == ("retired", [])
+    assert (redis_role(straggler), sent(redis_client)) == ("retired", [])
 
     new.stop()
     sell(straggler, engine, 2)
@@ -154,7 +154,7 @@ def test_a_script_has_run_against_another_redis(engine, make_relay, redis_client
 def decide(relay):
     """The standing after the process has decided once more."""
     relay._process.deployment.identify_redis(always=True)
-    return standing(relay)
+    return redis_role(relay)
 
 
 def age_the_worker(engine, seconds):
@@ -177,7 +177,7 @@ def test_a_stray_process_has_met_a_restart(engine, make_relay, redis_client, own
     wait_until(lambda: only.status().instances)
     stray = make_relay(engine, [ORDERS], redis_url=own_redis.url, worker=False)
     only.stop()
-    wait_until(lambda: standing(stray) == "current")
+    wait_until(lambda: redis_role(stray) == "current")
     only = make_relay(engine, [ORDERS])
     sell(only, engine, 1)
     assert decide(only) == "retired"
@@ -227,7 +227,7 @@ def test_a_stray_worker_wins_only_when_ours_stays_away(engine, make_relay, own_r
     worker.stop()
     assert decide(stray) == "next", "the worker may only be restarting"
     age_the_worker(engine, 31)
-    wait_until(lambda: (standing(stray), standing(application)) == ("current", "retired"))
+    wait_until(lambda: (redis_role(stray), redis_role(application)) == ("current", "retired"))
 
 
 @pytest.mark.extended
@@ -262,10 +262,10 @@ def test_a_relay_that_only_calls_run_once_outlasts_a_killed_stray(engine, make_r
     a_minute_passes()
     stray = make_relay(engine, [ORDERS], start=False)
     stray.run_once()
-    assert standing(stray) == "current"
+    assert redis_role(stray) == "current"
     a_minute_passes()
     by_hand.run_once()
-    assert standing(by_hand) == "current"
+    assert redis_role(by_hand) == "current"
 
 
 @pytest.mark.extended
@@ -283,7 +283,7 @@ def test_nobody_is_silent_while_the_database_is_away(sign, engine, make_relay, o
         with mock.patch.object(InstanceStore, "beat", side_effect=away), pytest.raises(OperationalError):
             stray._process._heartbeat()
     stray.run_once()
-    assert standing(stray) == ("next" if sign else "current")
+    assert redis_role(stray) == ("next" if sign else "current")
 
 
 @pytest.mark.extended
@@ -315,7 +315,7 @@ def test_tools_refuse_a_redis_that_is_not_the_current_one(engine, make_relay, re
     assert_refused(own_redis.url, "publish to another Redis")
     old.stop()
     new = make_relay(engine, [ORDERS], redis_url=own_redis.url)
-    wait_until(lambda: standing(new) == "current")
+    wait_until(lambda: redis_role(new) == "current")
     assert_refused(old.settings.redis_url, "moved away")
 
 
@@ -327,4 +327,4 @@ def test_two_addresses_of_one_redis_are_no_move(engine, make_relay, redis_client
     assert sent(redis_client) == [1]
     redis_client.flushall()
     wait_until(lambda: redis_client.keys("zzol:redis:*"))
-    assert standing(proxied) == "current"
+    assert redis_role(proxied) == "current"

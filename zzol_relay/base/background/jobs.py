@@ -26,9 +26,9 @@ from zzol_relay.base.telemetry import Observer
 
 _log = get_logger("zzol_relay.scheduler")
 
-_RETRY_DELAY = 0.5
-_RETRY_DELAY_MAX = 30.0
-_EXIT_WAIT = 5.0
+_RETRY_DELAY_SECONDS = 0.5
+_MAX_RETRY_DELAY_SECONDS = 30.0
+_EXIT_TIMEOUT_SECONDS = 5.0
 _EXECUTOR = "zzol_relay"
 
 
@@ -83,8 +83,10 @@ class Scheduler:
         self, jobs: Sequence[Job | DailyJob], observe: Observer, explain: Explain = lambda error: None
     ) -> None:
         self._jobs = jobs
-        pauses = _RETRY_DELAY, _RETRY_DELAY_MAX
-        self._health = {job.name: LoopHealth(job.name, _log, observe, pauses=pauses, explain=explain) for job in jobs}
+        retry_delays = _RETRY_DELAY_SECONDS, _MAX_RETRY_DELAY_SECONDS
+        self._health = {
+            job.name: LoopHealth(job.name, _log, observe, retry_delays=retry_delays, explain=explain) for job in jobs
+        }
         self._timers = {job.name: _JobTimer(job) for job in jobs}
         self._threads: list[threading.Thread] = []
         self._stopping = False
@@ -144,7 +146,7 @@ class Scheduler:
         # A forked child inherits this hook, but not the threads.
         if os.getpid() == self._pid:
             _log.warning("the loops end with the main thread; call relay.stop() before")
-            self.stop(_EXIT_WAIT)
+            self.stop(_EXIT_TIMEOUT_SECONDS)
 
     def _run(self, timer: _JobTimer) -> None:
         while self._wait_until_due(timer):
@@ -160,11 +162,11 @@ class Scheduler:
         """Returns False if the scheduler has stopped."""
         with timer.changed:
             while not self._stopping:
-                pause = timer.due_at - time.monotonic()
-                if pause <= 0:
+                delay = timer.due_at - time.monotonic()
+                if delay <= 0:
                     timer.due_at = math.inf
                     return True
-                timer.changed.wait(None if pause == math.inf else pause)
+                timer.changed.wait(None if delay == math.inf else delay)
         return False
 
     def _run_once(self, job: Job | DailyJob) -> float | None:

@@ -19,7 +19,7 @@ from zzol_relay.base.telemetry import LoopFailed, LoopSucceeded, Observer
 Explain = Callable[[BaseException], str | None]
 """One line about an error that needs no traceback, such as an outage of the database. None for any other error."""
 
-_REMINDER = 60.0
+_LOG_INTERVAL_SECONDS = 60.0
 
 
 class LoopHealth:
@@ -35,21 +35,21 @@ class LoopHealth:
         log: logging.LoggerAdapter[logging.Logger],
         observe: Observer,
         *,
-        pauses: tuple[float, float],
+        retry_delays: tuple[float, float],
         explain: Explain = lambda error: None,
     ) -> None:
         self.name = name
         self.failures = 0
         self._log = log
         self._observe = observe
-        self._first_pause, self.longest_pause = pauses
+        self._initial_delay, self.max_delay = retry_delays
         self._explain = explain
         self._random = random.Random()
         self._logged_kind: tuple[type, bool] | None = None
         self._logged_at = 0.0
 
-    def pause_after(self, failures: int) -> float:
-        return backoff(failures, self._random.random(), base=self._first_pause, cap=self.longest_pause)
+    def backoff_after(self, failures: int) -> float:
+        return backoff(failures, self._random.random(), base=self._initial_delay, cap=self.max_delay)
 
     def failed(self, error: BaseException | str, *, retry_in: float | None = None, **about: object) -> float:
         """Log and report a failure, and return the seconds until the next try. A text stands for an outage.
@@ -58,7 +58,7 @@ class LoopHealth:
         """
         self.failures += 1
         if retry_in is None:
-            retry_in = self.pause_after(self.failures)
+            retry_in = self.backoff_after(self.failures)
         if isinstance(error, str):
             text = error
             outage = error
@@ -67,8 +67,8 @@ class LoopHealth:
             outage = self._outage_of(error)
         kind = (type(error), bool(outage))
         now = time.monotonic()
-        is_news = self.failures == 1 or kind != self._logged_kind
-        if is_news or now - self._logged_at >= _REMINDER:
+        is_new_failure = self.failures == 1 or kind != self._logged_kind
+        if is_new_failure or now - self._logged_at >= _LOG_INTERVAL_SECONDS:
             self._logged_kind = kind
             self._logged_at = now
             fields = {"failures": self.failures, "retry_in": round(retry_in, 3), "error": outage or text}
@@ -125,6 +125,6 @@ async def restart(run: Callable[[], Awaitable[None]], health: LoopHealth) -> Non
         try:
             await run()
         except Exception as error:
-            if time.monotonic() - started > health.longest_pause:
+            if time.monotonic() - started > health.max_delay:
                 health.failures = 0
             await asyncio.sleep(health.failed(error))

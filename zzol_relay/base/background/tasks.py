@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-_CANCEL_AGAIN = 0.5
+_CANCEL_INTERVAL_SECONDS = 0.5
 
 
 class TaskSet:
@@ -69,5 +69,5 @@ async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
     while pending:
         for task in pending:
             task.cancel()
-        _, pending = await asyncio.wait(pending, timeout=_CANCEL_AGAIN)
+        _, pending = await asyncio.wait(pending, timeout=_CANCEL_INTERVAL_SECONDS)
     await asyncio.gather(*tasks, return_exceptions=True)

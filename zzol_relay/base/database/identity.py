@@ -28,13 +28,13 @@ def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
             with suppress(IntegrityError):
                 connection.execute(t.insert().values(name=DEPLOYMENT, holder=secrets.token_bytes(16)))
             found = connection.execute(chosen).scalar()
-        place = database.url.database
+        location = database.url.database
         if not database.is_sqlite:
             name, host, port = connection.execute(text("SELECT DATABASE(), @@hostname, @@port")).one()
-            place = f"{t.schema or name} on {host}:{port}"
-        return bytes(found or b"").hex(), f"{place} (tables {database.tables.prefix}*)"
+            location = f"{t.schema or name} on {host}:{port}"
+        return bytes(found or b"").hex(), f"{location} (tables {database.tables.prefix}*)"
 
-    return database.run_singly("identity", work)
+    return database.run_autocommit("identity", work)
 
 
 def name_new_tables(connection: Connection, tables: Tables) -> None:

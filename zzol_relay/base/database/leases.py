@@ -58,11 +58,11 @@ class LeaseStore:
     def extend(self, name: str, holder: bytes, seconds: float) -> bool:
         """As ``take`` by the holder, in one statement. False if it has lost the lease, or the clock was set back."""
         extend = self._to_extend(name, holder, seconds)
-        return self._db.run_singly("take_duty", lambda connection: connection.execute(extend).rowcount == 1)
+        return self._db.run_autocommit("take_duty", lambda connection: connection.execute(extend).rowcount == 1)
 
     def clock_went_back(self, name: str) -> bool:
         """Whether the database's clock was set back since this lease was last taken or renewed."""
-        return self._db.run_singly("clock", lambda each: bool(each.execute(self._ahead, {"name": name}).all()))
+        return self._db.run_autocommit("clock", lambda each: bool(each.execute(self._ahead, {"name": name}).all()))
 
     def renew(self, name: str, holder: bytes, seconds: float) -> bool:
         """Hold a lease for ``seconds`` from now; False if another process has taken it."""

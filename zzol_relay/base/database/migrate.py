@@ -24,16 +24,16 @@ from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.early_tables import EARLY, has_early_tables
 from zzol_relay.base.database.identity import name_new_tables
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import SchemaError
-from zzol_relay.base.settings import Settings
 
 _IN_ALEMBIC = threading.RLock()
-_LOCK_WAIT = 60
-_STATEMENT_TIMEOUT = 24 * 3600.0
+_LOCK_WAIT_SECONDS = 60
+_STATEMENT_TIMEOUT_SECONDS = 24 * 3600.0
 """For one ``ALTER TABLE`` of a large table."""
 
 
@@ -56,8 +56,8 @@ def upgrade(
     if isinstance(database, Connection):
         with schema_lock(database, settings):
             return _upgrade(database, settings, to, progress, empty_redis)
-    patient = msgspec.structs.replace(settings, database_timeout=_STATEMENT_TIMEOUT)
-    with _connect(database, patient) as connection, schema_lock(connection, settings):
+    with_long_timeout = msgspec.structs.replace(settings, database_timeout=_STATEMENT_TIMEOUT_SECONDS)
+    with _connect(database, with_long_timeout) as connection, schema_lock(connection, settings):
         applied = _upgrade(connection, settings, to, progress, empty_redis)
         connection.commit()
         return applied
@@ -189,11 +189,13 @@ def schema_lock(connection: Connection, settings: Settings) -> Iterator[None]:
         return
     lock_wait = connection.execute(text("SELECT @@SESSION.lock_wait_timeout")).scalar_one()
     # An ALTER that waits for a table blocks all later queries of it, by default for up to a day.
-    connection.execute(text(f"SET SESSION lock_wait_timeout = {_LOCK_WAIT}"))
+    connection.execute(text(f"SET SESSION lock_wait_timeout = {_LOCK_WAIT_SECONDS}"))
     target = f"{settings.schema or connection.engine.url.database}.{settings.table_prefix}"
     name = f"zzol-migrate-{hashlib.sha256(target.encode()).hexdigest()[:32]}"
     try:
-        locked = connection.execute(text("SELECT GET_LOCK(:name, :wait)"), {"name": name, "wait": _LOCK_WAIT}).scalar()
+        locked = connection.execute(
+            text("SELECT GET_LOCK(:name, :wait)"), {"name": name, "wait": _LOCK_WAIT_SECONDS}
+        ).scalar()
     except DBAPIError as error:
         if "pxc_strict_mode" in str(error.orig):
             from zzol_relay.base.requirements.server_requirements import PXC_FIX
@@ -201,7 +203,7 @@ def schema_lock(connection: Connection, settings: Settings) -> Iterator[None]:
             raise SchemaError(f"Percona XtraDB Cluster refuses GET_LOCK; {PXC_FIX}") from error
         raise
     if locked != 1:
-        raise SchemaError(f"another process has been migrating for {_LOCK_WAIT} s; see whether it still runs")
+        raise SchemaError(f"another process has been migrating for {_LOCK_WAIT_SECONDS} s; see whether it still runs")
     try:
         yield
     finally:

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.deployment.direct_keys import DirectKeys
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.keys import key_among, stream_keys
-from zzol_relay.base.settings import Stream
 
 _log = get_logger("zzol_relay.streams")
 

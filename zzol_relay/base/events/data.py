@@ -33,7 +33,7 @@ _MAX_DEPTH_OF_TEXT = 512
 """Readers decode by recursion, and Python allows 1,000 calls."""
 _TOO_LARGE = 2**1024 - 2**970
 """From here on, a double is infinite."""
-_SHORT = 308
+_MAX_UNCHECKED_BYTES = 308
 """Text of this length is too short for an integer that is too large, and for too many levels."""
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
@@ -89,7 +89,7 @@ def read_data(text: bytes) -> Any:
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         check_json(text)
         raise InvalidEventError("data", f"not JSON: {error}") from None
-    if len(text) > _SHORT:
+    if len(text) > _MAX_UNCHECKED_BYTES:
         _check_depth(text)
         try:
             orjson.dumps(value)
@@ -117,7 +117,7 @@ def check_json(text: bytes) -> None:
     except orjson.JSONDecodeError as error:
         reason = "a number is over 1.8e308" if "infinity" in error.msg else f"not JSON: {error.msg}"
         raise InvalidEventError("data", reason) from None
-    if len(text) > _SHORT:
+    if len(text) > _MAX_UNCHECKED_BYTES:
         _check_depth(text)
 
 

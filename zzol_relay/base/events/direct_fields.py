@@ -23,7 +23,7 @@ _Get = Callable[[str], bytes | None]
 
 BINARY: Fields = ("dataencoding", "base64")
 
-_MAX_TAGS = 4096
+_MAX_TAGS_BYTES = 4096
 """Bytes of all tags as JSON."""
 _OWN_TAGS = ("type", "id", "sequence", "latest")
 
@@ -85,8 +85,8 @@ def tag_fields(tags: Mapping[str, str]) -> Fields:
         text = msgspec.json.encode(dict(tags))
     except UnicodeError:
         raise InvalidEventError("tags", "a name or a value has half a surrogate pair") from None
-    if len(text) > _MAX_TAGS:
-        raise InvalidEventError("tags", f"{len(text)} bytes of JSON are over the limit of {_MAX_TAGS}")
+    if len(text) > _MAX_TAGS_BYTES:
+        raise InvalidEventError("tags", f"{len(text)} bytes of JSON are over the limit of {_MAX_TAGS_BYTES}")
     return ("publicationtags", text) if tags else ()
 
 

@@ -53,8 +53,8 @@ def _hash_tag(stream: str, shard: int) -> str:
     if shard == 0:
         return tag
     # The binary digits of the shard, reversed behind the point: 1/2, 1/4, 3/4, 1/8, 5/8, ...
-    place = int(f"{shard:b}"[::-1], 2) / (1 << shard.bit_length())
-    wanted = key_slot(f"{stream}:0".encode()) + round(place * SLOTS)
+    position = int(f"{shard:b}"[::-1], 2) / (1 << shard.bit_length())
+    wanted = key_slot(f"{stream}:0".encode()) + round(position * SLOTS)
     for number in itertools.count():
         found = f"{tag}.{number}"
         if (key_slot(found.encode()) - wanted + SLOTS // _CELLS // 2) % SLOTS < SLOTS // _CELLS:

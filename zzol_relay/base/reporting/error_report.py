@@ -18,10 +18,10 @@ MAX_ERROR = 500
 MAX_LOCATION = 200
 MAX_TRACEBACK = 2000
 
-_FRAMES = 8
-_SHORTEST_VALUE = 3
+_MAX_FRAMES = 8
+_MIN_REDACTED_CHARS = 3
 """Shorter values stay in a message. They would also match its own words and numbers."""
-_START = 16
+_PREFIX_CHARS = 16
 """A message may quote only the start of a long value. So many characters are enough to recognise it."""
 HIDDEN = "<data>"
 _QUOTED_BY_DATABASE = re.compile(
@@ -51,11 +51,11 @@ def report_error(error: BaseException, data: object = None, package: str = "") -
     frames = traceback.extract_tb(error.__traceback__)
     installed = (f"{sysconfig.get_path('purelib')}/{package}/", f"{sysconfig.get_path('purelib')}/{package}.py")
     own = [each for each in frames if not each.filename.startswith(_LIBRARIES) or each.filename.startswith(installed)]
-    shown = (own or frames)[-_FRAMES:]
-    lines = "\n".join(f"{_place(frame)}\n    {(frame.line or '')[:120]}" for frame in shown)
+    shown = (own or frames)[-_MAX_FRAMES:]
+    lines = "\n".join(f"{_location(frame)}\n    {(frame.line or '')[:120]}" for frame in shown)
     return ErrorReport(
         _storable(f"{type(error).__name__}: {message_of(error, data)}")[:MAX_ERROR],
-        _storable(_place(shown[-1]))[-MAX_LOCATION:] if shown else "",
+        _storable(_location(shown[-1]))[-MAX_LOCATION:] if shown else "",
         _storable(lines)[-MAX_TRACEBACK:],
     )
 
@@ -76,7 +76,7 @@ def _first_line(error: BaseException) -> str:
         return "its message cannot be printed"
 
 
-def _place(frame: traceback.FrameSummary) -> str:
+def _location(frame: traceback.FrameSummary) -> str:
     return f"{PurePath(*PurePath(frame.filename).parts[-2:])}:{frame.lineno} in {frame.name}"
 
 
@@ -89,15 +89,17 @@ def without_data(data: object, message: str) -> str:
     if data and isinstance(data, dict | list):
         with suppress(RecursionError):
             message = message.replace(repr(data), HIDDEN).replace(json.dumps(data), HIDDEN)
-    quoted = {value for value in _values(data) if len(value) >= _SHORTEST_VALUE and value[:_START] in message}
+    quoted = {
+        value for value in _values(data) if len(value) >= _MIN_REDACTED_CHARS and value[:_PREFIX_CHARS] in message
+    }
     for value in sorted(quoted, key=len, reverse=True):
-        if len(value) < _START:
+        if len(value) < _PREFIX_CHARS:
             message = re.sub(rf"(?<![a-zA-Z0-9]){re.escape(value)}(?![a-zA-Z0-9])", HIDDEN, message)
         else:
             message = message.replace(value, HIDDEN)
     for value in quoted:
-        if len(value) >= _START and value[:_START] in message:
-            message = message.partition(value[:_START])[0] + HIDDEN
+        if len(value) >= _PREFIX_CHARS and value[:_PREFIX_CHARS] in message:
+            message = message.partition(value[:_PREFIX_CHARS])[0] + HIDDEN
     return message
 
 

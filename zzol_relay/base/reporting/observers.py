@@ -83,10 +83,10 @@ class Counters:
         A call samples the count at most once a minute, so call it regularly. Empty if there has been no direct event.
         """
         with self._lock:
-            now, total, noted = time.monotonic(), self._counts.get("direct_published", 0), self._direct_totals
-            if not noted or now - noted[-1][0] >= 60.0:
-                noted.append((now, total))
-            return [(round(now - at), count) for at, count in (*noted, (now, total))] if total else []
+            now, total, samples = time.monotonic(), self._counts.get("direct_published", 0), self._direct_totals
+            if not samples or now - samples[-1][0] >= 60.0:
+                samples.append((now, total))
+            return [(round(now - at), count) for at, count in (*samples, (now, total))] if total else []
 
 
 # A table, because comparing each event with every type in turn would take 1 % of a commit's time.

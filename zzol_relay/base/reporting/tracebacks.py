@@ -13,7 +13,7 @@ from types import TracebackType
 
 from zzol_relay.base.reporting.error_report import message_of
 
-_MOST_ERRORS = 20
+_MAX_ERRORS = 20
 """Per traceback. An exception group may have thousands."""
 _CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
 _CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
@@ -70,7 +70,7 @@ def _decoded(data: object) -> object:
 def _parts(error: BaseException, data: Sequence[object], shown: set[int]) -> Iterator[str]:
     def may_show(other: BaseException) -> bool:
         # A chain of errors may have a cycle.
-        return id(other) not in shown and len(shown) < _MOST_ERRORS
+        return id(other) not in shown and len(shown) < _MAX_ERRORS
 
     shown.add(id(error))
     earlier = error.__cause__ if error.__suppress_context__ else error.__context__

@@ -14,17 +14,17 @@ Verdict = Literal["ok", "warn", "fail"]
 
 PXC_FIX = "set pxc_strict_mode = MASTER on the node that you write to, at least while you migrate, install or reshard"
 
-_OLDEST = {"MySQL": (8, 0), "MariaDB": (10, 6), "Redis": (7, 0), "Valkey": (7, 2)}
+_MIN_VERSIONS = {"MySQL": (8, 0), "MariaDB": (10, 6), "Redis": (7, 0), "Valkey": (7, 2)}
 _SEVERITY: dict[Verdict, int] = {"ok": 0, "warn": 1, "fail": 2}
-_CLOCK_TOLERANCE = 1.0
+_MAX_CLOCK_SKEW_SECONDS = 1.0
 # Escaping may double the size of a payload.
 _PACKET_HEADROOM = 2
-_LONGEST_SILENCE = 300
+_MAX_IDLE_TRANSACTION_SECONDS = 300
 """Seconds. A server that ends idle transactions by then needs no advice."""
 
-_OF_SQLITE = ("database version", "schema")
-_OF_MYSQL = (
-    *_OF_SQLITE,
+_SQLITE_CHECKS = ("database version", "schema")
+_MYSQL_CHECKS = (
+    *_SQLITE_CHECKS,
     "privileges",
     "isolation",
     "binary log",
@@ -34,7 +34,7 @@ _OF_MYSQL = (
     "timeouts",
     "database clock",
 )
-_OF_REDIS = (
+_REDIS_CHECKS = (
     "redis version",
     "redis role",
     "eviction",
@@ -131,10 +131,10 @@ class RedisFacts:
     by_time: tuple[str, ...] | None = ()
 
 
-def judge_database(facts: DatabaseFacts, *, max_payload_bytes: int) -> list[Check]:
+def evaluate_database(facts: DatabaseFacts, *, max_payload_bytes: int) -> list[Check]:
     if facts.error:
         failed = Check("database", "fail", facts.error, "start it, or correct database_url (in Django: DATABASES)")
-        return [failed, *not_checked(_OF_SQLITE if facts.sqlite else _OF_MYSQL, "the database cannot be read")]
+        return [failed, *not_checked(_SQLITE_CHECKS if facts.sqlite else _MYSQL_CHECKS, "the database cannot be read")]
     if facts.sqlite:
         advice = "use MySQL or MariaDB in production; SQLite is only for trying things out with one process"
         return [Check("database version", "warn", f"SQLite {facts.version}", advice), *_schema(facts)]
@@ -154,13 +154,13 @@ def judge_database(facts: DatabaseFacts, *, max_payload_bytes: int) -> list[Chec
     ]
 
 
-def judge_redis(nodes: Mapping[str, RedisFacts]) -> list[Check]:
+def evaluate_redis(nodes: Mapping[str, RedisFacts]) -> list[Check]:
     """Check what was read from each Redis server. For a cluster, report the worst server for each check."""
-    judged = {node: _judge_node(facts) for node, facts in nodes.items()}
-    if len(judged) == 1:
-        return next(iter(judged.values()))
+    by_node = {node: _evaluate_node(facts) for node, facts in nodes.items()}
+    if len(by_node) == 1:
+        return next(iter(by_node.values()))
     worst: dict[str, Check] = {}
-    for node, checks in judged.items():
+    for node, checks in by_node.items():
         for check in checks:
             named = dataclasses.replace(check, found=f"{node}: {check.found}")
             known = worst.setdefault(check.name, named)
@@ -174,11 +174,11 @@ def _severity(check: Check) -> tuple[int, bool]:
     return _SEVERITY[check.verdict], not isinstance(check, NotChecked)
 
 
-def _judge_node(facts: RedisFacts) -> list[Check]:
+def _evaluate_node(facts: RedisFacts) -> list[Check]:
     if facts.error:
         fix = "raise maxclients" if is_client_limit(facts.error) else "start it, or correct redis_url"
         failed = Check("redis", "fail", facts.error, fix)
-        return [failed, *not_checked(_OF_REDIS, "Redis cannot be read")]
+        return [failed, *not_checked(_REDIS_CHECKS, "Redis cannot be read")]
     return [
         _version("redis version", "Valkey" if facts.valkey else "Redis", facts.version),
         _role(facts),
@@ -193,7 +193,7 @@ def _judge_node(facts: RedisFacts) -> list[Check]:
 
 def _version(name: str, product: str, version: str) -> Check:
     found = f"{product} {version}"
-    major, minor = _OLDEST[product]
+    major, minor = _MIN_VERSIONS[product]
     # MariaDB may call itself 5.5.5-10.11.2-MariaDB, for old clients.
     match = re.match(r"(?:5\.5\.5-)?(\d+)\.(\d+)", version)
     if match is None:
@@ -283,7 +283,7 @@ def _timeouts(facts: DatabaseFacts) -> Check:
     """Advice, and no warning: the application may have set all this for its own connections, where we cannot see it."""
     seconds = facts.silent_transaction
     wanted = "read_timeout = 60"
-    if seconds is None or seconds > _LONGEST_SILENCE:
+    if seconds is None or seconds > _MAX_IDLE_TRANSACTION_SECONDS:
         wanted += " and SET wait_timeout = 60"
     lasts = "until wait_timeout" if seconds is None else f"for {seconds} s"
     found = f"by default, your commits wait for a silent server, and a vanished application keeps its locks {lasts}"
@@ -297,7 +297,7 @@ def _not_shown(name: str, variable: str) -> Check:
 
 def _clock(name: str, ahead: float) -> Check:
     found = f"{abs(ahead):.3f} s {'ahead of' if ahead >= 0 else 'behind'} this host's"
-    if abs(ahead) > _CLOCK_TOLERANCE:
+    if abs(ahead) > _MAX_CLOCK_SKEW_SECONDS:
         return Check(name, "warn", found, "run NTP on all hosts; the latencies in metrics are wrong by this much")
     return Check(name, "ok", found)
 

@@ -22,7 +22,7 @@ class RiskFacts:
     wait_point: str = ""
     semi_sync_gave_up: bool = False
     max_connections: int = 0
-    most_connections: int = 0
+    peak_connections: int = 0
     """The peak since the start of the server."""
 
 
@@ -67,7 +67,7 @@ def _replication(facts: RiskFacts) -> Iterator[Risk]:
 
 def _connections(facts: RiskFacts) -> Iterator[Risk]:
     # Connection_errors_max_connections would not do: MariaDB does not count those that it refuses at the login.
-    if 0 < facts.max_connections <= facts.most_connections:
+    if 0 < facts.max_connections <= facts.peak_connections:
         found = f"since its start, the server has reached max_connections = {facts.max_connections}"
         fix = "raise it, or use smaller pools, because the server refuses further connections; see docs/connections.md"
         yield Risk("connections", found, fix)

@@ -27,7 +27,7 @@ class OldRows:
         """The query for the rows after ``last``, which is the last row of the page before."""
         page: Select[Any] = select(*self._order).where(self.is_old)
         if last is not None:
-            page = page.where(_behind(self._order, last))
+            page = page.where(_after(self._order, last))
         hint = f"FORCE INDEX ({self._index})"
         page = page.with_hint(self.table, hint, "mysql").with_hint(self.table, hint, "mariadb")
         return page.order_by(*self._order).limit(size)
@@ -37,10 +37,10 @@ class OldRows:
         return [[getattr(row, column.name) for column in self.table.primary_key] for row in rows]
 
 
-def _behind(columns: Sequence[Column[Any]], values: Sequence[Any]) -> ColumnElement[bool]:
+def _after(columns: Sequence[Column[Any]], values: Sequence[Any]) -> ColumnElement[bool]:
     """``(a, b) > (1, 2)`` as ``a > 1 OR (a = 1 AND b > 2)``, because the servers use no index to compare tuples."""
     is_greater: ColumnElement[bool] = columns[0] > values[0]
     if len(columns) == 1:
         return is_greater
     is_equal: ColumnElement[bool] = columns[0] == values[0]
-    return is_greater | (is_equal & _behind(columns[1:], values[1:]))
+    return is_greater | (is_equal & _after(columns[1:], values[1:]))

@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, Row, Select, func, select, true
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import from_now
@@ -16,16 +17,15 @@ from zzol_relay.base.database.row_status import SETTLED
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
-from zzol_relay.base.settings import Settings
 from zzol_relay.cleanup.sql.by_key import MAX_KEYS, delete_by_key, deletes_by_key
 from zzol_relay.cleanup.sql.old_rows import OldRows
-from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Limits, Sweep
+from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Cutoffs, Sweep
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 from zzol_relay.recovery.losses.sql.verification import CheckProgress, VerificationStore
 
 _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
 """PUBLISHED first, because nearly all rows are published."""
-_CLOCKS_DIFFER = timedelta(minutes=10)
+_MAX_CLOCK_SKEW = timedelta(minutes=10)
 """The clock of Redis, which gives entries their ids, may be this far ahead of the database's."""
 _START_OF_CONSUMER = "/start-"
 """Marks the channel of the start positions, which are checkpoints that ``consumers/sql/groups.py`` writes."""
@@ -35,7 +35,7 @@ _Page = tuple[Sequence[Row[Any]], int]
 """The rows that a batch has found, and how many it has deleted. A row stays if it has changed meanwhile."""
 
 
-def longest_hold(settings: Settings, keep: float = 0.0) -> float:
+def max_hold_seconds(settings: Settings, keep: float = 0.0) -> float:
     """For how many seconds the outbox keeps an event that a consumer group has not handled.
 
     The inbox remembers events just as long. If it did not, a repair would make the other groups apply them again.
@@ -59,8 +59,8 @@ class CleanupStore:
     def sweep_outbox(self, keys_of: _KeysOf) -> Iterator[int]:
         """Delete published and discarded rows that are older than ``retention`` and than their stream's ``keep``.
 
-        Rows that a consumer group still needs stay for up to ``longest_hold``. ``keys_of`` gives the keys of a stream
-        with so many shards. Yields the count of each batch.
+        Rows that a consumer group still needs stay for up to ``max_hold_seconds``. ``keys_of`` gives the keys of a
+        stream with so many shards. Yields the count of each batch.
         """
         c = self._db.tables.outbox.c
         yield from Sweep(
@@ -69,7 +69,7 @@ class CleanupStore:
             at=c.due_at,
             index="due",
             parts=[c.status == status for status in _SETTLED],
-            read_limits=lambda: self._outbox_limits(keys_of),
+            read_cutoffs=lambda: self._outbox_cutoffs(keys_of),
             batch=self._settings.cleanup_batch,
         ).batches()
         self._has_swept_outbox = True
@@ -82,7 +82,7 @@ class CleanupStore:
             at=self._db.tables.inbox.c.processed_at,
             index="processed",
             parts=[true()],
-            read_limits=self._inbox_limits,
+            read_cutoffs=self._inbox_cutoffs,
             batch=self._settings.cleanup_batch,
             still_needed=self._still_in_outbox,
         ).batches()
@@ -104,20 +104,20 @@ class CleanupStore:
             found.update(connection.scalars(select(outbox.c.event_id).where(outbox.c.event_id.in_(some))))
         return [row for row in rows if row.event_id in found]
 
-    def _outbox_limits(self, keys_of: _KeysOf) -> Limits:
+    def _outbox_cutoffs(self, keys_of: _KeysOf) -> Cutoffs:
         now = self._db.now()
         keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
-        limits = {stream: _before(now, max(self._settings.retention, keep)) for stream, keep in keeps.items()}
+        cutoffs = {stream: _before(now, max(self._settings.retention, keep)) for stream, keep in keeps.items()}
         for stream, since in self._unhandled_since(keys_of).items():
-            usual = limits.get(stream, limits[OTHER_STREAMS])
-            at_most = _before(now, longest_hold(self._settings, keeps.get(stream, 0.0)))
-            limits[stream] = min(usual, max(since, at_most))
-        return limits
+            usual = cutoffs.get(stream, cutoffs[OTHER_STREAMS])
+            at_most = _before(now, max_hold_seconds(self._settings, keeps.get(stream, 0.0)))
+            cutoffs[stream] = min(usual, max(since, at_most))
+        return cutoffs
 
-    def _inbox_limits(self) -> Limits:
+    def _inbox_cutoffs(self) -> Cutoffs:
         now = self._db.now()
         keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
-        return {stream: _before(now, longest_hold(self._settings, keep)) for stream, keep in keeps.items()}
+        return {stream: _before(now, max_hold_seconds(self._settings, keep)) for stream, keep in keeps.items()}
 
     def _unhandled_since(self, keys_of: _KeysOf) -> dict[str, datetime]:
         """By stream, a time before all events that a consumer group may not have handled."""
@@ -135,13 +135,13 @@ class CleanupStore:
             state = states[key]
             needed = state.unhandled_from
             if needed and entry_order(needed) <= entry_order(state.witness.entry_id):
-                times.setdefault(in_use[key], []).append(_time_of(needed) - _CLOCKS_DIFFER)
+                times.setdefault(in_use[key], []).append(_time_of(needed) - _MAX_CLOCK_SKEW)
             # The state says nothing about these events. They are many if no worker runs, or Redis is down.
             if state.groups and unchecked_since is not None:
                 times.setdefault(in_use[key], []).append(unchecked_since)
             # A group has gone past these events, but will get them when the operator sends them again.
             if state.groups and key in lost_since:
-                times.setdefault(in_use[key], []).append(lost_since[key] - _CLOCKS_DIFFER)
+                times.setdefault(in_use[key], []).append(lost_since[key] - _MAX_CLOCK_SKEW)
         return {stream: min(each) for stream, each in times.items()}
 
     def _unchecked_since(self, progress: CheckProgress) -> datetime | None:
@@ -193,7 +193,7 @@ class CleanupStore:
         t = self._db.tables.checkpoint
         is_inactive = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
         is_a_start = t.c.channel.contains(_START_OF_CONSUMER)
-        hold = longest_hold(self._settings, max(self._durable.keeps().values(), default=0.0))
+        hold = max_hold_seconds(self._settings, max(self._durable.keeps().values(), default=0.0))
         # Twice as long, because a repair resets an outbox row's age.
         earlier_events_are_gone = t.c.updated_at <= _before(self._db.now(), 2 * hold)
         is_needless = ~is_a_start | earlier_events_are_gone if self._has_swept_outbox else ~is_a_start

@@ -20,11 +20,11 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.cleanup.sql.by_key import delete_by_key
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 
-Limits = Mapping[str, datetime]
+Cutoffs = Mapping[str, datetime]
 """By stream, the time up to which its rows are deleted. It always has ``OTHER_STREAMS``."""
 OTHER_STREAMS = ""
 
-_FRESH = 1.0
+_CUTOFF_REFRESH_SECONDS = 1.0
 """Seconds after which a sweep reads its cutoffs again, because a stream may have got a longer ``keep``."""
 
 
@@ -41,11 +41,11 @@ class _Page(NamedTuple):
     deleted: int
 
 
-def spans(done: Limits, wanted: Limits) -> list[Span]:
+def spans(done: Cutoffs, wanted: Cutoffs) -> list[Span]:
     """The time ranges that a sweep has to read, in order, if the last one came as far as ``done``."""
     # Nothing stays before the earliest cutoff, so it costs nothing to begin at the oldest row.
     needed = [Span(BEGINNING, min(wanted.values()))]
-    needed += (Span(_limit(done, stream), _limit(wanted, stream)) for stream in {*done, *wanted})
+    needed += (Span(_cutoff(done, stream), _cutoff(wanted, stream)) for stream in {*done, *wanted})
     merged: list[Span] = []
     for span in sorted(each for each in needed if each.start < each.end):
         if merged and span.start <= merged[-1].end:
@@ -59,8 +59,8 @@ def spans(done: Limits, wanted: Limits) -> list[Span]:
 class Sweep:
     """One pass over a table. The column ``at`` gives a row's age, and ``index`` sorts each of ``parts`` by it.
 
-    ``name`` is the table's without the prefix. ``read_limits`` selects the rows to delete. ``still_needed`` picks those
-    of them that stay all the same. The next sweep reads these again.
+    ``name`` is the table's without the prefix. ``read_cutoffs`` selects the rows to delete. ``still_needed`` picks
+    those of them that stay all the same. The next sweep reads these again.
     """
 
     database: Database
@@ -68,23 +68,23 @@ class Sweep:
     at: Column[datetime]
     index: str
     parts: Sequence[ColumnElement[bool]]
-    read_limits: Callable[[], Limits]
+    read_cutoffs: Callable[[], Cutoffs]
     batch: int
     still_needed: Callable[[Connection, Sequence[Row[Any]]], Collection[Row[Any]]] = lambda connection, rows: ()
 
     def batches(self) -> Iterator[int]:
         """Yields how many rows each transaction has deleted. If you stop early, the next sweep reads the same times."""
-        limits = self.read_limits()
+        cutoffs = self.read_cutoffs()
         read_at = time.monotonic()
         needed_since: dict[str, datetime] = {}
-        for span in spans(self._done(), limits):
+        for span in spans(self._done(), cutoffs):
             for part in self.parts:
                 last = None
                 while True:
-                    if time.monotonic() - read_at > _FRESH:
-                        limits = _earliest(limits, self.read_limits())
+                    if time.monotonic() - read_at > _CUTOFF_REFRESH_SECONDS:
+                        cutoffs = _earliest(cutoffs, self.read_cutoffs())
                         read_at = time.monotonic()
-                    page = self._delete_page(part, span, last, limits)
+                    page = self._delete_page(part, span, last, cutoffs)
                     for row in page.needed:
                         stream = _stream_of(row)
                         needed_since[stream] = min(row.at, needed_since.get(stream, row.at))
@@ -92,14 +92,14 @@ class Sweep:
                     if len(page.rows) < self.batch:
                         break
                     last = page.rows[-1]
-        self._save(_earliest(limits, {**limits, **needed_since}))
+        self._save(_earliest(cutoffs, {**cutoffs, **needed_since}))
 
-    def _delete_page(self, part: ColumnElement[bool], span: Span, last: Row[Any] | None, limits: Limits) -> _Page:
+    def _delete_page(self, part: ColumnElement[bool], span: Span, last: Row[Any] | None, cutoffs: Cutoffs) -> _Page:
         table = self.at.table
 
         def work(connection: Connection) -> _Page:
             rows = connection.execute(self._page(part, span, last)).all()
-            old = [row for row in rows if row.at <= _limit(limits, _stream_of(row))]
+            old = [row for row in rows if row.at <= _cutoff(cutoffs, _stream_of(row))]
             needed = set(self.still_needed(connection, old)) if old else set()
             keys = [row[2:] for row in old if row not in needed]
             # A row that has changed meanwhile has a later time.
@@ -123,16 +123,16 @@ class Sweep:
         page = page.with_hint(table, hint, "mysql").with_hint(table, hint, "mariadb")
         return page.order_by(self.at, *key).limit(self.batch)
 
-    def _done(self) -> Limits:
+    def _done(self) -> Cutoffs:
         saved = self.database.run("cleanup", self._read_progress).get(self.name, {})
         return {OTHER_STREAMS: BEGINNING} | {stream: datetime.fromisoformat(at) for stream, at in saved.items()}
 
-    def _save(self, limits: Limits) -> None:
+    def _save(self, cutoffs: Cutoffs) -> None:
         """Save the cutoffs. This needs no fence: what any finished sweep has deleted stays deleted."""
         lease = self.database.tables.lease
 
         def work(connection: Connection) -> None:
-            progress = orjson.dumps(self._read_progress(connection) | {self.name: dict(limits)})
+            progress = orjson.dumps(self._read_progress(connection) | {self.name: dict(cutoffs)})
             connection.execute(update(lease).where(lease.c.name == "cleanup").values(progress=progress))
 
         self.database.run("cleanup", work)
@@ -148,9 +148,9 @@ def _stream_of(row: Row[Any]) -> str:
     return channel.partition(":")[0]
 
 
-def _limit(limits: Limits, stream: str) -> datetime:
-    return limits.get(stream, limits[OTHER_STREAMS])
+def _cutoff(cutoffs: Cutoffs, stream: str) -> datetime:
+    return cutoffs.get(stream, cutoffs[OTHER_STREAMS])
 
 
-def _earliest(one: Limits, other: Limits) -> Limits:
-    return {stream: min(_limit(one, stream), _limit(other, stream)) for stream in {*one, *other}}
+def _earliest(one: Cutoffs, other: Cutoffs) -> Cutoffs:
+    return {stream: min(_cutoff(one, stream), _cutoff(other, stream)) for stream in {*one, *other}}

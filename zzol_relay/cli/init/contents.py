@@ -8,7 +8,7 @@ import secrets
 from importlib import resources
 from string import Template
 
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.cli.init.installation import shipped, wheel
 from zzol_relay.cli.init.new_files import File, Folder
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from sqlalchemy import Connection
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.errors import BrokerError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
@@ -21,7 +22,6 @@ from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.base.redis.keys import is_early_shard, logical_stream
 from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.base.requirements.server_requirements import Check
-from zzol_relay.base.settings import Settings
 from zzol_relay.compat.conversion.old_entries import as_today
 from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
 from zzol_relay.compat.conversion.shards import by_name

@@ -11,12 +11,12 @@ from typing import Any
 import redis
 from redis.exceptions import OutOfMemoryError, RedisError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.connections.redis_py_versions import get_connection
 from zzol_relay.base.reporting.masking import mask_url
-from zzol_relay.base.settings import Settings
 
 Command = tuple[Any, ...]
 

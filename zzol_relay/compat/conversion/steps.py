@@ -11,11 +11,11 @@ from contextlib import AbstractContextManager
 
 from sqlalchemy import Connection
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.early.old_settings import OLD_ROOMS
 from zzol_relay.base.errors import SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_url
-from zzol_relay.base.settings import Settings
 from zzol_relay.compat.conversion.formats import Name, Shard
 from zzol_relay.compat.conversion.memories import move_event_ids, move_sequences
 from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis

@@ -16,11 +16,11 @@ import msgspec
 from sqlalchemy import Column, Connection, MetaData, Select, String, Table, and_, func, inspect, or_, select
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.dialect import ascii_name, blob, seconds_since
 from zzol_relay.base.database.early_tables import EARLY
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import SchemaError
-from zzol_relay.base.settings import Settings
 from zzol_relay.compat.conversion.formats import Shard
 from zzol_relay.compat.conversion.rows import Row, partition_of, shard_in
 

@@ -47,7 +47,7 @@ _log = get_logger("zzol_relay.hub")
 
 SnapshotSource = Callable[[str], Snapshot | Awaitable[Snapshot | None] | None]
 
-_ATTEMPTS = 3
+_MAX_ATTEMPTS = 3
 _DURABLE = "durable"
 """The epoch for clients of a durable stream. Its positions are no entry ids, so they must never match."""
 
@@ -128,8 +128,8 @@ class Attachments:
         """The connection is a client of the hub during the block, and afterwards for as long as it is in a room."""
         hub = self.hub
         if (client := self._clients.get(connection)) is None:
-            id_, turns = hub._registry.new_client_id(), self._rooms.turns
-            client = AttachClient(id_, connection, self._codec, hub.limits, turns, self._detach)
+            id_, scheduler = hub._registry.new_client_id(), self._rooms.scheduler
+            client = AttachClient(id_, connection, self._codec, hub.limits, scheduler, self._detach)
             hub._clients[client.id] = self._clients[connection] = client
             self._observe(HubConnected())
             self._keep_watching()
@@ -184,11 +184,11 @@ class Attachments:
                         return await self._enter(client, room, resume, snapshot, is_behind)
                     except RefusedError as error:
                         self._check_open(client)
-                        if error.code != ErrorCode.INTERNAL or attempts == _ATTEMPTS:
+                        if error.code != ErrorCode.INTERNAL or attempts == _MAX_ATTEMPTS:
                             later = error.temporary or error.code == ErrorCode.LIMIT_EXCEEDED
                             reason = str(error).encode()[:123].decode(errors="ignore")
                             raise AttachRefusedError(CLOSE_TRY_LATER if later else CLOSE_FORBIDDEN, reason) from None
-                        is_behind = attempts == _ATTEMPTS - 1 and "is behind" in str(error)
+                        is_behind = attempts == _MAX_ATTEMPTS - 1 and "is behind" in str(error)
         except BrokerError as error:
             raise AttachRefusedError(CLOSE_TRY_LATER, "the stream cannot be read now") from error
         except TimeoutError as error:
@@ -209,7 +209,7 @@ class Attachments:
     ) -> Attached:
         channel, request = self.channel(room), messages.recovery_from(resume)
         state: list[bytes] = []
-        told: Reply = {}
+        attached: Reply = {}
 
         async def snapshot(member: Member) -> Snapshot | None:
             if source is None or (given := await result_of(source, room)) is None:
@@ -217,18 +217,18 @@ class Attachments:
             state[:] = [self.view(each, member.user) for each in _messages_of(given)]
             return dataclasses.replace(given, data=None, id=await self._reachable(channel, given.id, is_behind))
 
-        def answer(result: Reply) -> None:
+        def send_reply(result: Reply) -> None:
             self._check_open(client)
             is_durable = channel in self._rooms.durable.rooms
             epoch, id_ = _DURABLE if is_durable else result["epoch"], messages.id_at(result["offset"])
-            told.update(room=room, epoch=epoch, id=id_, recovered=result["recovered"])
+            attached.update(room=room, epoch=epoch, id=id_, recovered=result["recovered"])
             missed = [self._codec.publication(channel, each) for each in result.get("publications", ())]
-            client.write(Frames((messages.encode({"op": "attached", **told}), *state, *missed), False))
+            client.write(Frames((messages.encode({"op": "attached", **attached}), *state, *missed), False))
 
         def observe(event: TelemetryEvent) -> None:
             if isinstance(event, HubSubscribed):
-                told["how"] = "invalid" if resume is not None and not request.recover else event.how
-                event = HubSubscribed(event.stream, told["how"])
+                attached["how"] = "invalid" if resume is not None and not request.recover else event.how
+                event = HubSubscribed(event.stream, attached["how"])
             elif isinstance(event, HubUnsubscribed):
                 event = HubDetached(event.stream, client.why or ("left" if self.hub._running else "stopped"))
             self._observe(event)
@@ -238,10 +238,10 @@ class Attachments:
         membership._callbacks = dataclasses.replace(membership._callbacks, snapshot=snapshot if source else None)
         membership._observe = observe
         member = AttachMember(client, channel, membership.leave, self.hub._rules.of(channel))
-        await membership.enter(member, request, answer)
+        await membership.enter(member, request, send_reply)
         state.clear()
         client.flush()
-        return Attached(**told)
+        return Attached(**attached)
 
     async def _reachable(self, channel: str, entry_id: str | None, is_behind: bool) -> str | None:
         """The entry id from which to resume after a snapshot.
@@ -262,7 +262,7 @@ class Attachments:
         if hub._running and self._watcher not in hub._tasks:
             interval = min(2.0, timeouts_of(hub.limits)[1] / 4, hub.limits.position_interval / 2)
             loop = repeat(
-                self._watch, interval, LoopHealth(f"hub {self.stream}", _log, self._observe, pauses=(0.5, 0.5))
+                self._watch, interval, LoopHealth(f"hub {self.stream}", _log, self._observe, retry_delays=(0.5, 0.5))
             )
             self._watcher = asyncio.create_task(loop, name="zzol-relay-hub attach clients")
             hub._tasks.append(self._watcher)
@@ -276,7 +276,7 @@ class Attachments:
                 # A broken connection must not stop the check of the others.
                 _log.warning("a connection cannot be checked", exc_info=True)
                 client.close(CloseCode.WRITE_ERROR, "write failed", abort=True)
-        self._tell_positions(now)
+        self._send_positions(now)
 
     def _check_progress(self, client: AttachClient, now: float) -> None:
         """WebSocket pings cannot find a client that does not read, because they wait behind its unsent bytes."""
@@ -291,7 +291,7 @@ class Attachments:
             client.why = "stalled"
             client.close(CloseCode.SLOW, "nothing was read", abort=True)
 
-    def _tell_positions(self, now: float) -> None:
+    def _send_positions(self, now: float) -> None:
         before, self._quiet = self._quiet, {}
         for channel in {channel for client in self._clients.values() for channel in client.members}:
             room = self._rooms.get(channel)

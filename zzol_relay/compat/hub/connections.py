@@ -12,7 +12,7 @@ from zzol_relay.compat.hub.codes import CLOSE_INTERNAL, DisconnectedError
 from zzol_relay.hub.wire import asgi, websockets
 from zzol_relay.hub.wire.connection import Frames
 
-_HOLD_INTERVAL = 0.005
+_HOLD_INTERVAL_SECONDS = 0.005
 
 
 class OldConnection(Protocol):
@@ -57,7 +57,7 @@ class WebSocketConnection(websockets.WebSocketConnection):
         self._written += len(frames.wire)
         if self._held or self.websocket.protocol.expect_continuation_frame:
             if not self._held:
-                self.websocket.loop.call_later(_HOLD_INTERVAL, self._release)
+                self.websocket.loop.call_later(_HOLD_INTERVAL_SECONDS, self._release)
             self._held.append(frames)
             self._held_bytes += len(frames.wire)
         else:
@@ -65,7 +65,7 @@ class WebSocketConnection(websockets.WebSocketConnection):
 
     def _release(self) -> None:
         if not self.closed and self.websocket.protocol.expect_continuation_frame:
-            self.websocket.loop.call_later(_HOLD_INTERVAL, self._release)
+            self.websocket.loop.call_later(_HOLD_INTERVAL_SECONDS, self._release)
             return
         held, self._held, self._held_bytes = self._held, [], 0
         for frames in held:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from redis.exceptions import ResponseError
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.epochs import epoch_command
@@ -20,13 +21,12 @@ from zzol_relay.base.redis.formats import format_command
 from zzol_relay.base.redis.info import STREAM_STATE, GroupLag, group_infos, group_lag, member_infos
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.base.settings import Settings
 from zzol_relay.consumers.redis.trimming import trim_command
 from zzol_relay.recovery.losses.shard_state import ShardState
 
-_BLOCK = 1.0
-_ACKS_AT_ONCE = 1000
-_AGAIN_AT_ONCE = 200
+_BLOCK_SECONDS = 1.0
+_MAX_IDS_PER_ACK = 1000
+_MAX_IDS_PER_CLAIM = 200
 _KEEP_SKIPPED_MS = 24 * 3600 * 1000
 """``status`` shows skipped events for this long after the last one. Their process is usually gone much sooner."""
 _KEEP_REPLAY_MS = 24 * 3600 * 1000
@@ -84,7 +84,7 @@ class Received:
     id: str
     entry: Entry | None
     deliveries: int = 1
-    life: str = ""
+    generation: str = ""
     is_counted: bool = True
     skipped: NewerVersion | None = dataclasses.field(default=None, compare=False)
     """Set if the entry is finished, and no handler has got it because of its version. ``Group.ack`` counts these."""
@@ -96,7 +96,7 @@ class Received:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class KeptProof:
+class StoredWatermark:
     """An encoded commit watermark (see ``bookmark``), and its TTL in Redis."""
 
     value: bytes = b""
@@ -133,16 +133,16 @@ class Group:
         self.key = key
         self.name = name
         self.member = ""
-        self._shard_life = ""
-        self._returns = 0
+        self._shard_generation = ""
+        self._rewinds = 0
         self._lease_ms = round(settings.consumer_lease * 1000)
         # Waiting for entries has a connection of its own, because nothing else can use it meanwhile.
         self._waiting = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
         self._client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
 
     @property
-    def life(self) -> str:
-        return f"{self._shard_life} {self._returns}"
+    def generation(self) -> str:
+        return f"{self._shard_generation} {self._rewinds}"
 
     async def ensure(self, start: str = "0") -> str | None:
         """Create the group after ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""
@@ -175,14 +175,14 @@ class Group:
         ``lease`` numbers the leases of this member, and ``number`` is the shard's. It also renews the membership.
         """
         reply = await self._lease_script(_ShardAction.TAKE, self._lease_ms, number, token=token, lease=lease)
-        ours, due, life = reply
-        self._shard_life = life.decode()
+        ours, due, generation = reply
+        self._shard_generation = generation.decode()
         return ShardLease(bool(ours), bool(due))
 
     async def keep_lease(self, token: str, lease: int, number: int) -> ShardLease:
         """Extend a lease that has not ended."""
         ours, due, _ = await self._lease_script(
-            _ShardAction.KEEP, self._lease_ms, number, self._shard_life, token=token, lease=lease
+            _ShardAction.KEEP, self._lease_ms, number, self._shard_generation, token=token, lease=lease
         )
         return ShardLease(bool(ours), bool(due))
 
@@ -197,7 +197,7 @@ class Group:
     async def read(self, token: str, lease: int, count: int) -> list[Received] | None:
         """Up to ``count`` entries that no member has read, or None if the lease has ended."""
         reply = await self._lease_script(
-            _ShardAction.READ, self.name, self.member, count, self._shard_life, token=token, lease=lease
+            _ShardAction.READ, self.name, self.member, count, self._shard_generation, token=token, lease=lease
         )
         if not reply[0]:
             return None
@@ -206,7 +206,8 @@ class Group:
     async def wait(self, after: str) -> bool:
         """Wait for an entry after ``after``, for up to a second. Returns whether there is one."""
         (found,) = await self._waiting.execute(
-            ("XREAD", "COUNT", 1, "BLOCK", round(_BLOCK * 1000), "STREAMS", self.key, after), wait=_BLOCK
+            ("XREAD", "COUNT", 1, "BLOCK", round(_BLOCK_SECONDS * 1000), "STREAMS", self.key, after),
+            wait=_BLOCK_SECONDS,
         )
         return bool(found)
 
@@ -223,37 +224,37 @@ class Group:
         one more delivery, which ``count_delivery`` must store when it takes place. Entries for which ``is_ours`` is
         true are left out.
         """
-        (reply,) = await self._in_this_life(
+        (reply,) = await self._in_this_generation(
             ("XAUTOCLAIM", self.key, self.name, self.member, round(idle * 1000), cursor, "COUNT", count, "JUSTID")
         )
         again = await self.fetch([id_ for id_ in map(bytes.decode, reply[1]) if not is_ours(id_)], more_deliveries=1)
         # Redis removes ids whose entries are gone, and names them only this once.
         return reply[0].decode(), [self._received(id_, None) for id_ in reply[2]] + again
 
-    async def ack(self, received: Sequence[Received], proof: KeptProof | None = None) -> None:
+    async def ack(self, received: Sequence[Received], watermark: StoredWatermark | None = None) -> None:
         """Acknowledge entries. Those that are not pending, or are of another generation, are ignored."""
-        for some in batched(received, _ACKS_AT_ONCE):
-            life = self.life
+        for some in batched(received, _MAX_IDS_PER_ACK):
+            generation = self.generation
             ids_by_skipped: dict[NewerVersion | None, list[str]] = {}
             for one in some:
-                if one.life == life:
+                if one.generation == generation:
                     ids_by_skipped.setdefault(one.skipped, []).append(one.id)
             for skipped, ids in ids_by_skipped.items():
                 # The generation may change while Redis responds.
-                if life == self.life:
-                    await self._ack(ids, proof or KeptProof(), skipped)
+                if generation == self.generation:
+                    await self._ack(ids, watermark or StoredWatermark(), skipped)
 
-    async def keep_proof(self, proof: KeptProof) -> None:
-        await self._ack((), proof)
+    async def store_watermark(self, watermark: StoredWatermark) -> None:
+        await self._ack((), watermark)
 
-    async def proof(self) -> bytes | None:
+    async def watermark(self) -> bytes | None:
         """The value of the last watermark that any member has stored."""
-        value: bytes | None = await self._execute("GET", self._proof_key)
+        value: bytes | None = await self._execute("GET", self._watermark_key)
         return value
 
     async def oldest_needed(self) -> tuple[str, int]:
         """The id below which all entries are acknowledged, and Redis's time in milliseconds."""
-        ((entry_id, now),) = await self._in_this_life(self._lease_command(_ShardAction.OLDEST, self.name))
+        ((entry_id, now),) = await self._in_this_generation(self._lease_command(_ShardAction.OLDEST, self.name))
         return entry_id.decode(), now
 
     async def deliver_again(self, first: str) -> int:
@@ -261,17 +262,17 @@ class Group:
 
         What this member has read before cannot be acknowledged any more.
         """
-        self._returns += 1
+        self._rewinds += 1
         count = 0
         while True:
-            command = self._lease_command(_ShardAction.AGAIN, self.name, self.member, first, _AGAIN_AT_ONCE)
-            (ids,) = await self._in_this_life(command)
+            command = self._lease_command(_ShardAction.AGAIN, self.name, self.member, first, _MAX_IDS_PER_CLAIM)
+            (ids,) = await self._in_this_generation(command)
             count += len(ids)
-            if len(ids) < _AGAIN_AT_ONCE:
+            if len(ids) < _MAX_IDS_PER_CLAIM:
                 return count
             first = f"({ids[-1].decode()}"
 
-    async def note(self, received: Collection[Received]) -> None:
+    async def count_delivery(self, received: Collection[Received]) -> None:
         """Store in Redis how often these entries were delivered, for a member that takes them over."""
         await self._store_deliveries(received, less=0)
 
@@ -282,21 +283,21 @@ class Group:
     async def _store_deliveries(self, received: Collection[Received], *, less: int) -> None:
         ids_by_count: dict[int, list[str]] = {}
         for one in received:
-            if one.life == self.life:
+            if one.generation == self.generation:
                 ids_by_count.setdefault(one.deliveries - less, []).append(one.id)
         commands = [
             ("EVAL", _STORE_DELIVERIES, 1, self.key, self.name, self.member, count, *some)
             for count, ids in ids_by_count.items()
-            for some in batched(ids, _AGAIN_AT_ONCE)
+            for some in batched(ids, _MAX_IDS_PER_CLAIM)
         ]
         if commands:
-            await self._ask(*commands)
+            await self._pipeline(*commands)
 
     async def fetch(self, ids: Sequence[str], *, more_deliveries: int = 0) -> list[Received]:
         """Read pending entries by id."""
         if not ids:
             return []
-        replies = await self._in_this_life(
+        replies = await self._in_this_generation(
             *(("XRANGE", self.key, id_, id_) for id_ in ids),
             *(("XPENDING", self.key, self.name, id_, id_, 1) for id_ in ids),
         )
@@ -311,9 +312,11 @@ class Group:
 
     async def pending(self, first: str, last: str, count: int) -> list[Received]:
         """Up to ``count`` pending entries from the id ``first`` to ``last``, in order."""
-        life = self.life
+        generation = self.generation
         held = await self._execute("XPENDING", self.key, self.name, first, last, count)
-        entries = await self._in_this_life(*(("XRANGE", self.key, one[0], one[0]) for one in held), life=life)
+        entries = await self._in_this_generation(
+            *(("XRANGE", self.key, one[0], one[0]) for one in held), generation=generation
+        )
         received = []
         for one, found in zip(held, entries, strict=True):
             fields = found[0][1] if found else None
@@ -324,7 +327,7 @@ class Group:
         """Record that the process ``token`` begins a replay. Returns how many others have begun it, and not ended
         it."""
         key = self._replay_key(replay)
-        replies = await self._ask(("HSET", key, token, 1), ("PEXPIRE", key, _KEEP_REPLAY_MS), ("HLEN", key))
+        replies = await self._pipeline(("HSET", key, token, 1), ("PEXPIRE", key, _KEEP_REPLAY_MS), ("HLEN", key))
         unfinished = int(replies[-1])
         return unfinished - 1
 
@@ -381,16 +384,16 @@ class Group:
         self._client.close()
 
     @property
-    def _proof_key(self) -> str:
+    def _watermark_key(self) -> str:
         # "proof" is the stored name of the commit watermark.
         return f"{self.key}:group:{self.name}:proof"
 
     def _replay_key(self, replay: str) -> str:
         return f"{self.key}:group:{self.name}:replay:{replay}"
 
-    async def _ack(self, ids: Sequence[str], proof: KeptProof, skipped: NewerVersion | None = None) -> None:
-        kept_ms = max(1, round(proof.seconds * 1000))
-        common = (self.name, self._shard_life, proof.value, kept_ms)
+    async def _ack(self, ids: Sequence[str], watermark: StoredWatermark, skipped: NewerVersion | None = None) -> None:
+        kept_ms = max(1, round(watermark.seconds * 1000))
+        common = (self.name, self._shard_generation, watermark.value, kept_ms)
         if skipped is None:
             await self._lease_script(_ShardAction.ACK, *common, *ids)
         else:
@@ -399,17 +402,17 @@ class Group:
     def _received(self, id_: bytes | str, fields: Any, counted: int = 1, more: int = 0) -> Received:
         text = id_ if isinstance(id_, str) else id_.decode()
         entry = None if fields is None else Entry(text, fields)
-        return Received(self.key, text, entry, max(1, counted + more), self.life, is_counted=counted > 0)
+        return Received(self.key, text, entry, max(1, counted + more), self.generation, is_counted=counted > 0)
 
     async def _positions(self) -> dict[str, str]:
         """By group, the last entry that it has read."""
         groups = group_infos(await self._execute("XINFO", "GROUPS", self.key))
         return {name: group.last_read for name, group in groups.items()}
 
-    async def _in_this_life(self, *commands: Command, life: str | None = None) -> list[Any]:
-        expected = self.life if life is None else life
-        *replies, found = await self._ask(*commands, self._lease_command(_ShardAction.LIFE))
-        if expected != self.life or found.decode() != self._shard_life:
+    async def _in_this_generation(self, *commands: Command, generation: str | None = None) -> list[Any]:
+        expected = self.generation if generation is None else generation
+        *replies, found = await self._pipeline(*commands, self._lease_command(_ShardAction.LIFE))
+        if expected != self.generation or found.decode() != self._shard_generation:
             raise GroupGone("Redis was emptied, restarted or replaced")
         return replies
 
@@ -417,7 +420,7 @@ class Group:
         self, action: _ShardAction, *arguments: str | bytes | int, token: str = "", lease: int = 0
     ) -> Any:
         command = self._lease_command(action, *arguments, token=token, lease=lease)
-        (reply,) = await self._ask(command)
+        (reply,) = await self._pipeline(command)
         return reply
 
     def _lease_command(
@@ -425,7 +428,7 @@ class Group:
     ) -> Command:
         group = f"{self.key}:group:{self.name}"
         # The key "turn" holds the lease of the shard. Earlier releases use that name too.
-        keys = [self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard, self._proof_key]
+        keys = [self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard, self._watermark_key]
         if action is _ShardAction.SKIP:
             keys.append(ShardKeys(self.key).skipped(self.name))
         return ("EVAL", _SHARD_LEASE, len(keys), *keys, action.value, token, lease, *arguments)
@@ -435,9 +438,9 @@ class Group:
         return await self._execute("EVAL", _MEMBER_LEASE, 2, self.key, lease, action.value, *arguments)
 
     async def _execute(self, *command: str | bytes | int) -> Any:
-        return (await self._ask(command))[0]
+        return (await self._pipeline(command))[0]
 
-    async def _ask(self, *commands: Command) -> list[Any]:
+    async def _pipeline(self, *commands: Command) -> list[Any]:
         try:
             return await self._client.execute(*commands)
         except ResponseError as error:

@@ -8,7 +8,7 @@
 --       2 the member that reads now (a lease)
 --       3 all living members (sorted set: token, end of its lease in milliseconds)
 --       4 hash of the shard (birth, format)
---       5 the group's commit watermark (see consumers/bookmark.py)
+--       5 the group's commit watermark (see consumers/data_loss/bookmark.py)
 --       6 only for skip: hash of the skipped events (count, since: time of the oldest entry, type and version of the last)
 -- ARGV  1 action  2 token of the member  3 number of this lease, counted by the member  4 and more: arguments
 --         create group, id of the entry to begin after        create the group; replies that id, or nil if it exists

@@ -42,7 +42,7 @@ class SavedBookmark(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class Traces:
+class EventLookup:
     """What the database has stored about some events.
 
     ``handled`` are in the inbox. ``rows`` has the sequence of each that the outbox has. ``listed`` has the ids of each
@@ -106,9 +106,9 @@ class BookmarkStore:
 
         return self._db.run("bookmarks", work)
 
-    def traces(
-        self, connection: Connection, key: str, witnesses: Sequence[uuid.UUID], recorded: Sequence[uuid.UUID]
-    ) -> Traces:
+    def look_up(
+        self, connection: Connection, key: str, watermark_events: Sequence[uuid.UUID], recorded: Sequence[uuid.UUID]
+    ) -> EventLookup:
         """Look up the offset, ``watermark_events`` in the inbox, and ``recorded`` events in the outbox.
 
         Each transaction of a consumer runs this. So it is one statement, and written as text.
@@ -119,18 +119,18 @@ class BookmarkStore:
         parts = [f"SELECT 'saved', NULL, NULL, updated_at, NULL FROM {name(tables.checkpoint)}"]  # noqa: S608
         parts[0] += f" WHERE consumer = {mark} AND channel = {mark}"
         values: list[Any] = [self._consumer, _lane(key)]
-        if witnesses:
-            ids = ",".join([mark] * len(witnesses))
+        if watermark_events:
+            ids = ",".join([mark] * len(watermark_events))
             chosen = f"SELECT 'handled', event_id, NULL, NULL, NULL FROM {name(self._inbox)}"  # noqa: S608
             parts.append(f"{chosen} WHERE consumer = {mark} AND event_id IN ({ids})")
-            values += [self._consumer, *(each.bytes for each in witnesses)]
+            values += [self._consumer, *(each.bytes for each in watermark_events)]
         if recorded:
             wanted = f"WHERE event_id IN ({','.join([mark] * len(recorded))})"
             parts.append(f"SELECT 'row', event_id, sequence, NULL, NULL FROM {name(tables.outbox)} {wanted}")  # noqa: S608
             parts.append(f"SELECT 'listed', event_id, NULL, NULL, entry_id FROM {name(tables.undone)} {wanted}")  # noqa: S608
             values += 2 * [each.bytes for each in recorded]
 
-        found = Traces()
+        found = EventLookup()
         rows = connection.exec_driver_sql(" UNION ALL ".join(parts), tuple(values))
         for kind, event_id, sequence, saved_at, entry_id in rows:
             if kind == "saved":
@@ -156,11 +156,11 @@ class BookmarkStore:
         is_bookmark = (c.consumer == self._consumer) & c.channel.in_(_lanes(key, redis))
         number = select(func.min(c.last_sequence)).where(is_bookmark)
         row = connection.execute(select(deployment.scalar_subquery(), number.scalar_subquery())).one()
-        traces = self.traces(connection, key, list(events), ())
+        lookup = self.look_up(connection, key, list(events), ())
         return SavedBookmark(
             position="" if row[1] is None else _position(row[1]),
-            saved_at=traces.saved_at,
-            handled=traces.handled,
+            saved_at=lookup.saved_at,
+            handled=lookup.handled,
             deployment=bytes(row[0] or b"").hex(),
         )
 
@@ -182,7 +182,7 @@ def read_bookmarks(
             found[shards[row.channel]][row.consumer] = _position(row.last_sequence)
         return found
 
-    return database.run_singly("bookmarks", read)
+    return database.run_autocommit("bookmarks", read)
 
 
 def _lane(key: str) -> str:

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from sqlalchemy import Row, select
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList
-from zzol_relay.base.settings import Settings
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter, to_dead_letter
 
 

@@ -20,7 +20,7 @@ from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.reporting.error_report import MAX_ERROR
 
-_SEARCHED_AT_ONCE = 100
+_SEARCH_PAGE_ROWS = 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class DeadLetterQueue:
         return True
 
     def next_replay(
-        self, connection: Connection, consumer: str, passed_over: Collection[str] = (), first_id: int = 0
+        self, connection: Connection, consumer: str, skipped_channels: Collection[str] = (), first_id: int = 0
     ) -> ConsumerDeadLetter | None:
         """The oldest replayed dead letter of a consumer, locked until the commit.
 
@@ -109,18 +109,18 @@ class DeadLetterQueue:
         """
         c = self._t.c
         is_replayed = (c.status == "PENDING") & (c.consumer == consumer)
-        if not passed_over:
+        if not skipped_channels:
             return self._lock_first(connection, is_replayed)
         while True:
             chosen = (
-                select(c.id, c.channel).where(is_replayed, c.id >= first_id).order_by(c.id).limit(_SEARCHED_AT_ONCE)
+                select(c.id, c.channel).where(is_replayed, c.id >= first_id).order_by(c.id).limit(_SEARCH_PAGE_ROWS)
             )
             rows = connection.execute(chosen).all()
-            for channel in dict.fromkeys(row.channel for row in rows if row.channel not in passed_over):
+            for channel in dict.fromkeys(row.channel for row in rows if row.channel not in skipped_channels):
                 oldest = connection.scalar(select(func.min(c.id)).where(is_replayed, c.channel == channel))
                 if dead := self._lock_first(connection, is_replayed & (c.id == oldest)):
                     return dead
-            if len(rows) < _SEARCHED_AT_ONCE:
+            if len(rows) < _SEARCH_PAGE_ROWS:
                 return None
             first_id = rows[-1].id + 1
 

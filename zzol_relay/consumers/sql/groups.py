@@ -6,10 +6,10 @@ import zlib
 
 from sqlalchemy import Connection, delete, func, select
 
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.entry_ids import entry_order
-from zzol_relay.base.settings import Stream
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
 from zzol_relay.recovery.losses.shard_state import ShardState
 from zzol_relay.recovery.losses.sql.verification import read_progress
@@ -32,13 +32,13 @@ class GroupStore:
 
     def retention_of(self, stream: Stream) -> float:
         """The stream's retention, or the deployment's if that protects more. It does not query the database."""
-        return self._db.agreement.retention_of(stream)
+        return self._db.effective_settings.retention_of(stream)
 
     def bookmarks(self, key: str) -> dict[str, str]:
         """By consumer, the entry from which on it may need the shard."""
         return read_bookmarks(self._db, [key])[key]
 
-    def note_start(self, consumer: str, key: str, entry_id: str) -> None:
+    def record_start(self, consumer: str, key: str, entry_id: str) -> None:
         """Store that the consumer has started after this entry, and skips all entries up to it."""
         t = self._t
         milliseconds, number = entry_order(entry_id)

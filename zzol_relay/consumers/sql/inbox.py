@@ -31,10 +31,10 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.reporting.error_report import MAX_ERROR
 
-_LOCKED = (1205, 3572)
+_LOCK_ERROR_CODES = (1205, 3572)
 """The wait for a lock has timed out; MySQL's response to NOWAIT."""
 _CHECKPOINT_COLUMNS = "consumer, channel, last_sequence, updated_at"
-_BRIEFLY = 2
+_LOCK_TIMEOUT_SECONDS = 2
 """Seconds that a transaction waits for a lane, if it waits at all."""
 
 
@@ -71,7 +71,7 @@ class LaneProgress:
         """Whether an event with that sequence has to wait."""
         return self.blocked_at is not None and (sequence is None or sequence >= self.blocked_at)
 
-    def note(self, event: InboundEvent, outcome: str, reason: str | None = None) -> None:
+    def record(self, event: InboundEvent, outcome: str, reason: str | None = None) -> None:
         """Add an event to the inbox, or replace its outcome."""
         assert event.event_id is not None
         self.outcomes[event.event_id] = outcome
@@ -85,19 +85,19 @@ class LaneProgress:
 
 
 @dataclasses.dataclass(slots=True)
-class OpenBooks:
+class InboxState:
     """What one transaction has locked and read. Its lanes share ``outcomes``, because two may have the same event."""
 
     lanes: dict[str, LaneProgress] = dataclasses.field(default_factory=dict)
     outcomes: dict[uuid.UUID, str] = dataclasses.field(default_factory=dict)
-    asked: set[uuid.UUID] = dataclasses.field(default_factory=set)
+    queried: set[uuid.UUID] = dataclasses.field(default_factory=set)
     stored_events: set[uuid.UUID] = dataclasses.field(default_factory=set)
     stored_checkpoints: dict[str, int] = dataclasses.field(default_factory=dict)
     clock: tuple[datetime, float] = (datetime.min, 0.0)
     """A time of the database, and ours at that moment."""
 
     def has(self, lane: str, event_ids: Iterable[uuid.UUID]) -> bool:
-        return lane in self.lanes and self.asked.issuperset(event_ids)
+        return lane in self.lanes and self.queried.issuperset(event_ids)
 
 
 class Inbox:
@@ -139,13 +139,13 @@ class Inbox:
     def open(
         self,
         connection: Connection,
-        books: OpenBooks,
+        state: InboxState,
         lanes: Sequence[str],
         event_ids: Sequence[uuid.UUID],
         *,
         waits: bool = False,
     ) -> None:
-        """Lock the lanes until the transaction ends, and add to ``books`` what was done in them.
+        """Lock the lanes until the transaction ends, and add to ``state`` what was done in them.
 
         It leaves out the lanes that another transaction holds, and raises ``LaneHeldError`` only if that has ended this
         one. With ``waits``, it waits two seconds for a lane, and then raises.
@@ -157,26 +157,26 @@ class Inbox:
         found = connection.execute(self._progress, {"lanes": locked, "ids": [id_.bytes for id_ in event_ids]}).all()
         read_at = time.monotonic()
         blocked_at = self._blocked_at(connection, locked)
-        books.asked.update(event_ids)
+        state.queried.update(event_ids)
         for lane, last, updated_at, now, event_id, outcome in found:
             if event_id is not None:
                 id_ = uuid.UUID(bytes=bytes(event_id))
-                books.stored_events.add(id_)
-                books.outcomes.setdefault(id_, outcome)
-            elif lane not in books.lanes:
+                state.stored_events.add(id_)
+                state.outcomes.setdefault(id_, outcome)
+            elif lane not in state.lanes:
                 mark = updated_at if has_marked else None
-                books.lanes[lane] = LaneProgress(last, books.outcomes, blocked_at.get(lane), lane, now, mark)
-                books.stored_checkpoints[lane] = last
-                books.clock = now, read_at
-        if missing := set(locked) - books.lanes.keys():
+                state.lanes[lane] = LaneProgress(last, state.outcomes, blocked_at.get(lane), lane, now, mark)
+                state.stored_checkpoints[lane] = last
+                state.clock = now, read_at
+        if missing := set(locked) - state.lanes.keys():
             raise RelayError(f"the database does not return the name of the channel {min(missing)!r}; use utf8mb4")
 
-    def close(self, connection: Connection, books: OpenBooks) -> None:
+    def close(self, connection: Connection, state: InboxState) -> None:
         """Write what was recorded since ``open``, in one statement for each table."""
-        noted = [pair for progress in books.lanes.values() for pair in progress.rows.items()]
+        recorded = [pair for progress in state.lanes.values() for pair in progress.rows.items()]
         # Two lanes may have recorded the same event. Its last outcome counts.
-        rows = {id_: row for id_, row in noted if row["outcome"] == books.outcomes[id_]}
-        again = [id_.bytes for id_ in rows if id_ in books.stored_events]
+        rows = {id_: row for id_, row in recorded if row["outcome"] == state.outcomes[id_]}
+        again = [id_.bytes for id_ in rows if id_ in state.stored_events]
         if again:
             i = self._inbox.c
             # Never delete "applied": SQLite has no row locks that would keep two transactions from applying an event.
@@ -185,11 +185,11 @@ class Inbox:
             connection.execute(delete(self._inbox).where(*replaced))
         if rows:
             # The drivers send all rows in one statement only if it calls no function. So we compute the time.
-            of_database, ours = books.clock
+            of_database, ours = state.clock
             now = of_database + timedelta(seconds=time.monotonic() - ours)
             processed = {"consumer": self._consumer, "processed_at": now}
             connection.execute(self._insert, [row | processed for row in rows.values()])
-        moved = {lane: each.last for lane, each in books.lanes.items() if each.last != books.stored_checkpoints[lane]}
+        moved = {lane: each.last for lane, each in state.lanes.items() if each.last != state.stored_checkpoints[lane]}
         self._advance_all(connection, moved)
 
     def peek(self, connection: Connection, lanes: Collection[str], ids: Sequence[uuid.UUID]) -> dict[str, LaneProgress]:
@@ -259,16 +259,16 @@ class Inbox:
             return list(lanes), False
         if waits:
             for lane in lanes:
-                with _noticing_locks(connection, lane), _waiting_briefly(connection):
+                with _detecting_held_lane(connection, lane), _short_lock_timeout(connection):
                     connection.execute(self._lock, {"lane": lane})
             return list(lanes), False
-        if self._lock_at_once(connection, lanes):
+        if self._lock_nowait(connection, lanes):
             locked = list(lanes)
         else:
-            locked = [lane for lane in lanes if len(lanes) > 1 and self._lock_at_once(connection, [lane])]
+            locked = [lane for lane in lanes if len(lanes) > 1 and self._lock_nowait(connection, [lane])]
         return locked, not self._blocks
 
-    def _lock_at_once(self, connection: Connection, lanes: Sequence[str]) -> bool:
+    def _lock_nowait(self, connection: Connection, lanes: Sequence[str]) -> bool:
         """Like ``_lock``, but False if a row is locked. MySQL has NOWAIT only for SELECT, so it begins with those.
 
         Each lane has its own, because a SELECT of several might scan, and so lock, the rows of others. It also marks
@@ -287,7 +287,7 @@ class Inbox:
         )
         values = tuple(value for lane in sorted(lanes) for value in 2 * (self._consumer, lane))
         try:
-            with _noticing_locks(connection, lanes[0]):
+            with _detecting_held_lane(connection, lanes[0]):
                 connection.exec_driver_sql(statement, values)
         except LaneHeldError as error:
             if error.ends_transaction:
@@ -330,22 +330,22 @@ class Inbox:
 
 
 @contextmanager
-def _noticing_locks(connection: Connection, lane: str) -> Iterator[None]:
+def _detecting_held_lane(connection: Connection, lane: str) -> Iterator[None]:
     """Raises ``LaneHeldError`` if a statement in the block finds its row locked."""
     try:
         yield
     except DBAPIError as error:
-        if error_code(error) not in _LOCKED:
+        if error_code(error) not in _LOCK_ERROR_CODES:
             raise
         rolls_back = connection.exec_driver_sql("SELECT @@innodb_rollback_on_timeout").scalar()
         raise LaneHeldError(lane, ends_transaction=bool(rolls_back)) from error
 
 
 @contextmanager
-def _waiting_briefly(connection: Connection) -> Iterator[None]:
+def _short_lock_timeout(connection: Connection) -> Iterator[None]:
     """Lower the lock timeout, and restore it: MySQL sets it per session, and that may be the application's."""
     former = int(connection.exec_driver_sql("SELECT @@innodb_lock_wait_timeout").scalar_one())
-    connection.exec_driver_sql(f"SET SESSION innodb_lock_wait_timeout = {min(former, _BRIEFLY)}")
+    connection.exec_driver_sql(f"SET SESSION innodb_lock_wait_timeout = {min(former, _LOCK_TIMEOUT_SECONDS)}")
     try:
         yield
     finally:

@@ -34,7 +34,7 @@ _log = get_logger("zzol_relay.consumer")
 
 _DENIED = 1142
 _DIALECTS = ("mysql", "mariadb", "sqlite")
-_PLACE = text("SELECT @@server_id, @@hostname, @@port, @@datadir, DATABASE()")
+_DATABASE_IDENTITY = text("SELECT @@server_id, @@hostname, @@port, @@datadir, DATABASE()")
 
 
 class Routing:
@@ -48,7 +48,7 @@ class Routing:
         self._empty_write = tables.checkpoint.update().where(false()).values(last_sequence=0)
         self._writable: WeakSet[Engine] = WeakSet()
         self._replicas: WeakSet[Engine] = WeakSet()
-        self._places: WeakKeyDictionary[Engine, object] = WeakKeyDictionary()
+        self._identities: WeakKeyDictionary[Engine, object] = WeakKeyDictionary()
         self._has_warned = False
 
     def connection_of(self, session: Session) -> Connection:
@@ -56,13 +56,13 @@ class Routing:
         if not is_routed(session):
             return session.connection()
         written = bind_in_flush(session, clause=self._empty_write) or session.get_bind()
-        ours = self._in_place_of(written, session)
+        ours = self._substitute(written, session)
         if not self._can_write(ours):
             ours = self._copy
-        self._follow(session, ours, self._twin_of(ours, session))
+        self._override_get_bind(session, ours, self._alias_of(ours, session))
         return session.connection(bind_arguments={"bind": ours})
 
-    def _in_place_of(self, bind: Any, session: Session) -> Any:
+    def _substitute(self, bind: Any, session: Session) -> Any:
         """Replace the engine with its copy. A session connects once per engine, so both would be two transactions."""
         # Recording refuses a session whose ``binds`` name another engine than ``get_bind`` does.
         return self._copy if bind is self._engine and not session_binds(session) else bind
@@ -85,10 +85,10 @@ class Routing:
         self._writable.add(bind)
         return True
 
-    def _twin_of(self, ours: Bind, session: Session) -> Engine | None:
+    def _alias_of(self, ours: Bind, session: Session) -> Engine | None:
         """The session's engine for reads, if that is a second route to the database of ``ours``."""
         try:
-            read = self._in_place_of(session.get_bind(), session)
+            read = self._substitute(session.get_bind(), session)
         except Exception as error:
             if is_interruption(error):
                 raise
@@ -96,17 +96,17 @@ class Routing:
             return None
         if read is ours or not isinstance(read, Engine) or not isinstance(ours, Engine):
             return None
-        return read if self._place_of(read) == self._place_of(ours) else None
+        return read if self._identity_of(read) == self._identity_of(ours) else None
 
-    def _place_of(self, engine: Engine) -> object:
+    def _identity_of(self, engine: Engine) -> object:
         if engine.dialect.name not in ("mysql", "mariadb"):
             return engine.url
-        if engine not in self._places:
+        if engine not in self._identities:
             with engine.connect() as connection:
-                self._places[engine] = tuple(connection.execute(_PLACE).one())
-        return self._places[engine]
+                self._identities[engine] = tuple(connection.execute(_DATABASE_IDENTITY).one())
+        return self._identities[engine]
 
-    def _follow(self, session: Session, ours: Bind, twin: Engine | None) -> None:
+    def _override_get_bind(self, session: Session, ours: Bind, alias: Engine | None) -> None:
         of_class = session.get_bind
 
         def get_bind(*arguments: Any, **keywords: Any) -> Any:
@@ -114,14 +114,14 @@ class Routing:
             if getattr(table, "metadata", None) is self._tables.metadata:
                 # The handler records an event.
                 return ours
-            chosen = self._in_place_of(of_class(*arguments, **keywords), session)
-            if twin is not None and chosen is twin:
+            chosen = self._substitute(of_class(*arguments, **keywords), session)
+            if alias is not None and chosen is alias:
                 return ours
             is_on_purpose = keywords.get("bind") is not None
             if chosen is not ours and not is_on_purpose and not self._has_warned:
                 mapper = arguments[0] if arguments else keywords.get("mapper")
                 question = {"clause": keywords.get("clause")} if mapper is None else {"mapper": mapper}
-                self._warn_of_replica(chosen, ours, self._in_place_of(bind_in_flush(session, **question), session))
+                self._warn_of_replica(chosen, ours, self._substitute(bind_in_flush(session, **question), session))
             return chosen
 
         vars(session)["get_bind"] = get_bind

@@ -31,37 +31,37 @@ from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import is_last_attempt
-from zzol_relay.consumers.batches import Batch, BatchResult, Trouble
-from zzol_relay.consumers.bookkeeping import Bookkeeping
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.execution import OutageError
-from zzol_relay.consumers.failure_notes import FailureNotes
-from zzol_relay.consumers.failure_policy import FailurePolicy
-from zzol_relay.consumers.pages import PageSize, Taken
+from zzol_relay.consumers.failures.failure_policy import FailurePolicy
+from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
+from zzol_relay.consumers.failures.replays import WaitingReplays
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.consumers.replays import WaitingReplays
+from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneProgress
-from zzol_relay.consumers.transaction import Transaction, decode_or_none, received_again
+from zzol_relay.consumers.transactions.stores import ConsumerStores
+from zzol_relay.consumers.transactions.transaction import Transaction, decode_or_none, received_again
 from zzol_relay.consumers.webhooks.inputs import RefusedInputs, player_of
 from zzol_relay.consumers.webhooks.requests import WebhookClient, WebhookError
-from zzol_relay.consumers.webhooks.sender import Blame, Failure, Stake, WebhookSender
+from zzol_relay.consumers.webhooks.sender import Cause, Failure, Penalty, WebhookSender
 
 T = TypeVar("T")
 
 _log = get_logger("zzol_relay.consumer")
 
-_MAX_BYTES = 64 * 1024
+_MAX_REQUEST_BYTES = 64 * 1024
 """The limit for a request with more than one event. Express refuses more than 100 KB by default."""
-_THREADS = 2
+_DATABASE_THREADS = 2
 """Each uses one connection of the relay's pool at a time."""
-_RETRY_BLOCKED = 2.0
+_BLOCKED_RETRY_SECONDS = 2.0
 
 
 class _Part(NamedTuple):
     """A lane's part of a request. ``result`` and ``progress`` count only if the backend accepts ``events``."""
 
-    result: BatchResult
+    result: LaneResult
     progress: LaneProgress | None
     events: list[InboundEvent]
     invalid: Exception | None
@@ -78,7 +78,7 @@ class _UnsentError(Exception):
 class _Request:
     """Stands in for a handler: it only lists the ``events`` that one would get."""
 
-    can_go_on = True
+    can_continue = True
 
     def __init__(self) -> None:
         self.events: list[InboundEvent] = []
@@ -95,18 +95,18 @@ class WebhookExecution:
 
     locks_replays = False
 
-    def __init__(self, context: ConsumerContext, database: Database, books: Bookkeeping) -> None:
+    def __init__(self, context: ConsumerContext, database: Database, stores: ConsumerStores) -> None:
         consumer = context.consumer
         assert consumer.webhook is not None
-        self.page_size = PageSize(context.settings.consumer_batch, shares=not consumer.own_transaction)
+        self.batch_size = BatchSize(context.settings.consumer_batch, shares=not consumer.own_transaction)
         # Always empty, because only a handler can postpone a replay.
         self.waiting_replays = WaitingReplays()
         self._consumer = consumer
         self._settings = context.settings
         self._lanes = context.lanes
-        self._books = books
-        self._notes = FailureNotes(consumer, books, self.concurrency)
-        self._policy = FailurePolicy(context, self._notes, self._in_transaction, is_sqlite=database.is_sqlite)
+        self._stores = stores
+        self._recorder = FailureRecorder(consumer, stores, self.concurrency)
+        self._policy = FailurePolicy(context, self._recorder, self._in_transaction, is_sqlite=database.is_sqlite)
         self._threads: ThreadPoolExecutor | None = None
         self._database = database
         # One more connection for replays.
@@ -119,16 +119,16 @@ class WebhookExecution:
         return self._settings.consumer_concurrency
 
     def start(self) -> None:
-        self._threads = ThreadPoolExecutor(_THREADS, f"zzol-relay-webhook-{self._consumer.name}")
+        self._threads = ThreadPoolExecutor(_DATABASE_THREADS, f"zzol-relay-webhook-{self._consumer.name}")
 
     async def stop(self) -> None:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
         await self._client.close()
 
-    async def run(self, taken: Taken) -> list[BatchResult]:
+    async def run(self, taken: TakenBatch) -> list[LaneResult]:
         # Its batches never grow, because a request has limits of its own.
-        (first,) = taken.page
+        (first,) = taken.lane_batches
         batches = self._gather(first)
         try:
             return await self._deliver(batches)
@@ -141,10 +141,10 @@ class WebhookExecution:
             return await self._in_transaction(self._begin_replay)
         except _UnsentError as unsent:
             dead = unsent.dead
-            failure = await self._sender.send([unsent.event], Stake.LAST_ATTEMPT)
+            failure = await self._sender.send([unsent.event], Penalty.LAST_ATTEMPT)
         if failure is None:
             await self._in_transaction(lambda steps: steps.replay(dead))
-        elif failure.blame in (Blame.UNREACHED, Blame.DOWN):
+        elif failure.cause in (Cause.UNREACHED, Cause.DOWN):
             raise OutageError(str(failure.error))
         else:
             await self._policy.fail_replay(dead, failure.error)
@@ -152,29 +152,29 @@ class WebhookExecution:
 
     async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
         def run(connection: Connection) -> T:
-            steps = Transaction(self._consumer, self._books, connection, _Request())
+            steps = Transaction(self._consumer, self._stores, connection, _Request())
             result = work(steps)
             steps.finish()
             return result
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, self._database.run, "webhook", run)
 
-    def _gather(self, first: Batch) -> list[Batch]:
+    def _gather(self, first: LaneBatch) -> list[LaneBatch]:
         """Take lanes until the request is full. A lane that may fail shares no request."""
         is_shared = not (first.alone or first.limit or self._refused.has(first.lane))
-        batches: list[Batch] = []
+        batches: list[LaneBatch] = []
         count = 0
         size = 0
-        batch: Batch | None = first
+        batch: LaneBatch | None = first
         while batch is not None:
             fitting: list[Received] = []
             for received in batch.entries:
                 size += _size(received)
-                is_full = count == self._settings.consumer_batch or size > _MAX_BYTES
+                is_full = count == self._settings.consumer_batch or size > _MAX_REQUEST_BYTES
                 # The first entry goes, however large it is.
                 if count and is_full:
                     if not fitting:
-                        self._lanes.give_back(BatchResult(batch))
+                        self._lanes.give_back(LaneResult(batch))
                         return batches
                     return [*batches, dataclasses.replace(batch, entries=tuple(fitting))]
                 fitting.append(received)
@@ -183,14 +183,14 @@ class WebhookExecution:
             batch = self._take_joining() if is_shared else None
         return batches
 
-    def _take_joining(self) -> Batch | None:
+    def _take_joining(self) -> LaneBatch | None:
         while True:
             batch = self._lanes.take(joining=True)
             if batch is None or not self._refused.has(batch.lane):
                 return batch
-            self._lanes.give_back(BatchResult(batch, limit=self._settings.consumer_batch))
+            self._lanes.give_back(LaneResult(batch, limit=self._settings.consumer_batch))
 
-    async def _deliver(self, batches: list[Batch]) -> list[BatchResult]:
+    async def _deliver(self, batches: list[LaneBatch]) -> list[LaneResult]:
         began = time.monotonic()
         parts = await self._in_transaction(functools.partial(self._select, batches))
         results = [await self._after_invalid(part.result.batch, part.invalid) for part in parts if part.invalid]
@@ -198,24 +198,24 @@ class WebhookExecution:
         sent = [part for part in parts if part.events]
         if sent:
             events = [event for part in sent for event in part.events]
-            failure = await self._sender.send(events, self._stake(sent))
+            failure = await self._sender.send(events, self._penalty(sent))
             if failure is not None:
                 results += await self._after_refusal(sent, failure, began)
                 parts = [part for part in parts if not part.events]
         done = [part.progress for part in parts if part.progress is not None and part.result.handled]
         if done:
-            await self._in_transaction(lambda steps: self._books.inbox.write(steps.connection, done))
+            await self._in_transaction(lambda steps: self._stores.inbox.write(steps.connection, done))
         for part in parts:
             part.result.limit = self._wider_limit(part.result.batch)
         return results + [part.result for part in parts]
 
-    def _stake(self, sent: list[_Part]) -> Stake:
+    def _penalty(self, sent: list[_Part]) -> Penalty:
         entry = _only_entry(sent)
         if entry is None:
-            return Stake.INPUT if self._flood_in(sent) else Stake.NOTHING
+            return Penalty.INPUT if self._flood_in(sent) else Penalty.NOTHING
         if is_last_attempt(entry.deliveries, self._settings.max_attempts):
-            return Stake.LAST_ATTEMPT
-        return Stake.ATTEMPT if player_of(entry) is None else Stake.INPUT
+            return Penalty.LAST_ATTEMPT
+        return Penalty.ATTEMPT if player_of(entry) is None else Penalty.INPUT
 
     def _flood_in(self, sent: list[_Part]) -> list[Received]:
         """The inputs in this request of players who flood its lane."""
@@ -227,7 +227,7 @@ class WebhookExecution:
         sent_ids = {event.entry_id for event in sent[0].events}
         return [one for one in batch.entries if players and one.id in sent_ids and player_of(one) in players]
 
-    def _wider_limit(self, batch: Batch) -> int | None:
+    def _wider_limit(self, batch: LaneBatch) -> int | None:
         """The limit of a lane after this batch is done.
 
         With 20 entries in the lane, a limit of 4 becomes 8. With 8 entries or fewer, the lane needs no limit any more.
@@ -242,87 +242,94 @@ class WebhookExecution:
         events = (decode_or_none(self._consumer, received) for received in entries)
         return [event.event_id for event in events if event is not None and event.event_id is not None]
 
-    def _select(self, batches: list[Batch], steps: _Steps) -> list[_Part]:
-        page = steps.decode(batches)
-        peeked = steps.peek(page)
+    def _select(self, batches: list[LaneBatch], steps: _Steps) -> list[_Part]:
+        lane_batches = steps.decode(batches)
+        peeked = steps.peek(lane_batches)
         parts = []
-        for decoded in page:
+        for decoded in lane_batches:
             steps.handlers.events = []
             steps.failure = None
             progress = peeked.get(decoded.lane)
-            result = steps.follow_plan(decoded, progress, _RETRY_BLOCKED, lambda: False)
+            result = steps.follow_plan(decoded, progress, _BLOCKED_RETRY_SECONDS, lambda: False)
             invalid = None if steps.failure is None else steps.failure[1]
             parts.append(_Part(result, progress, steps.handlers.events, invalid))
         return parts
 
-    async def _after_invalid(self, batch: Batch, error: Exception) -> BatchResult:
+    async def _after_invalid(self, batch: LaneBatch, error: Exception) -> LaneResult:
         if len(batch.entries) == 1:
             return await self._policy.after_failure(batch, error)
-        return BatchResult(batch, alone=True)
+        return LaneResult(batch, alone=True)
 
-    async def _after_refusal(self, sent: list[_Part], failure: Failure, began: float) -> list[BatchResult]:
+    async def _after_refusal(self, sent: list[_Part], failure: Failure, began: float) -> list[LaneResult]:
         """Only an event that fails in a request of its own, while the backend works, loses an attempt."""
         batches = [part.result.batch for part in sent]
         error = failure.error
         entry = _only_entry(sent)
-        if failure.blame is Blame.UNREACHED:
+        if failure.cause is Cause.UNREACHED:
             return [_unsent(batch, str(error)) for batch in batches]
-        if failure.blame is Blame.DOWN:
+        if failure.cause is Cause.DOWN:
             if entry is not None and error.status in (None, 502):
                 # It may crash the backend each time. Operators can discard it in their list.
-                await self._notes.note(entry, error, self._settings.reconnect_delay_max)
-            return [BatchResult(batch, Trouble.OUTAGE_FOR_ALL, str(error), limit=_half(batch)) for batch in batches]
-        pause = 0.0 if error.refuses_content else error.retry_after
-        if entry is not None and failure.blame is Blame.LATER:
+                await self._recorder.record(entry, error, self._settings.reconnect_delay_max)
+            return [LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, str(error), limit=_half(batch)) for batch in batches]
+        delay = 0.0 if error.refuses_content else error.retry_after
+        if entry is not None and failure.cause is Cause.LATER:
             # This may continue for ever too.
-            await self._notes.note(entry, error, max(pause, self._settings.reconnect_delay_max))
-            return [BatchResult(batches[0], Trouble.OUTAGE, str(error), limit=1, retry_in=pause)]
+            await self._recorder.record(entry, error, max(delay, self._settings.reconnect_delay_max))
+            return [LaneResult(batches[0], FailureKind.OUTAGE, str(error), limit=1, retry_in=delay)]
         if entry is not None:
-            return [await self._after_blame(batches[0], error, began)]
+            return [await self._after_event_failure(batches[0], error, began)]
         flood = self._flood_in(sent)
-        if flood and failure.blame is Blame.EVENTS and error.refuses_content:
+        if flood and failure.cause is Cause.EVENTS and error.refuses_content:
             return await self._end_flood(batches[0], flood, error)
         throttle = self._settings.reconnect_delay if error.is_overload else 0.0
-        return [BatchResult(batch, limit=_half(batch), retry_in=max(throttle, pause)) for batch in batches]
+        return [LaneResult(batch, limit=_half(batch), retry_in=max(throttle, delay)) for batch in batches]
 
-    async def _after_blame(self, batch: Batch, error: WebhookError, began: float) -> BatchResult:
+    async def _after_event_failure(self, batch: LaneBatch, error: WebhookError, began: float) -> LaneResult:
         """The only entry of the batch is at fault."""
         player = player_of(batch.entries[0])
         if player is None or not error.refuses_content:
-            return await self._policy.after_failure(batch, error, least_pause=error.retry_after)
+            return await self._policy.after_failure(batch, error, min_delay=error.retry_after)
         # With retries, one player could stop a room's events for minutes with each input that the backend refuses.
-        result = await self._policy.after_failure(batch, error, for_good=True)
+        result = await self._policy.after_failure(batch, error, is_permanent=True)
         self._refused.add(batch.lane, player, time.monotonic() - began)
         # The next input is probably bad too.
         result.limit = None if self._refused.flooding(batch) else 1
         return result
 
-    async def _end_flood(self, batch: Batch, inputs: list[Received], error: WebhookError) -> list[BatchResult]:
+    async def _end_flood(self, batch: LaneBatch, inputs: list[Received], error: WebhookError) -> list[LaneResult]:
         """Make dead letters of these inputs. The other entries of the batch are sent next, without later ones."""
         text = f"{error} to a request with this input and others, after it had refused several inputs of this sender"
 
-        def record(steps: _Steps) -> list[BatchResult]:
+        def record(steps: _Steps) -> list[LaneResult]:
             # Lock the lane and write the inbox once for all of them.
             steps.enter(batch.lane, self._event_ids(inputs))
-            return [steps.dead_letter(Batch(batch.lane, (one,), alone=True), text) for one in inputs]
+            return [steps.dead_letter(LaneBatch(batch.lane, (one,), alone=True), text) for one in inputs]
 
         results = await self._in_transaction(record)
-        about = {"consumer": self._consumer.name, "channel": batch.lane, "inputs": len(inputs), "error": str(error)}
-        _log.error("a client floods its channel with inputs that are refused; they are dead letters", extra=about)
+        log_fields = {
+            "consumer": self._consumer.name,
+            "channel": batch.lane,
+            "inputs": len(inputs),
+            "error": str(error),
+        }
+        _log.error("a client floods its channel with inputs that are refused; they are dead letters", extra=log_fields)
         for result in results:
             result.keeps_lane = True
         others = len(batch.entries) - len(inputs)
-        return [*results, BatchResult(batch, limit=others or None)]
+        return [*results, LaneResult(batch, limit=others or None)]
 
     def _begin_replay(self, steps: _Steps) -> bool:
         """Finish a replay that needs no request, or raise ``_UnsentError``."""
-        dead = self._books.dead_letters.next_replay(steps.connection, self._consumer.name)
+        dead = self._stores.dead_letters.next_replay(steps.connection, self._consumer.name)
         if dead is None:
             return False
         try:
             steps.replay(dead)
         except InvalidEventError as error:
-            self._books.dead_letters.put_back(steps.connection, dead.id, self._notes.text(received_again(dead), error))
+            self._stores.dead_letters.put_back(
+                steps.connection, dead.id, self._recorder.text(received_again(dead), error)
+            )
         if steps.handlers.events:
             raise _UnsentError(dead, steps.handlers.events[0])
         return True
@@ -333,12 +340,12 @@ def _only_entry(sent: list[_Part]) -> Received | None:
     return entries[0] if len(entries) == 1 else None
 
 
-def _half(batch: Batch) -> int:
+def _half(batch: LaneBatch) -> int:
     return (len(batch.entries) + 1) // 2
 
 
-def _unsent(batch: Batch, outage: str) -> BatchResult:
-    return BatchResult(batch, Trouble.OUTAGE_FOR_ALL, outage, alone=batch.alone, limit=batch.limit)
+def _unsent(batch: LaneBatch, outage: str) -> LaneResult:
+    return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, outage, alone=batch.alone, limit=batch.limit)
 
 
 def _size(received: Received) -> int:

@@ -14,15 +14,15 @@ from __future__ import annotations
 import dataclasses
 import time
 
-from zzol_relay.consumers.batches import Batch
 from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.scheduling.lane_batches import LaneBatch
 
-_REFUSALS = 3
-_PATIENCE = 1.0
-_MEMORY = 60.0
+_FLOOD_MIN_REFUSALS = 3
+_FLOOD_LAG_SECONDS = 1.0
+_REFUSAL_TTL_SECONDS = 60.0
 """Seconds after the last refusal at which a player is forgotten."""
-_LANES = 1000
-_PLAYERS_PER_LANE = 50
+_MAX_LANES = 1000
+_MAX_PLAYERS_PER_LANE = 50
 
 
 def player_of(received: Received) -> str | None:
@@ -52,24 +52,24 @@ class RefusedInputs:
         players = self._players(lane)
         before = players.pop(player, None)
         count = 1 if before is None else before.count + 1
-        players[player] = _Refusals(count, seconds, time.monotonic() + _MEMORY)
-        if len(players) > _PLAYERS_PER_LANE:
+        players[player] = _Refusals(count, seconds, time.monotonic() + _REFUSAL_TTL_SECONDS)
+        if len(players) > _MAX_PLAYERS_PER_LANE:
             del players[next(iter(players))]
         self._lanes.pop(lane, None)
         self._lanes[lane] = players
-        if len(self._lanes) > _LANES:
+        if len(self._lanes) > _MAX_LANES:
             del self._lanes[next(iter(self._lanes))]
 
     def has(self, lane: str) -> bool:
         """Whether an input of this lane was refused recently."""
         return bool(self._players(lane))
 
-    def flooding(self, batch: Batch) -> set[str]:
+    def flooding(self, batch: LaneBatch) -> set[str]:
         """The players who flood the lane of this batch."""
         return {
             player
             for player, refusals in self._players(batch.lane).items()
-            if refusals.count >= _REFUSALS and batch.backlog * refusals.seconds > _PATIENCE
+            if refusals.count >= _FLOOD_MIN_REFUSALS and batch.backlog * refusals.seconds > _FLOOD_LAG_SECONDS
         }
 
     def _players(self, lane: str) -> dict[str, _Refusals]:

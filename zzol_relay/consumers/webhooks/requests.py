@@ -25,20 +25,20 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from zzol_relay.base.config.parsing.key_forms import unwrapped
+from zzol_relay.base.config.parsing.placeholders import refuse_placeholder
+from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.http_client import Endpoint, NoAnswerError, checked_url
-from zzol_relay.base.spellings.key_forms import unwrapped
-from zzol_relay.base.spellings.placeholders import refuse_placeholder
-from zzol_relay.base.spellings.values import read
 from zzol_relay.consumers.datetimes import encode_datetime
 
 Timeout = Annotated[float, Meta(gt=0, le=600, extra={"unit": "s"})]
-_SHORTEST_KEY = 24
-_LONGEST_RETRY_AFTER = 60.0
-_NOT_NOW = (408, 425, 429)
+_MIN_KEY_BYTES = 24
+_MAX_RETRY_AFTER_SECONDS = 60.0
+_TRANSIENT_STATUSES = (408, 425, 429)
 """The statuses below 500 that say nothing about the request's content."""
-_OVERLOADED = (502, 503, 504)
+_OVERLOAD_STATUSES = (502, 503, 504)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -92,17 +92,17 @@ class WebhookError(Exception):
     @property
     def refuses_content(self) -> bool:
         """Whether the body was refused. Frameworks and firewalls do that with 400, 403, or a redirect to a notice."""
-        return self.status is not None and self.status < 500 and self.status not in _NOT_NOW
+        return self.status is not None and self.status < 500 and self.status not in _TRANSIENT_STATUSES
 
     @property
     def is_overload(self) -> bool:
-        return self.status in _OVERLOADED
+        return self.status in _OVERLOAD_STATUSES
 
     @property
     def allows_more(self) -> bool:
         """Whether another request may follow at once. Without a response, that could take the whole timeout again."""
-        asks_for_pause = self.retry_after > 0 and not self.refuses_content
-        return self.reached and self.status is not None and not asks_for_pause
+        asks_for_delay = self.retry_after > 0 and not self.refuses_content
+        return self.reached and self.status is not None and not asks_for_delay
 
 
 class WebhookClient:
@@ -113,12 +113,12 @@ class WebhookClient:
         self._endpoint = Endpoint(
             f"webhook {name!r}", webhook.url, timeout=webhook.timeout, connections=connections, max_answer=64 * 1024
         )
-        self._quiet_until = 0.0
+        self._backoff_until = 0.0
 
     async def post(self, request: Request) -> WebhookError | None:
         """Returns why the backend has not accepted the request."""
         host = self._endpoint.host
-        if time.monotonic() < self._quiet_until:
+        if time.monotonic() < self._backoff_until:
             return WebhookError(f"{host} has asked for a pause with Retry-After", reached=False)
         try:
             answer = await self._endpoint.notify(request.body, self._signed_headers(request))
@@ -126,16 +126,16 @@ class WebhookClient:
             return WebhookError(str(error), reached=error.sent)
         if 200 <= answer.status < 300:
             return None
-        pause = retry_after(answer.headers, time.time())
+        delay = retry_after(answer.headers, time.time())
         is_limited = answer.status == 429
         if is_limited:
-            self.keep_quiet(pause)
+            self.back_off(delay)
         text = f"{host} answered with HTTP {answer.status}"
-        return WebhookError(text, reached=not is_limited, status=answer.status, retry_after=pause)
+        return WebhookError(text, reached=not is_limited, status=answer.status, retry_after=delay)
 
-    def keep_quiet(self, seconds: float) -> None:
+    def back_off(self, seconds: float) -> None:
         """Send nothing for this long."""
-        self._quiet_until = max(self._quiet_until, time.monotonic() + seconds)
+        self._backoff_until = max(self._backoff_until, time.monotonic() + seconds)
 
     async def close(self) -> None:
         await self._endpoint.close()
@@ -151,13 +151,13 @@ def retry_after(headers: Mapping[str, str], now: float) -> float:
     """The seconds that ``Retry-After`` asks for, up to a minute. 0 if it is missing or invalid."""
     text = headers.get("Retry-After", "").strip()
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
-        return min(float(text), _LONGEST_RETRY_AFTER)
+        return min(float(text), _MAX_RETRY_AFTER_SECONDS)
     until = _time_of(text)
     if until is None:
         return 0.0
     # The backend's clock may differ from ours.
     its_now = _time_of(headers.get("Date", "")) or now
-    return max(0.0, min(until - its_now, _LONGEST_RETRY_AFTER))
+    return max(0.0, min(until - its_now, _MAX_RETRY_AFTER_SECONDS))
 
 
 def _time_of(text: str) -> float | None:
@@ -178,9 +178,9 @@ def _key(where: str, secret: object) -> bytes:
         key = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
     except ValueError:
         key = b""
-    if len(key) < _SHORTEST_KEY:
+    if len(key) < _MIN_KEY_BYTES:
         raise ConfigurationError(
-            f"{where}: its secret must be at least {_SHORTEST_KEY} bytes in Base64,"
+            f"{where}: its secret must be at least {_MIN_KEY_BYTES} bytes in Base64,"
             " with or without whsec_ before them;"
             " 'openssl rand -hex 32' makes one"
         )

@@ -27,20 +27,20 @@ from enum import Enum, auto
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.webhooks.requests import Request, WebhookClient, WebhookError
 
-_UNSTEADY_FOR = 30.0
+_FLAKY_SECONDS = 30.0
 """Seconds for which a backend is flaky after it has failed a good request and accepted another."""
-_TRIES = 4
-_TRIES_BEFORE_DEAD_LETTER = 12
+_MAX_SENDS = 4
+_MAX_SENDS_BEFORE_DEAD_LETTER = 12
 """How often in a row events are sent to a flaky backend."""
-_EMPTY_LISTS = (2, 3)
+_PROBE_COUNTS = (2, 3)
 """How many probes follow a failure, alternating. With a fixed number, each retry could reach the same server."""
-_EMPTY_LISTS_BEFORE_DEAD_LETTER = 8
-_PROOF_LASTS = 10.0
+_PROBES_BEFORE_DEAD_LETTER = 8
+_HEALTHY_TTL_SECONDS = 10.0
 """For this many seconds after the long series was accepted, a short one is enough."""
 _REMEMBERED_REQUESTS = 1000
 
 
-class Stake(Enum):
+class Penalty(Enum):
     """What it costs the events if they have caused the failure."""
 
     NOTHING = auto()
@@ -51,10 +51,10 @@ class Stake(Enum):
     LAST_ATTEMPT = auto()
 
     def is_dead_letter(self, error: WebhookError) -> bool:
-        return self is Stake.LAST_ATTEMPT or (self is Stake.INPUT and error.refuses_content)
+        return self is Penalty.LAST_ATTEMPT or (self is Penalty.INPUT and error.refuses_content)
 
 
-class Blame(Enum):
+class Cause(Enum):
     """Why a request has failed."""
 
     UNREACHED = auto()
@@ -70,7 +70,7 @@ class Blame(Enum):
 @dataclasses.dataclass(frozen=True, slots=True)
 class Failure:
     error: WebhookError
-    blame: Blame
+    cause: Cause
 
 
 class WebhookSender:
@@ -81,80 +81,80 @@ class WebhookSender:
         self._client = client
         self._timeout = timeout
         self._is_down = False
-        self._unsteady_until = 0.0
-        self._proven_until = 0.0
-        self._short_series = itertools.cycle(_EMPTY_LISTS)
+        self._flaky_until = 0.0
+        self._healthy_until = 0.0
+        self._probe_counts = itertools.cycle(_PROBE_COUNTS)
         # The ids of requests that have failed, the oldest first.
         self._failed: dict[str, None] = {}
 
-    async def send(self, events: Sequence[InboundEvent], stake: Stake) -> Failure | None:
+    async def send(self, events: Sequence[InboundEvent], penalty: Penalty) -> Failure | None:
         """Send the events together. Returns why the backend has not accepted them."""
         was_down = self._is_down
-        errors = await self._try(Request.of(events), stake)
+        errors = await self._try(Request.of(events), penalty)
         if not errors:
             return None
         error = errors[-1]
         if not error.reached:
-            return Failure(error, Blame.UNREACHED)
-        fails_always = len(errors) >= _tries_if_unsteady(errors, stake)
+            return Failure(error, Cause.UNREACHED)
+        fails_always = len(errors) >= _tries_if_flaky(errors, penalty)
         if fails_always:
             # Some of the responses may be those of an unhealthy server.
             error = max(errors, key=lambda each: (each.refuses_content, not each.is_overload))
-        asked = self._series_for(error, stake)
-        accepted = await self._send_empty_lists(asked)
+        probes = self._probe_count(error, penalty)
+        accepted = await self._send_probes(probes)
         if not accepted:
-            return Failure(error, Blame.DOWN)
+            return Failure(error, Cause.DOWN)
         # After an outage, the backend may have come back between the events and the probes.
         if was_down or error.status == 503:
-            return Failure(error, Blame.LATER)
-        is_proven = accepted == asked or (fails_always and 2 * accepted >= asked)
-        return Failure(error, Blame.EVENTS if is_proven else Blame.LATER)
+            return Failure(error, Cause.LATER)
+        is_proven = accepted == probes or (fails_always and 2 * accepted >= probes)
+        return Failure(error, Cause.EVENTS if is_proven else Cause.LATER)
 
-    async def _try(self, request: Request, stake: Stake) -> list[WebhookError]:
+    async def _try(self, request: Request, penalty: Penalty) -> list[WebhookError]:
         """Send the request, and repeat it if another server may accept it. Returns no errors if one has."""
         errors: list[WebhookError] = []
         deadline = time.monotonic() + self._timeout
         while True:
             error = await self._client.post(request)
             if error is None:
-                self._note_accepted(request)
+                self._record_accepted(request)
                 return []
             errors.append(error)
             servers_disagree = error.status is not None and error.status != errors[0].status
             if servers_disagree:
-                self._note_unsteady()
+                self._mark_flaky()
             # A server that starts or stops returns 503. We know that another one works.
-            is_one_server_away = error.status == 503 and self._is_unsteady()
-            is_overloaded = all(each.is_overload for each in errors) and not is_one_server_away
+            is_one_server_unavailable = error.status == 503 and self._is_flaky()
+            is_overloaded = all(each.is_overload for each in errors) and not is_one_server_unavailable
             if is_overloaded or not error.allows_more:
                 return errors
-            self._note_failed(request)
-            if len(errors) >= self._tries(errors, stake) or time.monotonic() >= deadline:
+            self._record_failed(request)
+            if len(errors) >= self._tries(errors, penalty) or time.monotonic() >= deadline:
                 return errors
 
-    def _is_unsteady(self) -> bool:
-        return time.monotonic() < self._unsteady_until and not self._is_down
+    def _is_flaky(self) -> bool:
+        return time.monotonic() < self._flaky_until and not self._is_down
 
-    def _tries(self, errors: Sequence[WebhookError], stake: Stake) -> int:
-        if self._is_unsteady():
-            return _tries_if_unsteady(errors, stake)
+    def _tries(self, errors: Sequence[WebhookError], penalty: Penalty) -> int:
+        if self._is_flaky():
+            return _tries_if_flaky(errors, penalty)
         # A refused input has no further attempt. One server alone must not decide that.
-        is_refused_input = stake is Stake.INPUT and errors[0].refuses_content
+        is_refused_input = penalty is Penalty.INPUT and errors[0].refuses_content
         return 2 if is_refused_input else 1
 
-    def _series_for(self, error: WebhookError, stake: Stake) -> int:
+    def _probe_count(self, error: WebhookError, penalty: Penalty) -> int:
         """How many probes must follow this failure."""
-        if stake is Stake.NOTHING:
+        if penalty is Penalty.NOTHING:
             return 1
-        may_die = stake.is_dead_letter(error) and error.status != 503
-        if may_die and time.monotonic() >= self._proven_until:
-            return _EMPTY_LISTS_BEFORE_DEAD_LETTER
-        return next(self._short_series)
+        may_dead_letter = penalty.is_dead_letter(error) and error.status != 503
+        if may_dead_letter and time.monotonic() >= self._healthy_until:
+            return _PROBES_BEFORE_DEAD_LETTER
+        return next(self._probe_counts)
 
-    async def _send_empty_lists(self, count: int) -> int:
+    async def _send_probes(self, count: int) -> int:
         """Returns how many probes succeeded. Continues past ``count`` until one does, or the backend is down."""
         # One failure may be an unhealthy server. If we know of one, there may be more.
-        failures_of_outage = _TRIES if self._is_unsteady() else 2
+        failures_of_outage = _MAX_SENDS if self._is_flaky() else 2
         accepted = 0
         errors: list[WebhookError] = []
         while accepted + len(errors) < count or not accepted:
@@ -167,31 +167,31 @@ class WebhookSender:
                 break
         self._is_down = not accepted
         if not accepted:
-            self._proven_until = 0.0
-            self._client.keep_quiet(errors[-1].retry_after)
+            self._healthy_until = 0.0
+            self._client.back_off(errors[-1].retry_after)
         elif errors:
-            self._note_unsteady()
-        elif count == _EMPTY_LISTS_BEFORE_DEAD_LETTER:
-            self._proven_until = time.monotonic() + _PROOF_LASTS
+            self._mark_flaky()
+        elif count == _PROBES_BEFORE_DEAD_LETTER:
+            self._healthy_until = time.monotonic() + _HEALTHY_TTL_SECONDS
         return accepted
 
-    def _note_accepted(self, request: Request) -> None:
+    def _record_accepted(self, request: Request) -> None:
         self._is_down = False
         # This also finds an unhealthy server that accepts the empty list.
         if request.id in self._failed:
             del self._failed[request.id]
-            self._note_unsteady()
+            self._mark_flaky()
 
-    def _note_failed(self, request: Request) -> None:
+    def _record_failed(self, request: Request) -> None:
         self._failed[request.id] = None
         if len(self._failed) > _REMEMBERED_REQUESTS:
             del self._failed[next(iter(self._failed))]
 
-    def _note_unsteady(self) -> None:
-        self._unsteady_until = time.monotonic() + _UNSTEADY_FOR
-        self._proven_until = 0.0
+    def _mark_flaky(self) -> None:
+        self._flaky_until = time.monotonic() + _FLAKY_SECONDS
+        self._healthy_until = 0.0
 
 
-def _tries_if_unsteady(errors: Sequence[WebhookError], stake: Stake) -> int:
-    would_be_dead_letter = any(map(stake.is_dead_letter, errors))
-    return _TRIES_BEFORE_DEAD_LETTER if would_be_dead_letter else _TRIES
+def _tries_if_flaky(errors: Sequence[WebhookError], penalty: Penalty) -> int:
+    would_be_dead_letter = any(map(penalty.is_dead_letter, errors))
+    return _MAX_SENDS_BEFORE_DEAD_LETTER if would_be_dead_letter else _MAX_SENDS

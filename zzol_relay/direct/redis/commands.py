@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
+from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, Settings, Stream
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.errors import (
     BrokerError,
@@ -24,7 +25,6 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_outage
 from zzol_relay.base.redis.keys import ShardKeys, key_among
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.base.settings import DEFAULT_STREAM_RETENTION, Settings, Stream
 from zzol_relay.outbox.ordering import Mode
 from zzol_relay.outbox.redis.publish_script import PUBLISH, PUBLISH_SHA
 
@@ -32,11 +32,11 @@ _log = get_logger("zzol_relay.direct")
 
 _TRIM = read_script(__package__, "trim.lua")
 _KEEPS_LONGER = -1
-_TRIM_EVERY = 100
+_TRIM_INTERVAL_ENTRIES = 100
 """A shard is trimmed at least once per this many entries. Redis drops whole blocks of that size."""
 
 
-class Answer(Protocol):
+class Completion(Protocol):
     """Receives the entry id of an event, or a ``BrokerError``. A future is one. The methods must not raise.
 
     An event whose ``Completion`` is ``done`` before it is sent is left out.
@@ -60,7 +60,7 @@ class Prepared:
     fields: list[str | bytes]
     size: int
     once: str = ""
-    answer: Answer | None = None
+    answer: Completion | None = None
     since: float = 0.0
     trim: tuple[Any, ...] | None = None
     """A trim command. If set, this is not an event, but a placeholder for that command's reply in a pipeline."""
@@ -183,7 +183,7 @@ class DirectCommands:
             return ("XADD", prepared.key, "MINID", "~", horizon, "*", *prepared.fields)
         return ("XADD", prepared.key, "*", *prepared.fields)
 
-    def trim_behind(self, prepared: Prepared) -> tuple[Any, ...] | None:
+    def trim_if_due(self, prepared: Prepared) -> tuple[Any, ...] | None:
         """A trim command for the same pipeline, if one is due. Pass its reply to ``on_trim_reply``.
 
         It is a script, because only Redis knows for sure whether the deployment wants to keep them.
@@ -193,7 +193,7 @@ class DirectCommands:
             return None
         return ("EVAL", _TRIM, "2", prepared.key, ShardKeys(prepared.key).shard, str(retention))
 
-    def note_trim(self, prepared: Prepared, reply: object, entry: str) -> None:
+    def on_trim_reply(self, prepared: Prepared, reply: object, entry: str) -> None:
         """Handle a trim's reply. After NOPERM, the next XADD trims by our own retention. ``entry`` has Redis's time."""
         if entry and isinstance(reply, Exception) and error_code(reply) == "NOPERM":
             now = int(entry.partition("-")[0])
@@ -228,8 +228,8 @@ class DirectCommands:
             return False
         last.entries_since += 1
         # A tenth of the retention, and a second at most.
-        pause = 1.0 if retention_ms > 10_000 else retention_ms / 10_000
-        if last.entries_since < _TRIM_EVERY and now - last.at < pause:
+        interval = 1.0 if retention_ms > 10_000 else retention_ms / 10_000
+        if last.entries_since < _TRIM_INTERVAL_ENTRIES and now - last.at < interval:
             return False
         self._trimmed[key] = _Trimmed(now)
         return True

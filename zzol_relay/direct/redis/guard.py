@@ -19,8 +19,9 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 from redis.exceptions import RedisError
 
-from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError, GuardBusyError, InvalidEventError
 from zzol_relay.base.events.event import validate_name, validate_text
 from zzol_relay.base.log import get_logger
@@ -28,12 +29,11 @@ from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.cluster import ClusterNodes, cluster_url
 from zzol_relay.base.redis.connections.errors import describe
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import GuardFinished, Observer
 
 _log = get_logger("zzol_relay.guard")
 
-_FIRST_PAUSE = 0.05
+_INITIAL_BACKOFF_SECONDS = 0.05
 """The delay until the lock is tried again. Doubles with each attempt, up to ten times as long."""
 _GUARD = read_script(__package__, "guard.lua")
 
@@ -69,7 +69,7 @@ class Guards:
         self._url = settings.redis_url
         self._cluster = cluster_url(settings.redis_url)
         self._nodes = None if self._cluster is None else ClusterNodes(self._cluster, settings.redis_timeout)
-        self._thread = OwnThreads("cluster")
+        self._thread = ThreadPool("cluster")
         self._clients: dict[str, AsyncClient] = {}
         self._random = random.Random()
         self._ending = TaskSet()
@@ -128,17 +128,17 @@ class Guards:
         """Take the lock and return True, or return False if the effect has run before. Raises ``GuardBusyError``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait
-        pause = _FIRST_PAUSE
+        delay = _INITIAL_BACKOFF_SECONDS
         while True:
-            answer = await self._run(_Action.ENTER, keys, token)
-            if answer is not _Reply.BUSY:
-                return answer is _Reply.FIRST
+            reply = await self._run(_Action.ENTER, keys, token)
+            if reply is not _Reply.BUSY:
+                return reply is _Reply.FIRST
             left = deadline - loop.time()
             if left <= 0:
                 self._observe(GuardFinished(name, "busy"))
                 raise GuardBusyError(f"another caller still holds the guard {keys} after {wait:g} s; try again later")
-            await asyncio.sleep(min(left, pause * (0.5 + self._random.random() / 2)))
-            pause = min(2 * pause, 10 * _FIRST_PAUSE)
+            await asyncio.sleep(min(left, delay * (0.5 + self._random.random() / 2)))
+            delay = min(2 * delay, 10 * _INITIAL_BACKOFF_SECONDS)
 
     async def _renew(self, keys: str, token: str) -> None:
         while True:
@@ -164,22 +164,22 @@ class Guards:
     async def _finish(self, name: str, keys: str, token: str) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._lease
-        pause = _FIRST_PAUSE
+        delay = _INITIAL_BACKOFF_SECONDS
         while True:
             try:
-                answer = await self._run(_Action.DONE, keys, token)
+                reply = await self._run(_Action.DONE, keys, token)
                 break
             except BrokerUnavailableError as error:
-                if loop.time() + pause > deadline:
+                if loop.time() + delay > deadline:
                     # An exception would make the caller repeat an effect that has happened.
                     _log.error("an effect ran but could not be marked", extra={"guard": keys, "error": str(error)})
                     self._observe(GuardFinished(name, "unmarked"))
                     return
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, 10 * _FIRST_PAUSE)
-        if answer is _Reply.LOST:
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, 10 * _INITIAL_BACKOFF_SECONDS)
+        if reply is _Reply.LOST:
             _log.error("an effect took longer than its guard's lock; it may have run twice", extra={"guard": keys})
-        self._observe(GuardFinished(name, "first" if answer is _Reply.HELD else "lost"))
+        self._observe(GuardFinished(name, "first" if reply is _Reply.HELD else "lost"))
 
     async def _run(self, action: _Action, keys: str, token: str) -> _Reply:
         lease_ms = round(self._lease * 1000)
@@ -198,12 +198,12 @@ class Guards:
         try:
             async with asyncio.timeout(self._timeout):
                 client = await self._client(keys)
-                (answer,) = await client.execute(command)
+                (reply,) = await client.execute(command)
         except (BrokerUnavailableError, RedisError, OSError) as error:
             if self._nodes is not None:
                 self._nodes.refresh()
             raise BrokerUnavailableError(f"Redis does not answer for the guard {keys}: {describe(error)}") from error
-        return _Reply(answer.decode())
+        return _Reply(reply.decode())
 
     async def _client(self, key: str) -> AsyncClient:
         url = self._url

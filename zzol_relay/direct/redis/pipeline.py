@@ -21,12 +21,12 @@ from typing import Any, Literal, NamedTuple
 from hiredis import pack_command
 from redis.exceptions import InvalidResponse, RedisError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError, PublishUncertainError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.redis.connections.async_client import LAST_CHANCE, Connection, Connector, checked
+from zzol_relay.base.redis.connections.async_client import TIMEOUT_GRACE_SECONDS, Connection, Connector, checked
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.keys import ShardKeys
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import DirectFailed, DirectPublished, Observer
 from zzol_relay.direct.circuit_breaker import DirectCircuitBreaker
 from zzol_relay.direct.loop_load import LoopLoad
@@ -34,22 +34,22 @@ from zzol_relay.direct.redis.commands import DirectCommands, Prepared, refusal
 
 _log = get_logger("zzol_relay.direct")
 
-_MAX_EVENTS = 1000
-_MAX_BYTES = 4 * 1024 * 1024
+_MAX_EVENTS_PER_PIPELINE = 1000
+_MAX_BYTES_PER_PIPELINE = 4 * 1024 * 1024
 _MAX_PIPELINES = 4
-_STALLED = 0.025
+_STALL_SECONDS = 0.025
 """No pipeline follows one that has no reply after this time. If Redis hangs, the callers of events that were not
 sent learn that they can try again safely. The time in which the loop works does not count: in an iteration of 100 ms,
 it has not polled for the reply."""
-_ENOUGH = 200
+_MAX_GATHERED_EVENTS = 200
 """A batch of this many inputs is sent before the loop iteration ends. Redis stores them while the loop
 reads the rest, so their rooms get them an iteration earlier. That matters when iterations are long, as an overload
 begins."""
-_GATHER = 0.004
+_LINGER_SECONDS = 0.004
 """While the event loop is busy, events that may be gathered are sent this long after the last pipeline at the
 earliest. A round trip to Redis, and the read that follows it, cost more than the event. Sharing them saves a fifth of
 the CPU time, and adds up to 3 ms to the median latency. A loop with time to spare does not make that trade."""
-_SHORTEST_TIMER = 0.001
+_MIN_TIMER_SECONDS = 0.001
 
 _Reason = Literal["full", "circuit", "closed", "unavailable", "refused", "uncertain"]
 
@@ -165,7 +165,7 @@ class DirectPipeline:
             self._sender.add_done_callback(self._sender_ended)
         elif loop is not self._loop:
             raise ConfigurationError("this relay already publishes from another event loop; make one relay per loop")
-        if gather and len(self._pending) >= _ENOUGH:
+        if gather and len(self._pending) >= _MAX_GATHERED_EVENTS:
             self._send_pending()
         prepared.since = time.monotonic()
         self._pending.append(prepared)
@@ -174,8 +174,8 @@ class DirectPipeline:
             return
         if gather and self._load.is_busy(prepared.since):
             # If the last pipeline left 1 ms ago, the event waits 3 ms. If it left 3.5 ms ago, no timer is worth it.
-            wait = self._last_sent + _GATHER - prepared.since
-            if wait >= _SHORTEST_TIMER:
+            wait = self._last_sent + _LINGER_SECONDS - prepared.since
+            if wait >= _MIN_TIMER_SECONDS:
                 self._gathering = loop.call_later(wait, self._flush)
                 return
         self._flush_is_due = True
@@ -223,12 +223,12 @@ class DirectPipeline:
             return False
         oldest = self._sent[0]
         worked = self._load.work_clock() - oldest.worked
-        return now - oldest.at - worked >= _STALLED
+        return now - oldest.at - worked >= _STALL_SECONDS
 
     def _send(self, connection: Connection, now: float) -> None:
         events: list[Prepared] = []
         size = 0
-        while self._pending and len(events) < _MAX_EVENTS and size < _MAX_BYTES:
+        while self._pending and len(events) < _MAX_EVENTS_PER_PIPELINE and size < _MAX_BYTES_PER_PIPELINE:
             prepared = self._pending.popleft()
             self._budget.remove(prepared.size)
             if not prepared.cancelled:
@@ -239,7 +239,7 @@ class DirectPipeline:
         events += [
             dataclasses.replace(each, answer=None, trim=trim)
             for each in events
-            if (trim := self._commands.trim_behind(each))
+            if (trim := self._commands.trim_if_due(each))
         ]
         try:
             connection.write(self._pack(events))
@@ -274,17 +274,17 @@ class DirectPipeline:
                 break
             own = self._replies[:count]
             self._replies = self._replies[count:]
-            self._hand_out_replies(self._sent.popleft().events, own)
+            self._dispatch_replies(self._sent.popleft().events, own)
         if self._replies and not self._sent:
             raise InvalidResponse("Redis sent an unexpected reply.")
-        self._go_on()
+        self._resume_sending()
 
     def _on_failure(self, error: BaseException) -> None:
         if not isinstance(error, RedisError | OSError):
             _log.error("a pipeline of direct events failed", exc_info=error)
         # A cut connection alone does not open the circuit: the next one may work.
         self._disconnect(describe(error))
-        self._go_on()
+        self._resume_sending()
 
     def _watch(self, was_overdue: _Sent | None = None) -> None:
         """Give up if the oldest pipeline is overdue. One shared timer costs less than one per pipeline."""
@@ -296,14 +296,14 @@ class DirectPipeline:
         if left > 0:
             self._watchdog = asyncio.get_running_loop().call_later(left, self._watch)
         elif oldest is not was_overdue:
-            self._watchdog = asyncio.get_running_loop().call_later(LAST_CHANCE, self._watch, oldest)
+            self._watchdog = asyncio.get_running_loop().call_later(TIMEOUT_GRACE_SECONDS, self._watch, oldest)
         else:
             reason = self._describe(TimeoutError())
             self._disconnect(reason)
             self._give_up(oldest.events[0].key, reason)
-            self._go_on()
+            self._resume_sending()
 
-    def _go_on(self) -> None:
+    def _resume_sending(self) -> None:
         if self._pending and not self._flush_is_due and self._gathering is None:
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
@@ -354,7 +354,7 @@ class DirectPipeline:
             self._refuse_pending("unavailable", describe(error))
         else:
             self._send(connection, time.monotonic())
-            self._go_on()
+            self._resume_sending()
 
     def _move_pending(self) -> None:
         self._keys = self._commands.keys.by_stream
@@ -369,7 +369,7 @@ class DirectPipeline:
             try:
                 pipeline.put(prepared)
             except BrokerUnavailableError as error:
-                self._tell((prepared,), "unavailable", error)
+                self._notify_failure((prepared,), "unavailable", error)
 
     def _sender_ended(self, sender: asyncio.Task[None]) -> None:
         # A callback also runs for a task that was cancelled before its first step. If a new task has started since,
@@ -397,14 +397,14 @@ class DirectPipeline:
         replies = self._replies
         self._sent.clear()
         self._replies = []
-        self._hand_out_replies(events, replies)
+        self._dispatch_replies(events, replies)
         self._fail(events[len(replies) :], "uncertain", reason)
 
     async def _test_write(self) -> None:
         """Reconnect, to a new primary if there is one, and try to write. Raises if that fails."""
         while self._sent:
             # Their replies say for certain whether they were written.
-            await asyncio.sleep(_STALLED)
+            await asyncio.sleep(_STALL_SECONDS)
         try:
             connection = await self._reconnect()
             # This checks everything that publishing needs and writes nothing, because there is no such stream.
@@ -426,19 +426,19 @@ class DirectPipeline:
         # The events in the queue were not sent, and would fail in the same way.
         self._refuse_pending("unavailable", reason)
 
-    def _hand_out_replies(self, events: Sequence[Prepared], replies: Sequence[Any]) -> None:
+    def _dispatch_replies(self, events: Sequence[Prepared], replies: Sequence[Any]) -> None:
         published = 0
         duplicates = 0
         outage: tuple[str, str] | None = None
         entry = ""
         for prepared, reply in zip(events, replies, strict=False):
             if prepared.trim:
-                self._commands.note_trim(prepared, reply, "" if duplicates else entry)
+                self._commands.on_trim_reply(prepared, reply, "" if duplicates else entry)
                 continue
             if isinstance(reply, Exception):
                 error = refusal(reply)
                 unavailable = isinstance(error, BrokerUnavailableError)
-                self._tell((prepared,), "unavailable" if unavailable else "refused", error)
+                self._notify_failure((prepared,), "unavailable" if unavailable else "refused", error)
                 # NOPERM may concern this key alone. NOSCRIPT means that somebody has just flushed the scripts.
                 if unavailable and error_code(reply) not in ("NOPERM", "NOSCRIPT"):
                     outage = prepared.key, describe(reply)
@@ -463,12 +463,12 @@ class DirectPipeline:
 
     def _fail(self, unanswered: Iterable[Prepared], reason: _Reason, why: str) -> None:
         if reason == "uncertain":
-            self._tell(unanswered, reason, PublishUncertainError(f"the reply was lost: {why}"))
+            self._notify_failure(unanswered, reason, PublishUncertainError(f"the reply was lost: {why}"))
         else:
             error = BrokerUnavailableError(f"Redis cannot be reached; nothing was written: {why}")
-            self._tell(unanswered, reason, error)
+            self._notify_failure(unanswered, reason, error)
 
-    def _tell(self, waiting: Iterable[Prepared], reason: _Reason, error: BrokerError) -> None:
+    def _notify_failure(self, waiting: Iterable[Prepared], reason: _Reason, error: BrokerError) -> None:
         count = 0
         dropped = 0
         for each in waiting:

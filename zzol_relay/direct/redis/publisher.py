@@ -15,6 +15,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
+from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.errors import BrokerUnavailableError, PublishUncertainError
 from zzol_relay.base.events.direct_fields import Fields
 from zzol_relay.base.events.event import DataCheck, Event
@@ -22,9 +23,8 @@ from zzol_relay.base.redis.connections.cluster import Servers, cluster_url
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.connections.failovers import is_from_replica
 from zzol_relay.base.redis.connections.sync_client import MAX_CONNECTIONS, NotConnectedError, exchange
-from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.base.telemetry import DirectFailed, DirectPublished, Observer
-from zzol_relay.direct.redis.commands import Answer, DirectCommands, Prepared, refusal
+from zzol_relay.direct.redis.commands import Completion, DirectCommands, Prepared, refusal
 from zzol_relay.direct.redis.pipeline import DirectPipeline, QueueBudget
 
 
@@ -74,7 +74,7 @@ class DirectPublisher:
         return event
 
     def forward(
-        self, channel: str, type: str, data: bytes, answer: Answer, more: Fields = (), *, gather: bool = False
+        self, channel: str, type: str, data: bytes, answer: Completion, more: Fields = (), *, gather: bool = False
     ) -> None:
         """Queue an event whose parts the caller has checked: see ``DirectCommands.prepare_json``.
 
@@ -125,14 +125,14 @@ class SyncDirectPublisher:
         self._observe = observe
         self._commands = DirectCommands(settings, streams, complete, admit, check)
         self._servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
-        self._places = threading.BoundedSemaphore(MAX_CONNECTIONS)
+        self._slots = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self._connections = MAX_CONNECTIONS
         self._closed = False
 
     def publish(self, event: Event, *, once: bool = False) -> str:
         """Publish one event and return its entry id. See ``Relay.publish_sync``."""
         _, prepared = self._commands.prepare(event, once)
-        if not self._places.acquire(timeout=self._timeout):
+        if not self._slots.acquire(timeout=self._timeout):
             self._observe(DirectFailed("full", 1))
             raise BrokerUnavailableError("too many events wait for Redis already; nothing was written")
         try:
@@ -144,7 +144,7 @@ class SyncDirectPublisher:
                 # Nothing was written: Redis has forgotten the script, or another server has taken over.
                 reply = self._send(prepared, with_script=True)
         finally:
-            self._places.release()
+            self._slots.release()
         if error_code(reply):
             error = refusal(reply)
             self._observe(DirectFailed("unavailable" if isinstance(error, BrokerUnavailableError) else "refused", 1))
@@ -163,11 +163,11 @@ class SyncDirectPublisher:
         """Refuse further events, wait up to ``redis_timeout`` for those in flight, and close every connection."""
         self._closed = True
         deadline = time.monotonic() + self._timeout
-        taken = [self._places.acquire(timeout=max(0.0, deadline - time.monotonic())) for _ in range(self._connections)]
+        taken = [self._slots.acquire(timeout=max(0.0, deadline - time.monotonic())) for _ in range(self._connections)]
         self._servers.close()
         # Threads that still wait for a slot get one now, and are refused.
         for _ in filter(None, taken):
-            self._places.release()
+            self._slots.release()
 
     def _send(self, prepared: Prepared, *, with_script: bool) -> Any:
         """Redis's reply, or an exception."""
@@ -179,10 +179,10 @@ class SyncDirectPublisher:
                 command = self._commands.add_once(prepared, with_script=with_script)
             else:
                 command = self._commands.add(prepared)
-            trim = self._commands.trim_behind(prepared)
+            trim = self._commands.trim_if_due(prepared)
             reply, *of_trim = exchange(self._servers.of(prepared.key), [command, trim] if trim else [command])
             if of_trim and isinstance(reply, str):
-                self._commands.note_trim(prepared, of_trim[0], reply)
+                self._commands.on_trim_reply(prepared, of_trim[0], reply)
         except RedisError as error:
             reply = NotConnectedError(describe(error))
         if isinstance(reply, Exception):

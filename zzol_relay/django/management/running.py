@@ -73,21 +73,21 @@ def _serve_probes(relays: Sequence[Relay], host: str, port: int, probes: ExitSta
 
 def _run(relays: Sequence[Relay]) -> None:
     # A signal handler may use this kind of queue. Blocking the signals would pass on to the programs of handlers.
-    news: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
+    stop_reasons: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
 
     def start() -> None:
         try:
             for relay in relays:
                 relay.start()
         except Exception as error:
-            news.put(error)
+            stop_reasons.put(error)
 
     for number in _SIGNALS:
-        signal.signal(number, lambda number, frame: news.put(number))
+        signal.signal(number, lambda number, frame: stop_reasons.put(number))
     try:
         # On a thread, so that a signal works while the start waits for a server.
         threading.Thread(target=start, name="zzol-relay-start", daemon=True).start()
-        if isinstance(first := _next(news), Exception):
+        if isinstance(first := _next(stop_reasons), Exception):
             raise first
         _log.info("stopping", extra={"signal": signal.Signals(first).name})
     finally:
@@ -96,10 +96,10 @@ def _run(relays: Sequence[Relay]) -> None:
         stop_relays()
 
 
-def _next(news: queue.SimpleQueue[int | Exception]) -> int | Exception:
+def _next(stop_reasons: queue.SimpleQueue[int | Exception]) -> int | Exception:
     while True:
         try:
             # A signal that another thread receives does not wake this one.
-            return news.get(timeout=0.5)
+            return stop_reasons.get(timeout=0.5)
         except queue.Empty:
             continue

@@ -19,12 +19,12 @@ from zzol_relay.hub.auth.public_keys import PublicKey, UnusableKeyError, public_
 
 _log = get_logger("zzol_relay.hub")
 
-REFRESH = 300.0
+REFRESH_SECONDS = 300.0
 """Seconds after which the keys are fetched again, so that a removed key stops working."""
-PAUSE = 5.0
+MIN_FETCH_INTERVAL_SECONDS = 5.0
 """The minimum time between two fetches, however many tokens name unknown keys."""
-_TIMEOUT = 3.0
-_MAX_SIZE = 256 * 1024
+_TIMEOUT_SECONDS = 3.0
+_MAX_BYTES = 256 * 1024
 _HEADERS = {"Accept": "application/json", "Cache-Control": "no-cache"}
 """A token is refused permanently if the response lacks its key, so a proxy must not serve a cached one."""
 
@@ -44,7 +44,7 @@ class KeySet:
         if not jwt.algorithms.has_crypto:
             raise ConfigurationError("a JWKS URL gives public keys: pip install cryptography")
         self.keys: list[PublicKey] = []
-        self._http = Endpoint("the JWKS URL", url, timeout=_TIMEOUT, connections=1, max_answer=_MAX_SIZE)
+        self._http = Endpoint("the JWKS URL", url, timeout=_TIMEOUT_SECONDS, connections=1, max_answer=_MAX_BYTES)
         self._fetch: asyncio.Task[str | None] | None = None
         self._began = -math.inf
         self._succeeded = -math.inf
@@ -55,7 +55,7 @@ class KeySet:
         """Wait until a fetch is due, and make it. Raises ``KeysUnavailableError``."""
         while True:
             # Another fetch may move this time while we sleep.
-            due_at = max(self._succeeded + REFRESH, self._began + PAUSE)
+            due_at = max(self._succeeded + REFRESH_SECONDS, self._began + MIN_FETCH_INTERVAL_SECONDS)
             wait = due_at - time.monotonic()
             if wait <= 0:
                 break
@@ -64,10 +64,10 @@ class KeySet:
         if problem:
             raise KeysUnavailableError(problem)
 
-    async def look_again(self) -> bool:
+    async def refetch(self) -> bool:
         """Fetch the keys, unless that was done just now. Returns whether they are newer than this call."""
         is_running = self._fetch is not None and not self._fetch.done()
-        if not is_running and time.monotonic() < self._began + PAUSE:
+        if not is_running and time.monotonic() < self._began + MIN_FETCH_INTERVAL_SECONDS:
             return False
         return await self._shared_fetch() is None and not is_running
 
@@ -89,17 +89,17 @@ class KeySet:
 
     async def _read(self) -> str | None:
         try:
-            answer = await self._http.get(_HEADERS)
+            response = await self._http.get(_HEADERS)
         except NoAnswerError as error:
             return str(error)
         finally:
             await self._http.close()
-        if answer.status != 200:
-            return f"{self._http.host} answered with HTTP status {answer.status}"
+        if response.status != 200:
+            return f"{self._http.host} answered with HTTP status {response.status}"
         try:
-            found = msgspec.json.decode(answer.body.removeprefix(codecs.BOM_UTF8), type=_Set).keys
+            found = msgspec.json.decode(response.body.removeprefix(codecs.BOM_UTF8), type=_Set).keys
         except (msgspec.MsgspecError, ValueError, RecursionError):
-            return f'the answer of {self._http.host} is not {{"keys": [...]}} within {_MAX_SIZE} bytes; check the URL'
+            return f'the answer of {self._http.host} is not {{"keys": [...]}} within {_MAX_BYTES} bytes; check the URL'
         keys = self._usable(found)
         if not keys:
             return f"{self._http.host} has no public RSA, EC or Ed25519 key for signatures"

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jwt
 from jwt.utils import base64url_encode, from_base64url_uint
 
-_SHORTEST_RSA = 2048
+_MIN_RSA_BITS = 2048
 _ED25519 = ["EdDSA", "Ed25519"]
 """Two names of one algorithm. RFC 9864 has added the second."""
 _BY_KIND = {
@@ -84,8 +84,8 @@ def _read(fields: Mapping[str, Any]) -> PublicKey:
             number = from_base64url_uint(public[name])
             public[name] = base64url_encode(number.to_bytes(_COORDINATE_BYTES[kind])).decode()
     key = jwt.PyJWK(public, algorithms[0]).key
-    if kind == "RSA" and key.key_size < _SHORTEST_RSA:
-        raise UnusableKeyError(f"it has {key.key_size} bits, but needs {_SHORTEST_RSA}")
+    if kind == "RSA" and key.key_size < _MIN_RSA_BITS:
+        raise UnusableKeyError(f"it has {key.key_size} bits, but needs {_MIN_RSA_BITS}")
     return PublicKey(fields.get("kid"), key, algorithms, is_exposed=_PRIVATE_PART in fields)
 
 

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple, TypeVar
 import jwt
 import msgspec
 
+from zzol_relay.base.config.parsing.key_forms import key_forms
 from zzol_relay.base.early.lazy_adapters import load, with_old_names
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.spellings.key_forms import key_forms
 from zzol_relay.hub.auth.jwks import KeySet
 from zzol_relay.hub.auth.public_keys import ALGORITHMS
 from zzol_relay.hub.wire.codes import try_again
@@ -38,7 +38,7 @@ LEEWAY = 5.0
 """Seconds by which the clocks of two servers may differ."""
 _MAX_LENGTH = 64 * 1024
 """Enough to allow 128 channels with the longest names."""
-_MIN_SECRET = 32
+_MIN_SECRET_BYTES = 32
 _UNREADABLE = (jwt.PyJWTError, msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 _HMAC_BLOCK = 64
 _SET_THE_AUDIENCE = "set token_audience, or audience in Python"
@@ -324,11 +324,11 @@ class Tokens:
             if claims is not None:
                 return claims
         is_published = kid is not None and any(key.id == kid for key in candidates)
-        if not is_published and self._says_it_has_expired(token):
+        if not is_published and self._is_expired_unverified(token):
             raise TokenExpiredError("the token has expired")
         raise MissingKeyError
 
-    def _says_it_has_expired(self, token: str) -> bool:
+    def _is_expired_unverified(self, token: str) -> bool:
         """Whether the unverified ``exp`` has passed. Use it only to choose between two refusals."""
         try:
             claims = jwt.api_jws.decode(token, options={"verify_signature": False})
@@ -359,13 +359,13 @@ def _matches(claim: object, wanted: str | Collection[str]) -> bool:
 
 def _forms(name: str, key: bytes) -> list[_Key]:
     """The accepted variants of a key, the literal one first."""
-    return [_load(name, form) for form in key_forms(name, key, shortest=_MIN_SECRET) or (key,)]
+    return [_load(name, form) for form in key_forms(name, key, shortest=_MIN_SECRET_BYTES) or (key,)]
 
 
 def _load(name: str, key: bytes) -> _Key:
     """Load a key with its allowed algorithms, so that a token cannot make a public key serve as an HMAC secret."""
     if b"-----BEGIN" not in key:
-        if len(key) < _MIN_SECRET:
+        if len(key) < _MIN_SECRET_BYTES:
             raise ConfigurationError(
                 f"token key {name!r} has {len(key)} bytes, but needs 32: 'openssl rand -hex 32' makes one"
             )
@@ -418,7 +418,7 @@ class ClientAuthenticator:
         with suppress(MissingKeyError):
             return check()
         assert self.key_set is not None
-        certain = await self.key_set.look_again()
+        certain = await self.key_set.refetch()
         try:
             return check()
         except MissingKeyError:
@@ -462,7 +462,7 @@ def _check(tokens: Tokens | None, token: str | None) -> Grant:
         return tokens.check(token)
     except _UnknownKeyError:
         # Keys are removed when their tokens have expired. A client that has slept since then needs a new token.
-        if token and tokens._says_it_has_expired(token):
+        if token and tokens._is_expired_unverified(token):
             raise TokenExpiredError("the token has expired") from None
         raise
     except _NotValidYetError as error:

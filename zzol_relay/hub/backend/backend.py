@@ -9,20 +9,20 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from zzol_relay.base.config.parsing.key_forms import unwrapped
+from zzol_relay.base.config.parsing.placeholders import refuse_placeholder
+from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.http_client import checked_url
-from zzol_relay.base.spellings.key_forms import unwrapped
-from zzol_relay.base.spellings.placeholders import refuse_placeholder
-from zzol_relay.base.spellings.values import read
 from zzol_relay.hub.wire.origins import origin_allowed
 
 CALLS = ("connect", "subscribe", "publish", "rpc")
 SECRET_HEADER = "X-Zzol-Secret"  # noqa: S105
 
-_SHORTEST_SECRET = 20
+_MIN_SECRET_LENGTH = 20
 _NAME = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE = re.compile(r"[\t -~]*")
-_OF_THE_CALL = re.compile(
+_RESERVED_HEADER = re.compile(
     rf"{SECRET_HEADER}|content-.*|host|connection|keep-alive|upgrade|expect|te|trailer|(transfer|accept)-encoding", re.I
 )
 _KINDS: dict[str, Any] = {
@@ -71,9 +71,9 @@ class Backend:
         secret = unwrapped(self.secret) if isinstance(self.secret, str) else ""
         values["secret"] = secret
         refuse_placeholder("the backend's secret", secret)
-        if len(secret) < _SHORTEST_SECRET or not _VALUE.fullmatch(secret):
+        if len(secret) < _MIN_SECRET_LENGTH or not _VALUE.fullmatch(secret):
             raise ConfigurationError(
-                f"the secret needs at least {_SHORTEST_SECRET} ASCII characters; 'openssl rand -hex 32' makes one"
+                f"the secret needs at least {_MIN_SECRET_LENGTH} ASCII characters; 'openssl rand -hex 32' makes one"
             )
         for name, value in values.items():
             object.__setattr__(self, name, value)
@@ -81,7 +81,7 @@ class Backend:
             if not _NAME.fullmatch(name) or name == "*":
                 raise ConfigurationError(f"{name!r} is not the name of a header or a cookie")
         for name in self.headers:
-            if _OF_THE_CALL.fullmatch(name):
+            if _RESERVED_HEADER.fullmatch(name):
                 raise ConfigurationError(f"headers: a client must not set {name} of a call; remove it")
 
 

@@ -20,7 +20,7 @@ from zzol_relay.hub.backend.state import BackendState
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of, stored_data_of
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.per_user_slips import Slips
+from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.refusals import check_not_expired
 from zzol_relay.hub.rooms.publication import publication_of
 from zzol_relay.hub.rooms.room import Room
@@ -102,7 +102,12 @@ class BackendCalls:
     """Makes the calls to the backend. ``name in calls`` says whether a call is configured."""
 
     def __init__(
-        self, backend: Backend | None, rules: Rulebook, limits: Limits, observe: Observer, slips: Slips
+        self,
+        backend: Backend | None,
+        rules: Rulebook,
+        limits: Limits,
+        observe: Observer,
+        per_user_validator: PerUserValidator,
     ) -> None:
         check_backend(backend, rules.by_stream, limits)
         self._endpoints: dict[str, BackendEndpoint[Any]] = {
@@ -111,7 +116,7 @@ class BackendCalls:
             if backend is not None and getattr(backend, name)
         }
         self._rules = rules
-        self._slips = slips
+        self._per_user_validator = per_user_validator
         self._limits = limits
 
     def __contains__(self, name: str) -> bool:
@@ -160,12 +165,12 @@ class BackendCalls:
             member.take_grant(member.grant)
             start = result.for_member(member)
             if start:
-                self._slips.look_at_snapshot(member.channel, result.b64data or bytes(result.data))
+                self._per_user_validator.sample_snapshot(member.channel, result.b64data or bytes(result.data))
             if not start and result.offset is None:
                 return None
             return BackendState(start, result.offset, result.epoch or "", asked)
 
-        return await self._endpoints["subscribe"].call(member.client, self._about(member, request), use)
+        return await self._endpoints["subscribe"].call(member.client, self._member_body(member, request), use)
 
     async def publish(self, member: Member, request: Request) -> tuple[Request, Fields]:
         """The request with the data to publish, and the fields for its tags."""
@@ -180,7 +185,7 @@ class BackendCalls:
                 return request, tags
             return msgspec.structs.replace(request, data=Raw(content)), tags
 
-        return await self._endpoints["publish"].call(member.client, self._about(member, request), use)
+        return await self._endpoints["publish"].call(member.client, self._member_body(member, request), use)
 
     async def rpc(self, client: Client, request: Request) -> dict[str, Raw]:
         """Forward an RPC, and return the reply for the client."""
@@ -188,7 +193,7 @@ class BackendCalls:
         nothing = {} if self._rules.binary and client.codec.binary else {"data": Raw(b"null")}
         return await self._endpoints["rpc"].call(client, body, lambda result: result.for_client(client) or nothing)
 
-    def _about(self, member: Member, request: Request) -> dict[str, Any]:
+    def _member_body(self, member: Member, request: Request) -> dict[str, Any]:
         body = self._body(member.client, request, bool(member.rules.binary))
         # Send the full channel name: a client must not choose the name that the backend authorizes.
         return body | {"user": member.user, "channel": member.channel}

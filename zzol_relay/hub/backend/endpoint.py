@@ -28,9 +28,9 @@ T = TypeVar("T")
 Empty = tuple[()]
 """PHP writes an empty object as ``[]``."""
 
-_LOG_INTERVAL = 10.0
-_SHARES = 16
-_MAX_REASON = 123
+_LOG_INTERVAL_SECONDS = 10.0
+_USER_SHARES_PER_POOL = 16
+_MAX_REASON_BYTES = 123
 
 
 class _Error(msgspec.Struct):
@@ -73,7 +73,7 @@ class BackendEndpoint(Generic[R]):
         self._decode = msgspec.json.Decoder(_Answer[result], strict=False).decode  # type: ignore[valid-type]
         self._empty_result = result
         self._in_flight = backend.in_flight
-        self._places = asyncio.Semaphore(backend.in_flight)
+        self._slots = asyncio.Semaphore(backend.in_flight)
         self._shares: dict[Hashable, _Share] = {}
         self._wait = min(backend.timeout, (limits.command_timeout - backend.timeout) / 2)
         self._observe = observe
@@ -92,11 +92,11 @@ class BackendEndpoint(Generic[R]):
         caller = client.user or client
         share = self._shares.get(caller)
         if share is None:
-            share = _Share(math.ceil(self._in_flight / _SHARES))
+            share = _Share(math.ceil(self._in_flight / _USER_SHARES_PER_POOL))
             self._shares[caller] = share
         share.calls += 1
         try:
-            async with asyncio.timeout(self._wait) as waiting, share, self._places:
+            async with asyncio.timeout(self._wait) as waiting, share, self._slots:
                 waiting.reschedule(None)
                 body = await self._post(client, request)
         except TimeoutError:
@@ -117,36 +117,36 @@ class BackendEndpoint(Generic[R]):
             raise backend_failed(self._name, sent=False)
         began = time.monotonic()
         try:
-            answer = await self._http.post(msgspec.json.encode(request), {**client.passed_headers, **self._secret})
+            response = await self._http.post(msgspec.json.encode(request), {**client.passed_headers, **self._secret})
         except NoAnswerError as error:
             reason = "no_answer" if error.sent else "unreachable"
             raise self._failed(reason, str(error), sent=error.sent) from None
         self._observe(BackendCalled(self._name, time.monotonic() - began))
-        if answer.status != 200:
-            raise self._failed("status", f"HTTP status {answer.status}; answer with 200, also to refuse", sent=True)
-        if answer.cut:
+        if response.status != 200:
+            raise self._failed("status", f"HTTP status {response.status}; answer with 200, also to refuse", sent=True)
+        if response.cut:
             raise self._failed("invalid", "the answer is larger than the limit max_buffered", sent=True)
-        return answer.body
+        return response.body
 
     def _result(self, client: Client, body: bytes) -> R:
-        answer: _Answer[R] = self._decode(body)
-        if answer.disconnect is not None:
-            reason = (answer.disconnect.reason or "").encode()[:_MAX_REASON].decode(errors="ignore")
-            client.close(answer.disconnect.code, reason)
+        response: _Answer[R] = self._decode(body)
+        if response.disconnect is not None:
+            reason = (response.disconnect.reason or "").encode()[:_MAX_REASON_BYTES].decode(errors="ignore")
+            client.close(response.disconnect.code, reason)
             raise RefusedError("permission denied")
-        error = answer.error
+        error = response.error
         if error is not None:
             raise RefusedError(error.message or "refused", error.code, temporary=bool(error.temporary))
-        if answer.result is None:
+        if response.result is None:
             # Any other JSON, such as an error page, must not let a client in.
             raise ValueError('it has no result, error or disconnect; to agree, answer {"result": {}}')
-        return self._empty_result() if isinstance(answer.result, tuple) else answer.result
+        return self._empty_result() if isinstance(response.result, tuple) else response.result
 
     def _failed(self, reason: str, text: str, *, sent: bool) -> RefusedError:
         self._observe(BackendFailed(self._name, reason))
         now = time.monotonic()
         if now >= self._next_log.get(reason, 0.0):
-            self._next_log[reason] = now + _LOG_INTERVAL
+            self._next_log[reason] = now + _LOG_INTERVAL_SECONDS
             about = {"call": self._name, "backend": self._http.host, "error": text}
             _log.warning("a call to the backend failed", extra=about)
         return backend_failed(self._name, sent=sent)

@@ -23,7 +23,7 @@ from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
-from zzol_relay.hub.control.unconfirmed import NOTE, Note, Unconfirmed
+from zzol_relay.hub.control.unconfirmed import RECORD_ACTION, Unconfirmed, UnconfirmedRecord
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.redis.announcements import Directive, Disconnect
@@ -40,13 +40,13 @@ User = str | int | uuid.UUID
 """A user id. Integers and UUIDs are converted to strings."""
 
 CHECK_INTERVAL = 1.0
-_DAY = 24 * 3600.0
-_LATEST = 9_999_999_999
+_DAY_SECONDS = 24 * 3600.0
+_MAX_UNIX_TIME = 9_999_999_999
 """The year 2286. A larger number is most likely in milliseconds."""
-_MAX_CLIENT = 512
-_MAX_INFO = 1024
+_MAX_CLIENT_ID_LENGTH = 512
+_MAX_INFO_BYTES = 1024
 """Every hub keeps it in memory for a day."""
-_OWN_WAIT = 1.0
+_LOCAL_EXECUTION_TIMEOUT_SECONDS = 1.0
 """How long a caller waits for its own hub to execute a directive."""
 _BLOCKED = "blocked"
 _FORGET = "forget"
@@ -54,7 +54,7 @@ _FORGET = "forget"
 
 
 @dataclasses.dataclass(slots=True)
-class _Line:
+class _DirectiveQueue:
     """The directives for one client and channel that have not begun: at most an unsubscribe, and then a subscribe."""
 
     waiting: list[Directive]
@@ -84,11 +84,11 @@ class Directives:
         self._lasting = registry.subscriptions
         self._tables = {table.name: table for table in (self._blocks, self._lasting, registry.unconfirmed)}
         self._unconfirmed = unconfirmed
-        subscriptions.on_admitted = self._make_up_subscribes
+        subscriptions.on_admitted = self._redeliver_subscribes
         self._limits = limits
         self._observe = observe
         self._tasks = TaskSet(on_error=self._failed)
-        self._lines: dict[Client, dict[str, _Line]] = {}
+        self._queues: dict[Client, dict[str, _DirectiveQueue]] = {}
         self._closing: dict[Client, asyncio.Task[None]] = {}
         self._own: dict[str, asyncio.Future[list[asyncio.Task[None]]]] = {}
 
@@ -96,19 +96,19 @@ class Directives:
         """See ``UserTable.check`` and ``Unconfirmed.write``."""
 
         def blocked(user: str, channel: str) -> None:
-            self._carry_out(Directive("block", user=user, channel=channel))
+            self._execute(Directive("block", user=user, channel=channel))
 
         await self._blocks.check(blocked)
         await self._lasting.check(self._end_if_blocked)
-        await self._registry.unconfirmed.check(self._make_up)
+        await self._registry.unconfirmed.check(self._redeliver)
         await self._unconfirmed.write()
 
     async def stop(self) -> None:
         await self._tasks.end()
-        self._lines.clear()
+        self._queues.clear()
         self._closing.clear()
         for table in self._tables.values():
-            table.doubt()
+            table.invalidate()
 
     # Sending directives
 
@@ -131,8 +131,8 @@ class Directives:
             raise RefusedError("permission denied: the user is blocked in this channel; unblock the user first")
         info = as_json(options.info)
         data = as_json(options.data)
-        if len(info) > _MAX_INFO or len(data) > self._limits.max_data:
-            text = f"info may have {_MAX_INFO} bytes, and data {self._limits.max_data} (the limit max_data)"
+        if len(info) > _MAX_INFO_BYTES or len(data) > self._limits.max_data:
+            text = f"info may have {_MAX_INFO_BYTES} bytes, and data {self._limits.max_data} (the limit max_data)"
             raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
         if options.expires:
             _check_future(options.expires)
@@ -151,13 +151,13 @@ class Directives:
             offset=offset,
             epoch=epoch,
         )
-        until = min(time.time() + _DAY, options.expires or math.inf)
+        until = min(time.time() + _DAY_SECONDS, options.expires or math.inf)
         store = functools.partial(self._lasting.put, value=msgspec.json.encode(kept), until=until)
-        await self._give(directive, store if user else self._registry.announce)
+        await self._send(directive, store if user else self._registry.announce)
 
     async def unsubscribe(self, name: str, user: User | None, client: str | None) -> None:
         directive = self._directive("unsubscribe", user, client, name)
-        await self._give(directive, self._lasting.remove if directive.user else self._registry.announce)
+        await self._send(directive, self._lasting.remove if directive.user else self._registry.announce)
 
     async def disconnect(
         self, user: User | None, client: str | None, code: int, reason: str, keep: Collection[str]
@@ -180,10 +180,10 @@ class Directives:
         directive = self._directive("refresh", user, client)
         if expires:
             _check_future(expires)
-        await self._give(msgspec.structs.replace(directive, expires=expires), self._registry.announce)
+        await self._send(msgspec.structs.replace(directive, expires=expires), self._registry.announce)
 
     async def block(self, user: User, name: str | None, until: float | None) -> None:
-        until = time.time() + _DAY if until is None else until
+        until = time.time() + _DAY_SECONDS if until is None else until
         _check_future(until)
 
         async def store(directive: Directive) -> None:
@@ -200,10 +200,10 @@ class Directives:
                 *[self._lasting.remove(Directive(_FORGET, user=directive.user, channel=each)) for each in ended]
             )
 
-        await self._give(self._directive_for_user("block", user, name), store)
+        await self._send(self._directive_for_user("block", user, name), store)
 
     async def unblock(self, user: User, name: str | None) -> None:
-        await self._give(self._directive_for_user("unblock", user, name), self._blocks.remove)
+        await self._send(self._directive_for_user("unblock", user, name), self._blocks.remove)
 
     def _directive_for_user(self, action: str, user: User, name: str | None) -> Directive:
         if not _as_text(user):
@@ -214,8 +214,8 @@ class Directives:
         user = _as_text(user)
         if not user and not client:
             raise ValueError("name a user or a client")
-        if client and (not isinstance(client, str) or len(client) > _MAX_CLIENT):
-            raise ValueError(f"the client must be a string of at most {_MAX_CLIENT} characters")
+        if client and (not isinstance(client, str) or len(client) > _MAX_CLIENT_ID_LENGTH):
+            raise ValueError(f"the client must be a string of at most {_MAX_CLIENT_ID_LENGTH} characters")
         channel = ""
         if name is not None:
             channel = self._rooms.rules.channel(name)
@@ -223,32 +223,32 @@ class Directives:
             self._rooms.shard_of(channel)
         return Directive(action, id=secrets.token_hex(8), user=user, client=client or "", channel=channel)
 
-    async def _give(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
+    async def _send(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
         """Announce a directive, and wait briefly for this hub to execute it, so that later calls see its effect."""
         loop = asyncio.get_running_loop()
-        heard: asyncio.Future[list[asyncio.Task[None]]] = loop.create_future()
-        self._own[directive.id] = heard
+        received: asyncio.Future[list[asyncio.Task[None]]] = loop.create_future()
+        self._own[directive.id] = received
         try:
             await announce(directive)
-            deadline = loop.time() + _OWN_WAIT
-            await asyncio.wait((heard,), timeout=_OWN_WAIT)
-            if heard.done() and heard.result():
-                await asyncio.wait(heard.result(), timeout=deadline - loop.time())
+            deadline = loop.time() + _LOCAL_EXECUTION_TIMEOUT_SECONDS
+            await asyncio.wait((received,), timeout=_LOCAL_EXECUTION_TIMEOUT_SECONDS)
+            if received.done() and received.result():
+                await asyncio.wait(received.result(), timeout=deadline - loop.time())
         finally:
             del self._own[directive.id]
 
     # Executing directives
 
-    def heard(self, directives: Sequence[Directive | Disconnect]) -> None:
+    def received(self, directives: Sequence[Directive | Disconnect]) -> None:
         for directive in directives:
             try:
-                self._hear(directive)
+                self._receive_one(directive)
             except Exception:
                 # One failure must not drop the remaining directives.
                 _log.exception("an order failed")
                 self._observe(HubRefused("internal"))
 
-    def _hear(self, directive: Directive | Disconnect) -> None:
+    def _receive_one(self, directive: Directive | Disconnect) -> None:
         if isinstance(directive, Disconnect):
             directive = Directive(
                 "disconnect",
@@ -258,35 +258,35 @@ class Directives:
                 reason=directive.reason,
             )
         if directive.change is not None and directive.change.table in self._tables:
-            self._tables[directive.change.table].heard(directive.change)
-        tasks = self._carry_out(directive)
+            self._tables[directive.change.table].received(directive.change)
+        tasks = self._execute(directive)
         own = self._own.get(directive.id)
         if own is not None and not own.done():
             own.set_result(tasks)
 
-    def _carry_out(self, directive: Directive) -> list[asyncio.Task[None]]:
+    def _execute(self, directive: Directive) -> list[asyncio.Task[None]]:
         """Execute a directive, and return the tasks that finish it. An action of a later release is ignored."""
         tasks: list[asyncio.Task[None] | None] = []
         if directive.action == "unsubscribe":
-            self._membership.ask_again(directive.channel, directive.user, directive.client)
+            self._membership.invalidate_pending_joins(directive.channel, directive.user, directive.client)
         elif directive.action == "block":
             for channel in self._lasting.of_user(directive.user):
                 self._end_if_blocked(directive.user, channel)
-        elif directive.action == NOTE:
-            self._make_up(directive.user, directive.channel)
-        for client in self._concerned(directive):
+        elif directive.action == RECORD_ACTION:
+            self._redeliver(directive.user, directive.channel)
+        for client in self._target_clients(directive):
             if directive.action == "block":
-                _silence(client, directive.channel)
+                _forbid_publishing(client, directive.channel)
             if directive.action == "disconnect":
                 tasks.append(self._close(client, directive.code, directive.reason))
             elif directive.action == "block" and not directive.channel:
                 tasks.append(self._close(client, CloseCode.FORCE_DISCONNECT, _BLOCKED))
             elif directive.action == "subscribe":
-                tasks.append(self._line_up_subscribe(client, directive))
+                tasks.append(self._enqueue_subscribe(client, directive))
             elif directive.action in ("unsubscribe", "block"):
                 if not directive.user:
                     self._forget_directive_of(client, directive.channel)
-                tasks.append(self._line_up(client, directive))
+                tasks.append(self._enqueue(client, directive))
             elif directive.action == "refresh":
                 client.grant = dataclasses.replace(client.grant, expires=directive.expires or math.inf)
         return [task for task in tasks if task is not None]
@@ -302,7 +302,7 @@ class Directives:
         if member is not None and member.by_server:
             self._lasting.end(client.user, channel, stored_before=self._lasting.changed_at(client.user, channel) + 1)
 
-    def _concerned(self, directive: Directive) -> list[Client]:
+    def _target_clients(self, directive: Directive) -> list[Client]:
         by_user = self._subscriptions.by_user
         if directive.client:
             found = [self._clients[directive.client]] if directive.client in self._clients else []
@@ -333,49 +333,49 @@ class Directives:
             self._closing[client] = self._spawn(close())
         return self._closing[client]
 
-    def _line_up_subscribe(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
-        task = self._line_up(client, directive)
+    def _enqueue_subscribe(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
+        task = self._enqueue(client, directive)
         subscription = self._subscriptions.lasting(directive.user, directive.channel)
         if task is not None and subscription is not None and not directive.client:
-            data = directive.data if len(directive.data.encode()) <= _MAX_INFO else ""
-            noted = msgspec.structs.replace(directive, data=data, info=None, change=None)
-            self._unconfirmed.expect(client, Note(noted, time.time(), subscription.id))
+            data = directive.data if len(directive.data.encode()) <= _MAX_INFO_BYTES else ""
+            recorded = msgspec.structs.replace(directive, data=data, info=None, change=None)
+            self._unconfirmed.expect(client, UnconfirmedRecord(recorded, time.time(), subscription.id))
         return task
 
-    def _line_up(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
+    def _enqueue(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
         """Queue a directive for this client. Returns the task that executes it, or None if there is nothing to do."""
         is_subscribe = directive.action == "subscribe"
-        lines = self._lines.get(client, {})
-        line = lines.get(directive.channel)
-        if line is not None:
+        queues = self._queues.get(client, {})
+        queue = queues.get(directive.channel)
+        if queue is not None:
             # It replaces all that waits. Only a subscribe lets an unsubscribe go first.
-            leaving = [each for each in line.waiting if each.action != "subscribe"]
-            line.waiting[:] = [*leaving, directive] if is_subscribe else [directive]
-            return line.task
+            leaving = [each for each in queue.waiting if each.action != "subscribe"]
+            queue.waiting[:] = [*leaving, directive] if is_subscribe else [directive]
+            return queue.task
         applies_now = client.connected if is_subscribe else directive.channel in client.members
         may_apply_soon = client in self._subscriptions.connecting
         if not applies_now and not may_apply_soon:
             return None
-        if is_subscribe and len(lines) >= self._limits.subscriptions:
+        if is_subscribe and len(queues) >= self._limits.subscriptions:
             self._observe(HubRefused("limit_exceeded"))
             return None
-        task = self._spawn(self._work(client, directive.channel))
-        self._lines.setdefault(client, {})[directive.channel] = _Line(waiting=[directive], task=task)
+        task = self._spawn(self._drain_queue(client, directive.channel))
+        self._queues.setdefault(client, {})[directive.channel] = _DirectiveQueue(waiting=[directive], task=task)
         return task
 
-    async def _work(self, client: Client, channel: str) -> None:
-        lines = self._lines[client]
+    async def _drain_queue(self, client: Client, channel: str) -> None:
+        queues = self._queues[client]
         try:
-            while lines[channel].waiting:
-                directive = lines[channel].waiting.pop(0)
+            while queues[channel].waiting:
+                directive = queues[channel].waiting.pop(0)
                 if directive.action == "subscribe":
                     await self._subscribe(client, directive)
                 else:
                     await self._unsubscribe(client, directive)
         finally:
-            del lines[channel]
-            if not lines:
-                del self._lines[client]
+            del queues[channel]
+            if not queues:
+                del self._queues[client]
 
     async def _subscribe(self, client: Client, directive: Directive) -> None:
         connected = self._subscriptions.connecting.get(client)
@@ -388,10 +388,10 @@ class Directives:
         name_fits = self._rooms.rules.channel(directive.name) == directive.channel
         name = directive.name if name_fits else directive.channel
         present = client.members.get(directive.channel)
-        line = self._lines[client][directive.channel]
+        queue = self._queues[client][directive.channel]
         # The client would not learn that the hub has given up. So retry until a later directive replaces this one.
         while not await self._subscriptions.add(client, name, options, directive.offset, directive.epoch):
-            if line.waiting:
+            if queue.waiting:
                 return
         member = client.members.get(directive.channel)
         if member is not None and member is not present and member.by_server:
@@ -412,8 +412,8 @@ class Directives:
         is_for_user = directive.action == "unsubscribe" and not directive.client
         was_own_subscription = member is not None and not member.by_server
         if is_for_user and was_own_subscription and room is not None:
-            noted = msgspec.structs.replace(directive, offset=room.offset(), change=None)
-            self._unconfirmed.expect(client, Note(noted, time.time()))
+            recorded = msgspec.structs.replace(directive, offset=room.offset(), change=None)
+            self._unconfirmed.expect(client, UnconfirmedRecord(recorded, time.time()))
             self._unconfirmed.pushed(client, directive)
         else:
             self._unconfirmed.needs_no_push(client, directive)
@@ -427,11 +427,11 @@ class Directives:
 
     # Redelivering directives that an earlier connection has missed
 
-    def _make_up(self, user: str, key: str) -> None:
+    def _redeliver(self, user: str, key: str) -> None:
         """Apply a changed ``UnconfirmedRecord``. The user's next connection may be on this hub already."""
         channel = key.partition(" ")[2]
         for client in tuple(self._subscriptions.by_user.get(user, ())):
-            self._make_up_subscribes(client, channel)
+            self._redeliver_subscribes(client, channel)
         room = self._rooms.get(channel)
         if room is None:
             return
@@ -439,16 +439,16 @@ class Directives:
             if not member.by_server and self._unconfirmed.has_missed_unsubscribe(member):
                 member.unsubscribe()
 
-    def _make_up_subscribes(self, client: Client, only_in: str | None = None) -> None:
-        for note in self._unconfirmed.subscribes(client.user):
-            channel = note.directive.channel
+    def _redeliver_subscribes(self, client: Client, only_in: str | None = None) -> None:
+        for record in self._unconfirmed.subscribes(client.user):
+            channel = record.directive.channel
             subscription = self._subscriptions.lasting(client.user, channel)
-            if only_in not in (None, channel) or subscription is None or subscription.id != note.subscription:
+            if only_in not in (None, channel) or subscription is None or subscription.id != record.subscription:
                 continue
-            if channel not in client.members and channel not in self._lines.get(client, ()):
-                self._line_up(
+            if channel not in client.members and channel not in self._queues.get(client, ()):
+                self._enqueue(
                     client,
-                    msgspec.structs.replace(note.directive, info=subscription.info, expires=subscription.expires),
+                    msgspec.structs.replace(record.directive, info=subscription.info, expires=subscription.expires),
                 )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -473,7 +473,7 @@ def _users(client: Client) -> Collection[str]:
     return (client.user,) if client.user else {member.user for member in client.members.values()}
 
 
-def _silence(client: Client, channel: str) -> None:
+def _forbid_publishing(client: Client, channel: str) -> None:
     """Forbid publishing in this channel, or in all. That includes publications that wait for the backend."""
     for member in client.members.values():
         if channel in ("", member.channel):
@@ -487,5 +487,5 @@ def _without_publishing(rules: Rules) -> Rules:
 
 
 def _check_future(moment: float) -> None:
-    if isinstance(moment, bool) or not isinstance(moment, int | float) or not time.time() < moment <= _LATEST:
+    if isinstance(moment, bool) or not isinstance(moment, int | float) or not time.time() < moment <= _MAX_UNIX_TIME:
         raise ValueError(f"{moment!r} is not a time in the future, in seconds (not milliseconds) since 1970")

@@ -14,7 +14,7 @@ from zzol_relay.hub.rooms.rooms import Rooms
 
 _log = get_logger("zzol_relay.hub")
 
-_PAUSE = 0.005
+_POLL_SECONDS = 0.005
 
 
 async def send_last_events(rooms: Rooms, client: Client, members: Collection[Member], timeout: float) -> None:
@@ -27,7 +27,7 @@ async def send_last_events(rooms: Rooms, client: Client, members: Collection[Mem
             client.flush()
             # What is held back for a client that lags would be dropped with its connection.
             while client.unsent > client.connection.buffered and not client.closed:
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_POLL_SECONDS)
     except TimeoutError:
         _log.info("a client is removed without its last events, after Limits.kick_wait")
 

@@ -43,8 +43,8 @@ Connecting = Callable[[], Awaitable[None]]
 EVENT_SOURCE = "events"
 """The ``Client.transport`` of ``/connection/events``."""
 
-_FIRST_RETRY = 0.25
-_LONGEST_RETRY = 2.0
+_MIN_BACKOFF_SECONDS = 0.25
+_MAX_BACKOFF_SECONDS = 2.0
 _IN_PUSH = ("recoverable", "positioned", "epoch", "offset", "data")
 
 
@@ -92,9 +92,9 @@ class ServerSubscriptions:
         self._personal = [stream for stream, rules in rooms.rules.by_stream.items() if rules.personal]
 
     def connect(
-        self, client: Client, grant: Grant, request: Request, answer: Callable[[Reply], None]
+        self, client: Client, grant: Grant, request: Request, send_reply: Callable[[Reply], None]
     ) -> Connecting | None:
-        """Let a client in. ``answer`` gets what to add to the reply."""
+        """Let a client in. ``send_reply`` gets what to add to the reply."""
         if self._membership.blocks.get(grant.user, ""):
             client.close(CloseCode.FORCE_DISCONNECT, "blocked")
             return None
@@ -106,9 +106,9 @@ class ServerSubscriptions:
         elif wanted:
             self.connecting[client] = asyncio.Event()
             self.on_admitted(client)
-            return functools.partial(self._connect, client, wanted, request, answer)
+            return functools.partial(self._connect, client, wanted, request, send_reply)
         client.connected = True
-        answer({})
+        send_reply({})
         self.on_admitted(client)
         return None
 
@@ -129,12 +129,12 @@ class ServerSubscriptions:
         if client.transport == EVENT_SOURCE:
             return True
 
-        def answer(result: Reply) -> None:
+        def send_reply(result: Reply) -> None:
             client.reply(
                 {"push": {"channel": name, "subscribe": {key: result[key] for key in _IN_PUSH if key in result}}}
             )
 
-        pause = _FIRST_RETRY
+        backoff = _MIN_BACKOFF_SECONDS
         try:
             async with asyncio.timeout(self._limits.command_timeout):
                 while not client.closed and self._rules.channel(name) not in client.members:
@@ -142,13 +142,13 @@ class ServerSubscriptions:
                         # It expired while it waited, as for a full room. It must not get the events after its expiry.
                         return True
                     try:
-                        await self._enter(client, name, options, Request(offset=offset, epoch=epoch), answer)
+                        await self._enter(client, name, options, Request(offset=offset, epoch=epoch), send_reply)
                     except (RefusedError, BrokerError) as error:
                         if isinstance(error, RefusedError) and not error.temporary:
                             self._refused(error)
                             return True
-                        await asyncio.sleep(pause)
-                        pause = min(2 * pause, _LONGEST_RETRY)
+                        await asyncio.sleep(backoff)
+                        backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
         except TimeoutError:
             _log.warning("a client could not be subscribed in time", extra={"stream": name.partition(":")[0]})
             self._observe(HubRefused("internal"))
@@ -189,10 +189,10 @@ class ServerSubscriptions:
         return dict(list(wanted.items())[: self._limits.subscriptions])
 
     async def _connect(
-        self, client: Client, wanted: dict[str, Options], request: Request, answer: Callable[[Reply], None]
+        self, client: Client, wanted: dict[str, Options], request: Request, send_reply: Callable[[Reply], None]
     ) -> None:
         try:
-            with _holding(client) as held:
+            with _buffering(client) as held:
                 async with asyncio.timeout(self._limits.command_timeout):
                     results, later = await self._enter_all(client, wanted, request)
         except BaseException:
@@ -202,7 +202,7 @@ class ServerSubscriptions:
             client.grant = Grant("")
             raise
         client.connected = True
-        answer({"subs": results})
+        send_reply({"subs": results})
         for frames in held:
             client.write(frames)
         try:
@@ -226,7 +226,7 @@ class ServerSubscriptions:
         later: list[str] = []
         space = self._limits.max_buffered // 2
 
-        def answer(name: str, result: Reply) -> None:
+        def send_reply(name: str, result: Reply) -> None:
             nonlocal space
             size = len(client.codec.encode({"subscribe": result}))
             if size > space:
@@ -237,11 +237,11 @@ class ServerSubscriptions:
         async def enter(name: str) -> None:
             since = (request.subs or {}).get(name)
             if since and since.recover:
-                asked = Request(recover=True, offset=since.offset, epoch=since.epoch)
+                subscribe_request = Request(recover=True, offset=since.offset, epoch=since.epoch)
             else:
-                asked = Request()
+                subscribe_request = Request()
             try:
-                await self._enter(client, name, wanted[name], asked, functools.partial(answer, name))
+                await self._enter(client, name, wanted[name], subscribe_request, functools.partial(send_reply, name))
             except _TooLargeError as large:
                 later.append(name)
                 if large.result["recovered"]:
@@ -260,21 +260,21 @@ class ServerSubscriptions:
             raise errors.exceptions[0] from errors.exceptions[0].__cause__
         return results, later
 
-    async def _recover(self, client: Client, name: str, options: Options, told: Reply) -> None:
+    async def _recover(self, client: Client, name: str, options: Options, sent_reply: Reply) -> None:
         """Push the missed events that did not fit into the reply to ``connect``."""
 
-        def answer(result: Reply) -> None:
+        def send_reply(result: Reply) -> None:
             if not result["recovered"]:
                 raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
             pushes = [client.codec.encode({"push": {"channel": name, "pub": each}}) for each in result["publications"]]
             client.write(Frames(pushes, client.codec.binary))
 
-        asked = Request(recover=True, offset=told["offset"], epoch=told["epoch"])
+        subscribe_request = Request(recover=True, offset=sent_reply["offset"], epoch=sent_reply["epoch"])
         async with asyncio.timeout(self._limits.command_timeout):
-            await self._enter(client, name, options, asked, answer)
+            await self._enter(client, name, options, subscribe_request, send_reply)
 
     async def _enter(
-        self, client: Client, name: str, options: Options, request: Request, answer: Callable[[Reply], None]
+        self, client: Client, name: str, options: Options, request: Request, send_reply: Callable[[Reply], None]
     ) -> None:
         channel = self._rules.channel(name)
         self._rooms.shard_of(channel)
@@ -294,7 +294,7 @@ class ServerSubscriptions:
         given: Reply = {}
         if options.data is not None:
             given["data"] = Raw(per_user.view(as_json(options.data), member.rules.per_user, member.user))
-        await self._membership.enter(member, request, lambda result: answer(given | result))
+        await self._membership.enter(member, request, lambda result: send_reply(given | result))
 
     def _refused(self, error: RefusedError) -> None:
         _log.debug("a subscription of the server was refused", extra={"code": error.code})
@@ -307,10 +307,10 @@ class ServerSubscriptions:
 
 
 @contextmanager
-def _holding(client: Client) -> Iterator[Sequence[Frames]]:
+def _buffering(client: Client) -> Iterator[Sequence[Frames]]:
     """What is written to the client during the block is collected instead. It counts for ``Limits.max_buffered``."""
     connection = client.connection
-    held = _Held(connection)
+    held = _BufferingConnection(connection)
     client.connection = held
     try:
         yield held.frames
@@ -323,7 +323,7 @@ def _holding(client: Client) -> Iterator[Sequence[Frames]]:
 
 
 @dataclasses.dataclass(slots=True)
-class _Held:
+class _BufferingConnection:
     connection: Connection
     frames: list[Frames] = dataclasses.field(default_factory=list)
     buffered: int = 0

@@ -31,16 +31,16 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.redis.announcements import Directive
 from zzol_relay.hub.redis.user_table import UserTable
 
-NOTE = "note"
+RECORD_ACTION = "note"
 """The action that announces a change of the records. Its value is stored in Redis."""
 
-_PATIENCE = 0.5
+_PONG_TIMEOUT_SECONDS = 0.5
 """How long a pong may take before a record is stored."""
-_LIFETIME = 24 * 3600.0
-_WRITES_AT_ONCE = 500
+_RECORD_TTL_SECONDS = 24 * 3600.0
+_MAX_CONCURRENT_WRITES = 500
 
 
-class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+class UnconfirmedRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A ``directive`` that a hub carried out at the Unix time ``at``.
 
     The offset of a subscribe is where the client begins, and ``subscription`` is the id of its ``Options``. The offset
@@ -56,11 +56,11 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True):
 @dataclasses.dataclass(slots=True)
 class _Awaited:
     client: Client
-    note: Note
+    record: UnconfirmedRecord
     began: float
     ping: float = math.inf
     """The number of the ping that follows the push."""
-    stored: Note | None = None
+    stored: UnconfirmedRecord | None = None
     """What Redis may have for this client and channel."""
 
     @property
@@ -81,30 +81,31 @@ class Unconfirmed:
 
     # The hub that has the connection
 
-    def expect(self, client: Client, note: Note) -> None:
+    def expect(self, client: Client, record: UnconfirmedRecord) -> None:
         """Start tracking a directive. Call ``pushed`` or ``needs_no_push`` when it has been executed."""
-        place = _place(client, note.directive)
-        earlier = self._awaited.get(place)
+        record_key = _record_key(client, record.directive)
+        earlier = self._awaited.get(record_key)
         if earlier is None:
-            self._awaited[place] = _Awaited(client, note, time.monotonic())
+            self._awaited[record_key] = _Awaited(client, record, time.monotonic())
             return
         # A repeated subscribe has a later position, which would leave events out.
         is_repeated = (
-            earlier.note.directive.action == note.directive.action and earlier.note.subscription == note.subscription
+            earlier.record.directive.action == record.directive.action
+            and earlier.record.subscription == record.subscription
         )
         if earlier.confirmed or not is_repeated:
-            earlier.note = note
+            earlier.record = record
             earlier.began = time.monotonic()
             earlier.ping = math.inf
 
     def pushed(self, client: Client, directive: Directive) -> None:
-        awaited = self._awaited.get(_place(client, directive))
+        awaited = self._awaited.get(_record_key(client, directive))
         if awaited is not None and not client.closed:
             awaited.ping = client.ping()
 
     def needs_no_push(self, client: Client, directive: Directive) -> None:
         """Count the directive as confirmed, because the client was refused or is in the channel already."""
-        awaited = self._awaited.get(_place(client, directive))
+        awaited = self._awaited.get(_record_key(client, directive))
         if awaited is not None and awaited.ping == math.inf:
             awaited.ping = 0
 
@@ -114,76 +115,76 @@ class Unconfirmed:
         The next call retries after an error.
         """
         late = []
-        for place, awaited in tuple(self._awaited.items()):
+        for record_key, awaited in tuple(self._awaited.items()):
             if awaited.confirmed:
-                del self._awaited[place]
+                del self._awaited[record_key]
                 if awaited.stored is not None:
-                    self._obsolete[place] = None
-            elif awaited.stored is not awaited.note:
-                if stopping or awaited.client.closed or time.monotonic() - awaited.began > _PATIENCE:
-                    late.append((place, awaited))
+                    self._obsolete[record_key] = None
+            elif awaited.stored is not awaited.record:
+                if stopping or awaited.client.closed or time.monotonic() - awaited.began > _PONG_TIMEOUT_SECONDS:
+                    late.append((record_key, awaited))
             elif awaited.client.closed:
-                del self._awaited[place]
+                del self._awaited[record_key]
         while self._obsolete:
-            await asyncio.gather(*map(self._remove, list(itertools.islice(self._obsolete, _WRITES_AT_ONCE))))
-        for batch in batched(late, _WRITES_AT_ONCE):
+            await asyncio.gather(*map(self._remove, list(itertools.islice(self._obsolete, _MAX_CONCURRENT_WRITES))))
+        for batch in batched(late, _MAX_CONCURRENT_WRITES):
             await asyncio.gather(*itertools.starmap(self._store, batch))
 
-    async def _store(self, place: tuple[str, str], awaited: _Awaited) -> None:
-        note = awaited.note
+    async def _store(self, record_key: tuple[str, str], awaited: _Awaited) -> None:
+        record = awaited.record
         # Use a copy, so that a failed write is retried, and a write with an unknown outcome is still cleaned up.
-        awaited.stored = msgspec.structs.replace(note)
-        await self._table.put(_announcement(place), msgspec.json.encode(note), note.at + _LIFETIME)
-        awaited.stored = note
+        awaited.stored = msgspec.structs.replace(record)
+        await self._table.put(_announcement(record_key), msgspec.json.encode(record), record.at + _RECORD_TTL_SECONDS)
+        awaited.stored = record
 
-    async def _remove(self, place: tuple[str, str]) -> None:
-        stored_at = self._table.changed_at(*place)
-        await self._table.remove(_announcement(place))
+    async def _remove(self, record_key: tuple[str, str]) -> None:
+        stored_at = self._table.changed_at(*record_key)
+        await self._table.remove(_announcement(record_key))
         # The announcement reaches our copy a moment later. Until then, the record would apply again.
-        self._table.end(*place, stored_before=stored_at + 1)
-        self._obsolete.pop(place, None)
+        self._table.end(*record_key, stored_before=stored_at + 1)
+        self._obsolete.pop(record_key, None)
 
     # The hub that gets the next connection
 
-    def subscribes(self, user: str) -> list[Note]:
+    def subscribes(self, user: str) -> list[UnconfirmedRecord]:
         """The records of this user's unconfirmed subscribes, the oldest first."""
-        notes = [note for _, note in self._notes(user) if note.directive.action == "subscribe"]
-        return sorted(notes, key=lambda note: note.at)
+        records = [record for _, record in self._records(user) if record.directive.action == "subscribe"]
+        return sorted(records, key=lambda record: record.at)
 
     def has_missed_unsubscribe(self, member: Member) -> bool:
         """Whether the member resumes a subscription that the server has ended. This consumes the record.
 
         Any other subscription shows that the user has returned on purpose, and removes the channel's records.
         """
-        came_back = []
-        for place, note in self._notes(member.user):
-            if note.directive.action != "unsubscribe" or note.directive.channel != member.channel:
+        superseded = []
+        for record_key, record in self._records(member.user):
+            if record.directive.action != "unsubscribe" or record.directive.channel != member.channel:
                 continue
-            if member.subscribed and member.joined_at < time.monotonic() - (time.time() - note.at):
+            if member.subscribed and member.joined_at < time.monotonic() - (time.time() - record.at):
                 # The directive has yet to be executed for this member.
                 continue
-            if self._goes_on_from_before(member, note):
-                self._obsolete[place] = None
+            if self._resumes_from_before(member, record):
+                self._obsolete[record_key] = None
                 return True
-            came_back.append(place)
-        self._obsolete |= dict.fromkeys(came_back)
+            superseded.append(record_key)
+        self._obsolete |= dict.fromkeys(superseded)
         return False
 
-    def _goes_on_from_before(self, member: Member, note: Note) -> bool:
+    def _resumes_from_before(self, member: Member, record: UnconfirmedRecord) -> bool:
         was_subscribed_again = bool(self._lasting.get(member.user, member.channel))
-        is_new_connection = member.client.opened_at > note.at
-        return is_new_connection and not was_subscribed_again and member.goes_on_from <= note.directive.offset
+        is_new_connection = member.client.opened_at > record.at
+        return is_new_connection and not was_subscribed_again and member.goes_on_from <= record.directive.offset
 
-    def _notes(self, user: str) -> Iterator[tuple[tuple[str, str], Note]]:
+    def _records(self, user: str) -> Iterator[tuple[tuple[str, str], UnconfirmedRecord]]:
         for key, value in self._table.of_user(user).items():
             if (user, key) not in self._obsolete:
-                yield (user, key), msgspec.json.decode(value, type=Note)
+                yield (user, key), msgspec.json.decode(value, type=UnconfirmedRecord)
 
 
-def _place(client: Client, directive: Directive) -> tuple[str, str]:
+def _record_key(client: Client, directive: Directive) -> tuple[str, str]:
     return directive.user, f"{client.id} {directive.channel}"
 
 
-def _announcement(place: tuple[str, str]) -> Directive:
-    user, key = place
-    return Directive(NOTE, user=user, channel=key)
+def _announcement(record_key: tuple[str, str]) -> Directive:
+    user, key = record_key
+    return Directive(RECORD_ACTION, user=user, channel=key)

@@ -33,7 +33,7 @@ waits until the outbox confirms whether it was recorded.
 What must always hold
 ---------------------
 
-1. The head never decreases. An entry at or below it is a repeat, and is left out. If the database turns out to be
+1. The head never decreases. An entry at or below it is a repeat, and is left out. If the database scheduler out to be
    behind the room, the room is removed.
 2. The replay buffer has all publications from its start up to the head. So a skip empties it.
 3. A member gets recorded events from ``publish`` or from its task, never from both. No ``await`` stands between its

@@ -13,7 +13,7 @@ from zzol_relay.hub.wire.codes import try_again
 
 _log = get_logger("zzol_relay.hub")
 
-_MOST = 10_000
+_MAX_CACHED_CHANNELS = 10_000
 """The size of the cache. An evicted channel is detected again with its next event."""
 
 
@@ -30,12 +30,12 @@ class ForeignChannels:
         self._epochs: OrderedDict[str, str] = OrderedDict()
         self._logged: set[str] = set()
 
-    def note_unknown(self, room: DurableRoom) -> None:
+    def record_unknown(self, room: DurableRoom) -> None:
         """Handle a room that got a recorded event although our database has none of its channel."""
         if room.source in ("", self._source):
             return
         self._epochs[room.channel] = room.epoch
-        if len(self._epochs) > _MOST:
+        if len(self._epochs) > _MAX_CACHED_CHANNELS:
             self._epochs.popitem(last=False)
         stream = room.shard.stream
         if stream not in self._logged:

@@ -14,14 +14,14 @@ from zzol_relay.hub.durable.log_reader import LogReader
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms.publication import Publication, after_sequence
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
+from zzol_relay.hub.scheduler import FairScheduler
 from zzol_relay.hub.sql.channel_log import End, LogRow, Range, Rows
-from zzol_relay.hub.turns import Turns
 from zzol_relay.hub.wire.codes import try_again
 
-_ROWS = 256
-_ROW_WORK = 2048
+_MAX_ROWS_PER_PAGE = 256
+_ROW_COST_BYTES = 2048
 """Rendering a row takes about as long as writing this many bytes."""
-_PROOF_LASTS = 5.0
+_GAP_CHECK_TTL_SECONDS = 5.0
 
 
 class Hole(NamedTuple):
@@ -59,7 +59,7 @@ class RoomLog:
         reader: LogReader,
         render: Callable[[Entry], Publication | None],
         limits: Limits,
-        turns: Turns,
+        scheduler: FairScheduler,
         spawn: Callable[[Any], asyncio.Task[None]],
     ) -> None:
         self.head = 0
@@ -69,17 +69,17 @@ class RoomLog:
         self._buffer = buffer
         self._reader = reader
         self._render = render
-        self._turns = turns
+        self._scheduler = scheduler
         self._spawn = spawn
         # Half of the limit, so that new entries still fit after a page.
         self.max_size = limits.max_buffered // 2
         self._read_size = min(limits.replay_bytes, self.max_size)
-        self._rows = _ROWS
+        self._rows = _MAX_ROWS_PER_PAGE
         self._wanted: dict[asyncio.Future[LogPage], int] = {}
         self._serving: asyncio.Task[None] | None = None
-        self._one_question = asyncio.Lock()
+        self._query_lock = asyncio.Lock()
         self._whole_after = 0
-        self._proven_at = -_PROOF_LASTS
+        self._gaps_checked_at = -_GAP_CHECK_TTL_SECONDS
         self._deleted_after = -1
 
     @property
@@ -104,7 +104,7 @@ class RoomLog:
         self._buffer.clear(f"{head}-0")
         self.append((), head)
 
-    def note(self, end: End) -> End:
+    def record_end(self, end: End) -> End:
         self.last = max(self.last, end.last)
         return end
 
@@ -112,7 +112,7 @@ class RoomLog:
         publications = self._buffer.after(f"{position}-0")
         if publications is None:
             return None
-        return self._fitted(LogPage(max(position, self.head), publications))
+        return self._truncated(LogPage(max(position, self.head), publications))
 
     async def after(self, position: int) -> LogPage:
         """The next page. It goes beyond ``position``, unless that is the head or a hole is there."""
@@ -120,20 +120,20 @@ class RoomLog:
         page = self.in_memory(position)
         if page:
             return page
-        answer: asyncio.Future[LogPage] = asyncio.get_running_loop().create_future()
-        self._wanted[answer] = position
+        future: asyncio.Future[LogPage] = asyncio.get_running_loop().create_future()
+        self._wanted[future] = position
         if self._serving is None or self._serving.done():
             self._serving = self._spawn(self._serve())
         try:
-            return await answer
+            return await future
         finally:
-            del self._wanted[answer]
+            del self._wanted[future]
 
     async def before(self, position: int) -> tuple[Sequence[Publication], int]:
         """Some publications before ``position``, the newest first and across holes, and the position to resume from."""
         if position > self._start + 1:
             return [each for each in reversed(self._buffer.publications) if _number(each) < position], self._start + 1
-        async with self._one_question:
+        async with self._query_lock:
             found = await self._read(0, position - 1, reverse=True)
         rendered = [each for each in map(self._render_row, found.rows) if each is not None and each.data]
         if not found.more:
@@ -146,11 +146,11 @@ class RoomLog:
         """Whether no row after ``position`` is deleted. The result is cached for clients that reconnect together."""
         if position >= self._start:
             return True
-        async with self._one_question:
+        async with self._query_lock:
             now = asyncio.get_running_loop().time()
-            if now - self._proven_at > _PROOF_LASTS:
+            if now - self._gaps_checked_at > _GAP_CHECK_TTL_SECONDS:
                 self._whole_after = self._start
-                self._proven_at = now
+                self._gaps_checked_at = now
             until = min(self._whole_after, self._start)
             if position <= self._deleted_after:
                 return False
@@ -163,7 +163,7 @@ class RoomLog:
     async def _serve(self) -> None:
         """Serve the waiting callers, one read at a time: the oldest request, and all with a position near it."""
         while True:
-            waiting = [position for answer, position in self._wanted.items() if not answer.done()]
+            waiting = [position for future, position in self._wanted.items() if not future.done()]
             if not waiting:
                 return
             # With pages of 256 rows and callers at 1000, 900 and 200, the read begins at 900. It serves the first two.
@@ -172,18 +172,18 @@ class RoomLog:
                 page = self.in_memory(start) or await self._read_page(start)
             except BaseException as error:
                 stopped = not isinstance(error, Exception)
-                for answer in self._wanted:
-                    if not answer.done():
-                        answer.set_exception(try_again("the hub has stopped") if stopped else error)
+                for future in self._wanted:
+                    if not future.done():
+                        future.set_exception(try_again("the hub has stopped") if stopped else error)
                 if stopped:
                     raise
                 return
             end = page.until if page.hole is None else page.hole.until
-            for answer, position in self._wanted.items():
+            for future, position in self._wanted.items():
                 is_on_page = start <= position < end or position == start
-                if is_on_page and not answer.done():
+                if is_on_page and not future.done():
                     rest = after_sequence(page.publications, position)
-                    answer.set_result(self._fitted(LogPage(max(position, page.until), rest, page.hole, page.source)))
+                    future.set_result(self._truncated(LogPage(max(position, page.until), rest, page.hole, page.source)))
 
     async def _read_page(self, after: int) -> LogPage:
         until = self._start
@@ -214,15 +214,15 @@ class RoomLog:
         found = await asyncio.shield(self._reader.rows(wanted))
         if found.more:
             # The database reads each payload to measure it, so ask for few rows if they are large.
-            self._rows = max(2, min(_ROWS, 2 * len(found.rows)))
-        await self._turns.take(self._channel, _ROW_WORK * len(found.rows))
+            self._rows = max(2, min(_MAX_ROWS_PER_PAGE, 2 * len(found.rows)))
+        await self._scheduler.take(self._channel, _ROW_COST_BYTES * len(found.rows))
         self._check_open()
         return found
 
     def _render_row(self, row: LogRow) -> Publication | None:
         return self.render(Entry(row.entry_id, row.fields), row.sequence) if row.fields else None
 
-    def _fitted(self, page: LogPage) -> LogPage:
+    def _truncated(self, page: LogPage) -> LogPage:
         """Cut a page to ``max_size``. It keeps at least one event."""
         size = 0
         for index, publication in enumerate(page.publications):

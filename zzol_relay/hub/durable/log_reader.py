@@ -19,9 +19,9 @@ _log = get_logger("zzol_relay.hub")
 
 _Method = Callable[[Any, Sequence[Any]], Sequence[Any]]
 
-ENDS_AT_ONCE = 1000
-_AT_ONCE = 100
-_GATHER = 0.005
+MAX_ENDS_PER_BATCH = 1000
+_MAX_REQUESTS_PER_BATCH = 100
+_BATCH_DELAY_SECONDS = 0.005
 """How long a request waits for others to join its batch."""
 
 
@@ -39,7 +39,7 @@ class LogReader:
         self._log = log
         self._connections = connections
         self._on_switch = on_switch
-        self._asked: OrderedDict[_Method, dict[Hashable, asyncio.Future[Any]]] = OrderedDict()
+        self._pending: OrderedDict[_Method, dict[Hashable, asyncio.Future[Any]]] = OrderedDict()
         self._workers: set[asyncio.Task[Any]] = set()
         self._reads = itertools.count(1)
         self._epochs_read = 0
@@ -47,71 +47,71 @@ class LogReader:
 
     def refresh(self) -> asyncio.Future[None]:
         """Read the epochs, as every request does."""
-        return self._ask(_nothing, None)
+        return self._submit(_nothing, None)
 
     def end(self, channel: str, released: int | None) -> asyncio.Future[End]:
-        return self._ask(self._log.ends, (channel, released))
+        return self._submit(self._log.ends, (channel, released))
 
     def rows(self, wanted: Range) -> asyncio.Future[Rows]:
-        return self._ask(self._log.ranges, wanted)
+        return self._submit(self._log.ranges, wanted)
 
     def is_whole(self, channel: str, after: int, until: int) -> asyncio.Future[bool]:
-        return self._ask(self._log.are_whole, (channel, after, until))
+        return self._submit(self._log.are_whole, (channel, after, until))
 
     def predecessor(self, channel: str, sequence: int, event_id: str) -> asyncio.Future[int | None]:
-        return self._ask(self._log.predecessors, (channel, sequence, event_id))
+        return self._submit(self._log.predecessors, (channel, sequence, event_id))
 
     def sequence_at(self, channel: str, entry_id: str) -> asyncio.Future[int | None]:
-        return self._ask(self._log.sequences_at, (channel, entry_id))
+        return self._submit(self._log.sequences_at, (channel, entry_id))
 
     async def stop(self) -> None:
         await end_tasks(tuple(self._workers))
         self._workers.clear()
         self._fail_all("the hub has stopped")
 
-    def _ask(self, method: _Method, question: Hashable) -> asyncio.Future[Any]:
-        asked = self._asked.setdefault(method, {})
-        if question not in asked:
-            asked[question] = asyncio.get_running_loop().create_future()
+    def _submit(self, method: _Method, request: Hashable) -> asyncio.Future[Any]:
+        pending = self._pending.setdefault(method, {})
+        if request not in pending:
+            pending[request] = asyncio.get_running_loop().create_future()
         if len(self._workers) < self._connections:
             self._workers.add(asyncio.create_task(self._work(), name="zzol-relay-hub-outbox"))
-        return asked[question]
+        return pending[request]
 
     async def _work(self) -> None:
         try:
-            while self._asked:
-                await asyncio.sleep(_GATHER)
-                if self._asked:
-                    await self._answer(*self._next_batch())
+            while self._pending:
+                await asyncio.sleep(_BATCH_DELAY_SECONDS)
+                if self._pending:
+                    await self._run_batch(*self._next_batch())
         finally:
             self._workers.discard(asyncio.current_task())
 
     def _next_batch(self) -> tuple[_Method, dict[Hashable, asyncio.Future[Any]]]:
         """Take the next batch. The kinds of requests are served round-robin."""
-        method, asked = self._asked.popitem(last=False)
-        most = ENDS_AT_ONCE if method == self._log.ends else _AT_ONCE
-        questions = list(itertools.islice(asked, most))
-        batch = {question: asked.pop(question) for question in questions}
-        if asked:
-            self._asked[method] = asked
+        method, pending = self._pending.popitem(last=False)
+        batch_size = MAX_ENDS_PER_BATCH if method == self._log.ends else _MAX_REQUESTS_PER_BATCH
+        requests = list(itertools.islice(pending, batch_size))
+        batch = {request: pending.pop(request) for request in requests}
+        if pending:
+            self._pending[method] = pending
         return method, batch
 
-    async def _answer(self, method: _Method, batch: dict[Hashable, asyncio.Future[Any]]) -> None:
+    async def _run_batch(self, method: _Method, batch: dict[Hashable, asyncio.Future[Any]]) -> None:
         number = next(self._reads)
-        questions = list(batch)
+        requests = list(batch)
         why = "the hub has stopped"
 
         def read() -> tuple[Sequence[Any], dict[str, str]]:
-            return self._log.read(lambda connection: method(connection, questions))
+            return self._log.read(lambda connection: method(connection, requests))
 
         try:
-            answers, epochs = await asyncio.wrap_future(call_on_thread(read, name="zzol-relay-hub-outbox"))
+            results, epochs = await asyncio.wrap_future(call_on_thread(read, name="zzol-relay-hub-outbox"))
             self._failing = False
             if number > self._epochs_read:
                 self._epochs_read = number
                 self._take_epochs(epochs)
-            for future, answer in zip(batch.values(), answers, strict=True):
-                future.set_result(answer)
+            for future, result in zip(batch.values(), results, strict=True):
+                future.set_result(result)
         except Exception as error:
             outage = outage_text(error)
             why = f"the database cannot be read: {outage or type(error).__name__}"
@@ -132,13 +132,13 @@ class LogReader:
                 self._on_switch(stream)
 
     def _fail_all(self, why: str) -> None:
-        while self._asked:
-            for future in self._asked.popitem()[1].values():
+        while self._pending:
+            for future in self._pending.popitem()[1].values():
                 _fail(future, why)
 
 
-def _nothing(connection: Any, questions: Sequence[None]) -> Sequence[None]:
-    return questions
+def _nothing(connection: Any, requests: Sequence[None]) -> Sequence[None]:
+    return requests
 
 
 def _fail(future: asyncio.Future[Any], why: str) -> None:

@@ -24,7 +24,7 @@ from zzol_relay.hub.wire.protocol import Reply
 
 _log = get_logger("zzol_relay.hub")
 
-_MARKING = (0.0, 0.02, 0.05, 0.1, 0.15, 0.15, 0.15, 0.3)
+_MARK_POLL_DELAYS_SECONDS = (0.0, 0.02, 0.05, 0.1, 0.15, 0.15, 0.15, 0.3)
 """The delays between polls for a sent row to be marked as published."""
 
 
@@ -197,8 +197,8 @@ async def _sequence_at(room: RoomWithLog, entry_id: str, asked: Moment) -> int:
     if entry_id == asked.entry == "0-0":
         # Redis is empty, so a reader has nothing left to read.
         return asked.head
-    for pause in _MARKING:
-        await asyncio.sleep(pause)
+    for delay in _MARK_POLL_DELAYS_SECONDS:
+        await asyncio.sleep(delay)
         sequence = await asyncio.shield(room.reader.sequence_at(room.channel, entry_id))
         if sequence is not None:
             if sequence == room.log.head and not room.head_entry:

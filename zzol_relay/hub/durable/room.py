@@ -36,13 +36,13 @@ from zzol_relay.hub.wire.protocol import Reply
 
 _log = get_logger("zzol_relay.hub")
 
-LIVE_GRACE = 0.25
+LIVE_GRACE_SECONDS = 0.25
 """Seconds that a committed event has to come through Redis, before a room reads it from the outbox."""
-_RETRY = 0.5
-_BEHIND_PAUSE = 0.02
-_LONGEST_LAG = 10.0
+_RETRY_SECONDS = 0.5
+_CATCH_UP_POLL_SECONDS = 0.02
+_MAX_LAG_SECONDS = 10.0
 """If an entry seems older than a member by more seconds, the clock of Redis was set back."""
-_ENTRY_SIZE = 512
+_ENTRY_OVERHEAD_BYTES = 512
 """About this many bytes of an entry in memory are not its data."""
 
 
@@ -61,7 +61,7 @@ class DurableRoom(Room):
             reader=context.reader,
             render=context.render,
             limits=context.limits,
-            turns=shard.turns,
+            scheduler=shard.scheduler,
             spawn=self._spawn,
         )
         self.opened = False
@@ -72,12 +72,12 @@ class DurableRoom(Room):
         self._render = context.render
         self._observe = context.observe
         self._behind: dict[Member, asyncio.Task[None]] = {}
-        self._returned: dict[Member, float] = {}
-        self._last_return = -math.inf
+        self._resumed_at: dict[Member, float] = {}
+        self._last_resumed_at = -math.inf
         # Entries with a sequence that may or may not be recorded, and the direct ones behind them.
-        self._unsure: list[Entry] = []
-        self._unsure_space = context.limits.max_buffered
-        self._asking: asyncio.Task[None] | None = None
+        self._unverified: list[Entry] = []
+        self._unverified_bytes_left = context.limits.max_buffered
+        self._verifying: asyncio.Task[None] | None = None
         self._stuck = False
 
     def check_not_lost(self) -> None:
@@ -87,12 +87,12 @@ class DurableRoom(Room):
     def close(self) -> None:
         super().close()
         self.log.closed = True
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._verifying is not None:
+            self._verifying.cancel()
 
     def leave(self, member: Member) -> None:
         super().leave(member)
-        self._returned.pop(member, None)
+        self._resumed_at.pop(member, None)
         task = self._behind.pop(member, None)
         if task:
             task.cancel()
@@ -137,8 +137,8 @@ class DurableRoom(Room):
         self.follow(member, start.sequence)
         if joining.request.recover:
             # Skip direct events from before now. The client may have got them from a hub that had read further.
-            self._last_return = time.monotonic()
-            self._returned[member] = self._last_return
+            self._last_resumed_at = time.monotonic()
+            self._resumed_at[member] = self._last_resumed_at
         self.add(member)
 
     async def _recovered_start(self, joining: Joining, missed: LogPage) -> Start:
@@ -205,12 +205,12 @@ class DurableRoom(Room):
 
     # The end of the channel
 
-    def ask_end(self) -> asyncio.Future[End]:
+    def request_end(self) -> asyncio.Future[End]:
         return self.reader.end(self.channel, self.log.head if self.opened else None)
 
     async def read_end(self) -> End:
         """Read the channel's last sequence. Raises ``BrokerUnavailableError``, or a temporary ``RefusedError``."""
-        end = self.log.note(await asyncio.shield(self.ask_end()))
+        end = self.log.record_end(await asyncio.shield(self.request_end()))
         self.check_not_lost()
         if not self.opened:
             self.opened = True
@@ -223,7 +223,7 @@ class DurableRoom(Room):
         for _ in range(25):
             if self.log.head >= released:
                 return
-            await asyncio.sleep(LIVE_GRACE / 25)
+            await asyncio.sleep(LIVE_GRACE_SECONDS / 25)
         self.skip_to(released)
 
     async def send_last_events(self, member: Member) -> None:
@@ -231,7 +231,7 @@ class DurableRoom(Room):
             await self.reach_end()
         await self._read_shard_if_possible()
         while member in self._behind:
-            await asyncio.sleep(_BEHIND_PAUSE)
+            await asyncio.sleep(_CATCH_UP_POLL_SECONDS)
 
     def skip_to(self, sequence: int) -> None:
         """Advance the head to ``sequence``. The members catch up from the outbox."""
@@ -263,7 +263,7 @@ class DurableRoom(Room):
                 page = await log.after(position)
                 await client.wait_for_turn(self.channel, page.size)
             except (BrokerUnavailableError, RefusedError):
-                await asyncio.sleep(_RETRY)
+                await asyncio.sleep(_RETRY_SECONDS)
                 continue
             except Exception:
                 _log.exception("a client could not catch up")
@@ -295,7 +295,7 @@ class DurableRoom(Room):
             elif sequence and entry.replayed:
                 # It is recorded, and comes from the outbox if the room still lacks it.
                 continue
-            elif sequence or (self._unsure and not self._stuck):
+            elif sequence or (self._unverified and not self._stuck):
                 self._hold(entry)
             else:
                 known.append((entry, None))
@@ -313,11 +313,11 @@ class DurableRoom(Room):
                 if direct is None or not direct.data:
                     continue
                 direct = replace(direct, id="0-0", sequence=None, former="", repeat=False)
-                if self._returned:
+                if self._resumed_at:
                     # A member that came back at 12.0 s does not get a direct event that Redis had at 11.8 s.
                     added_at = self.shard.added_by(entry.id)
-                    is_older_than_a_return = 0 < self._last_return - added_at < _LONGEST_LAG
-                    if is_older_than_a_return:
+                    predates_a_resume = 0 < self._last_resumed_at - added_at < _MAX_LAG_SECONDS
+                    if predates_a_resume:
                         self._publish(publications)
                         publications = []
                         self._publish_older(direct, added_at)
@@ -343,7 +343,7 @@ class DurableRoom(Room):
             self._observe(HubDelivered(self.shard.stream, len(publications), self.publish(publications)))
 
     def _publish_older(self, direct: Publication, added_at: float) -> None:
-        members = [member for member in self.members if self._returned.get(member, -math.inf) <= added_at]
+        members = [member for member in self.members if self._resumed_at.get(member, -math.inf) <= added_at]
         write = self.writer(len(members), direct.size)
         for member in members:
             write(member.client, pushes_for(member, [direct]))
@@ -355,46 +355,46 @@ class DurableRoom(Room):
         Direct events may have a sequence too, and older releases do not name the previous one. If the queue is full,
         the entry is dropped. A recorded event then comes from the outbox.
         """
-        if self._unsure_space <= 0:
+        if self._unverified_bytes_left <= 0:
             return
-        self._unsure_space -= len(entry.data) + _ENTRY_SIZE
-        if self._unsure_space <= 0:
+        self._unverified_bytes_left -= len(entry.data) + _ENTRY_OVERHEAD_BYTES
+        if self._unverified_bytes_left <= 0:
             _log.warning("too many events wait for the database; direct ones are left out", extra={"id": entry.id})
-        self._unsure.append(entry)
-        if self._asking is None or self._asking.done():
-            self._asking = self._spawn(self._ask_outbox())
+        self._unverified.append(entry)
+        if self._verifying is None or self._verifying.done():
+            self._verifying = self._spawn(self._verify_with_outbox())
 
-    async def _ask_outbox(self) -> None:
-        while self._unsure:
-            entries = list(self._unsure)
+    async def _verify_with_outbox(self) -> None:
+        while self._unverified:
+            entries = list(self._unverified)
             asked: dict[Entry, asyncio.Future[int | None]] = {}
             for entry in entries:
                 sequence = _sequence_of(entry)
                 if sequence:
                     asked[entry] = self.reader.predecessor(self.channel, sequence, entry.event_id)
             if asked:
-                _, unanswered = await asyncio.wait(asked.values(), timeout=_RETRY)
+                _, unanswered = await asyncio.wait(asked.values(), timeout=_RETRY_SECONDS)
                 if unanswered:
                     self._let_direct_events_pass()
                 await asyncio.wait(asked.values())
-            if any(answer.exception() for answer in asked.values()):
+            if any(future.exception() for future in asked.values()):
                 self._let_direct_events_pass()
-                await asyncio.sleep(_RETRY)
+                await asyncio.sleep(_RETRY_SECONDS)
             else:
                 self._stuck = False
-                answers: dict[Entry, int | None] = dict.fromkeys(entries)
-                answers |= {entry: answer.result() for entry, answer in asked.items()}
-                self._release(answers)
+                predecessors: dict[Entry, int | None] = dict.fromkeys(entries)
+                predecessors |= {entry: future.result() for entry, future in asked.items()}
+                self._release(predecessors)
 
     def _let_direct_events_pass(self) -> None:
         self._stuck = True
-        self._release(dict.fromkeys(entry for entry in self._unsure if not _sequence_of(entry)))
+        self._release(dict.fromkeys(entry for entry in self._unverified if not _sequence_of(entry)))
 
-    def _release(self, answers: dict[Entry, int | None]) -> None:
-        released = [entry for entry in self._unsure if entry in answers]
-        self._unsure = [entry for entry in self._unsure if entry not in answers]
-        self._unsure_space += sum([len(entry.data) + _ENTRY_SIZE for entry in released])
-        self._deliver([(entry, answers[entry]) for entry in released])
+    def _release(self, predecessors: dict[Entry, int | None]) -> None:
+        released = [entry for entry in self._unverified if entry in predecessors]
+        self._unverified = [entry for entry in self._unverified if entry not in predecessors]
+        self._unverified_bytes_left += sum([len(entry.data) + _ENTRY_OVERHEAD_BYTES for entry in released])
+        self._deliver([(entry, predecessors[entry]) for entry in released])
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return self._context.reads.start(work, name="zzol-relay-hub-read")

@@ -15,12 +15,12 @@ from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.event import MAX_SEQUENCE
 from zzol_relay.hub.durable.foreign import ForeignChannels
-from zzol_relay.hub.durable.log_reader import ENDS_AT_ONCE, LogReader
-from zzol_relay.hub.durable.room import LIVE_GRACE, DurableRoom
+from zzol_relay.hub.durable.log_reader import MAX_ENDS_PER_BATCH, LogReader
+from zzol_relay.hub.durable.room import LIVE_GRACE_SECONDS, DurableRoom
 from zzol_relay.hub.rooms.room import Room
 
 CHECK_INTERVAL = 1.0
-_FIRST_ANSWER = 1.0
+_STARTUP_TIMEOUT_SECONDS = 1.0
 """Seconds that the start of a hub waits for the database."""
 _IDLE_CHECKS = 5
 """A hub without a durable stream reads the epochs only once in this many checks."""
@@ -46,11 +46,11 @@ class DurableStreams:
         self._declared = declared
         self._remove = remove
         self._due: dict[DurableRoom, None] = {}
-        self._hurry = False
+        self._check_all = False
         self._checks = itertools.count(1)
 
     async def start(self) -> None:
-        await asyncio.wait((self.reader.refresh(),), timeout=_FIRST_ANSWER)
+        await asyncio.wait((self.reader.refresh(),), timeout=_STARTUP_TIMEOUT_SECONDS)
 
     def epoch(self, stream: str) -> str | None:
         """The stream's durable epoch, or None for an ordinary stream."""
@@ -81,15 +81,15 @@ class DurableStreams:
 
     def check_all_soon(self) -> None:
         """Make the next check compare all rooms, because they may have missed entries."""
-        self._hurry = True
+        self._check_all = True
 
     async def check(self) -> None:
         """Read the epochs, and compare the next rooms. Raises ``BrokerUnavailableError``."""
-        hurry = self._hurry
-        self._hurry = False
-        if hurry or not self._due:
+        check_all = self._check_all
+        self._check_all = False
+        if check_all or not self._due:
             self._due = {room: None for room in self.rooms.values() if room.opened}
-        rooms = list(itertools.islice(self._due, None if hurry else ENDS_AT_ONCE))
+        rooms = list(itertools.islice(self._due, None if check_all else MAX_ENDS_PER_BATCH))
         for room in rooms:
             del self._due[room]
         rooms = [room for room in rooms if not room.removed]
@@ -103,19 +103,19 @@ class DurableStreams:
 
     async def _compare(self, rooms: Sequence[DurableRoom]) -> None:
         lagging: dict[DurableRoom, int] = {}
-        for batch in batched(rooms, ENDS_AT_ONCE):
-            asked = {room: (room.log.last, room.ask_end()) for room in batch}
-            await asyncio.wait([answer for _, answer in asked.values()])
-            for room, (known, answer) in asked.items():
-                end = room.log.note(answer.result())
+        for batch in batched(rooms, MAX_ENDS_PER_BATCH):
+            requests = {room: (room.log.last, room.request_end()) for room in batch}
+            await asyncio.wait([future for _, future in requests.values()])
+            for room, (known, future) in requests.items():
+                end = room.log.record_end(future.result())
                 if end.last < known and not room.removed:
                     # The database has lost commits, or an entry was not from this database.
                     if not end.last:
-                        self.foreign.note_unknown(room)
+                        self.foreign.record_unknown(room)
                     self._remove(room)
                 elif end.released > room.log.head:
                     lagging[room] = end.released
         if lagging:
-            await asyncio.sleep(LIVE_GRACE)
+            await asyncio.sleep(LIVE_GRACE_SECONDS)
         for room, released in lagging.items():
             room.skip_to(released)

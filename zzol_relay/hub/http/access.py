@@ -42,11 +42,11 @@ class HubAccess:
             return b""
         body = await request.body(self.limits.max_message, self.limits.handshake_timeout)
         # We cannot just leave such a field out: it may be a real header, with which a proxy restricts the client.
-        if any(self._may_be_believed(name, request) for name in request.possible_trailers):
+        if any(self._may_be_credential(name, request) for name in request.possible_trailers):
             raise HttpError(HTTPStatus.LENGTH_REQUIRED, SEND_A_LENGTH)
         return body
 
-    def _may_be_believed(self, name: str, request: HttpRequest) -> bool:
+    def _may_be_credential(self, name: str, request: HttpRequest) -> bool:
         if request.identify is not None:
             return True
         if self.backend is None:

@@ -95,7 +95,7 @@ class HttpApplication:
         if request.wants_a_page:
             raise HttpError(HTTPStatus.NOT_ACCEPTABLE, "this address has events, not a page; use an EventSource")
         # We cannot take the cookies away from identify: it has the application's own copy of the request.
-        if request.identify is not None and request.has_doubtful_login:
+        if request.identify is not None and request.has_untrusted_credentials:
             self._hub.refused("origin")
             text = "cookies count only from a script, with an allowed Origin or Sec-Fetch-Site: same-origin"
             raise HttpError(HTTPStatus.FORBIDDEN, text)

@@ -23,7 +23,7 @@ class ResponseConnection(abc.ABC):
         """Write the messages to ``response``."""
 
     @abc.abstractmethod
-    def farewell(self, code: int, reason: str) -> bytes:
+    def close_message(self, code: int, reason: str) -> bytes:
         """The last bytes of the response. HTTP has no close frame, so they tell the client whether to reconnect."""
 
     @property
@@ -36,7 +36,7 @@ class ResponseConnection(abc.ABC):
 
     def close(self, code: int, reason: str) -> None:
         if not self.closed:
-            self.response.write(self.farewell(code, reason))
+            self.response.write(self.close_message(code, reason))
             self.response.close()
 
     def abort(self, code: int, reason: str) -> None:

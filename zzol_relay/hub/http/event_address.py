@@ -20,7 +20,7 @@ from zzol_relay.base.events.event import MAX_CHANNEL
 
 Format = Literal["data", "full", "html"]
 
-_MOST_CHANNELS = 32
+_MAX_CHANNELS = 32
 """Each event repeats the positions of all channels, about 35 bytes for each."""
 FINAL = "!"
 """Ends the id of a client that must not reconnect."""
@@ -74,8 +74,8 @@ def read_address(query: Iterable[tuple[str, str]], last_event_id: str) -> Addres
     names = list(dict.fromkeys(fields.get("channel", ())))
     if not names or not all(0 < len(name) <= MAX_CHANNEL for name in names):
         raise AddressError(f"name a channel of up to {MAX_CHANNEL} characters: ?channel=room:ABCD")
-    if len(names) > _MOST_CHANNELS:
-        raise AddressError(f"an EventSource may have {_MOST_CHANNELS} channels at most")
+    if len(names) > _MAX_CHANNELS:
+        raise AddressError(f"an EventSource may have {_MAX_CHANNELS} channels at most")
     format_ = _last(fields, "format") or "data"
     if format_ not in typing.get_args(Format):
         raise AddressError("format must be data, full or html")

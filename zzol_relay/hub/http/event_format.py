@@ -19,15 +19,15 @@ from zzol_relay.hub.http.event_address import Format
 Notice = Literal["subscribed", "reload", "expired", "refused", "ping"]
 
 KEEP_ALIVE = b":\n"
-SOON = (500, 3000)
+SHORT_RETRY_MS = (500, 3000)
 """The minimum and maximum delay before a client reconnects."""
-LATER = (2000, 8000)
+LONG_RETRY_MS = (2000, 8000)
 """The same after a temporary refusal."""
 
-_PIECE = 8 * 1024
+_CHUNK_BYTES = 8 * 1024
 _CONTINUATION_BYTES = range(0x80, 0xC0)
-_ONE_DAY = 24 * 3600 * 1000
-_OF_THE_BROWSER = ("open", "error")
+_ONE_DAY_MS = 24 * 3600 * 1000
+_RESERVED_EVENT_NAMES = ("open", "error")
 # No line breaks for a browser, but for libraries that use Python's splitlines().
 _UNICODE_BREAKS = {each.encode(): b"\\u%04x" % ord(each) for each in "\x85\u2028\u2029"}
 _MARKUP = {each.encode(): b"\\u%04x" % ord(each) for each in "<>&"}
@@ -44,7 +44,7 @@ def publication_in_pieces(format: Format, data: Raw, *, channel: str, type: str,
     yield head
     start = 0
     while start < len(content):
-        end = start + _PIECE
+        end = start + _CHUNK_BYTES
         # Do not cut a character.
         while end < len(content) and content[end] in _CONTINUATION_BYTES:
             end += 1
@@ -79,7 +79,7 @@ def with_id(event: bytes, event_id: bytes) -> bytes:
     return b"%bid: %b\n\n" % (event[:-1], event_id)
 
 
-def come_back(after: tuple[int, int], reason: str = "") -> bytes:
+def retry_field(after: tuple[int, int], reason: str = "") -> bytes:
     """A ``retry`` field with jitter, so that the clients of one server do not all reconnect at once.
 
     No empty line follows. Strictly by the standard, one would clear the client's id if no ``id`` came before it.
@@ -88,12 +88,12 @@ def come_back(after: tuple[int, int], reason: str = "") -> bytes:
     return b"%bretry: %d\n" % (comment, random.randint(*after))
 
 
-def stay_away(format: Format) -> bytes:
+def final_retry_field(format: Format) -> bytes:
     """The ``retry`` field of a final event. The browser reconnects once, and a 204 then closes its ``EventSource``.
 
     But htmx replaces a closed one at once, without its id. So its browser is left waiting instead.
     """
-    return come_back((_ONE_DAY, _ONE_DAY) if format == "html" else SOON)
+    return retry_field((_ONE_DAY_MS, _ONE_DAY_MS) if format == "html" else SHORT_RETRY_MS)
 
 
 def _one_line(json: bytes) -> bytes:
@@ -120,7 +120,7 @@ def _html_lines(html: bytes) -> bytes:
 
 
 def _name_of(type: str) -> bytes:
-    if type in _OF_THE_BROWSER:
+    if type in _RESERVED_EVENT_NAMES:
         return b"type:" + type.encode()
     # Valid types stay as they are. But any producer can write an entry to Redis.
     return urllib.parse.quote(type, safe="").encode() or b"message"

@@ -13,11 +13,11 @@ from zzol_relay.hub.http import event_format
 from zzol_relay.hub.http.event_address import Format
 from zzol_relay.hub.wire.connection import Frames
 
-_MAX_KEPT = 128 * 1024
+_MAX_CACHE_BYTES = 128 * 1024
 """The size of the cache of frames. The members of a room get theirs consecutively, so a small one is enough."""
-_OVERHEAD = 160
+_OVERHEAD_BYTES = 160
 """Bytes that the hub's limits allow for an event beside its data."""
-_MAX_GROWTH = 8 * 1024
+_MAX_GROWTH_BYTES = 8 * 1024
 
 
 class _Tags(Struct):
@@ -133,9 +133,9 @@ def events_of(format: Format, channel: str, publications: Sequence[_Publication]
             ids += 1
             last_offset = each.offset
         parts.append(text)
-        size += len(each.data) + _OVERHEAD
+        size += len(each.data) + _OVERHEAD_BYTES
     template = b"".join(parts)
-    if len(template) > size + _MAX_GROWTH:
+    if len(template) > size + _MAX_GROWTH_BYTES:
         return GrowingEvents(channel, format, publications, size, last_offset)
     return Events(channel, template, ids, last_offset)
 
@@ -145,18 +145,18 @@ class FrameReader:
 
     def __init__(self, format: Format) -> None:
         self._format = format
-        self._kept: dict[bytes, list[Events | GrowingEvents | Message]] = {}
-        self._kept_bytes = 0
+        self._cache: dict[bytes, list[Events | GrowingEvents | Message]] = {}
+        self._cache_bytes = 0
 
     def read(self, frames: Frames) -> list[Events | GrowingEvents | Message]:
-        content = self._kept.get(frames.wire)
+        content = self._cache.get(frames.wire)
         if content is None:
-            if self._kept_bytes > _MAX_KEPT:
-                self._kept.clear()
-                self._kept_bytes = 0
+            if self._cache_bytes > _MAX_CACHE_BYTES:
+                self._cache.clear()
+                self._cache_bytes = 0
             content = self._read(frames)
-            self._kept[frames.wire] = content
-            self._kept_bytes += len(frames.wire)
+            self._cache[frames.wire] = content
+            self._cache_bytes += len(frames.wire)
         return content
 
     def _read(self, frames: Frames) -> list[Events | GrowingEvents | Message]:

@@ -40,7 +40,7 @@ _CONTENT_TYPE = "text/event-stream; charset=utf-8"
 _CONNECT = 1
 _FIRST_SUBSCRIBE = 2
 """The ids of the commands. Each channel has its own, in the order of the address."""
-_MAX_HELD = 64 * 1024
+_MAX_HELD_BYTES = 64 * 1024
 """With more bytes than this, the response begins although some channels are not entered yet."""
 _MAX_ID_BYTES = 8 * 1024
 """If the ids of some events have more bytes together, their text is made only as fast as the client reads."""
@@ -63,7 +63,9 @@ async def serve_events(request: HttpRequest, hub: HubAccess) -> None:
     try:
         await hub.admit(request)
     except HttpError as error:
-        await request.answer(HTTPStatus.OK, event_format.come_back(event_format.LATER, error.text), _CONTENT_TYPE)
+        await request.answer(
+            HTTPStatus.OK, event_format.retry_field(event_format.LONG_RETRY_MS, error.text), _CONTENT_TYPE
+        )
         return
     max_silence = hub.limits.ping_interval + hub.limits.ping_timeout
     connection = _EventSourceConnection(request.begin(_CONTENT_TYPE), address, max_silence)
@@ -82,7 +84,7 @@ class _EventSourceConnection(ResponseConnection):
         """The parts of the id."""
         self._entered: dict[str, tuple[int, bytes]] = {}
         """For each channel that it is in, the index of its position, and its epoch."""
-        self._unwritten = [event_format.come_back(event_format.SOON)]
+        self._unwritten = [event_format.retry_field(event_format.SHORT_RETRY_MS)]
         self._has_begun = False
 
     def write(self, frames: Frames) -> None:
@@ -96,12 +98,12 @@ class _EventSourceConnection(ResponseConnection):
         if self._has_begun or self._may_begin():
             self._flush()
 
-    def farewell(self, code: int, reason: str) -> bytes:
-        if _means_stay_away(code):
+    def close_message(self, code: int, reason: str) -> bytes:
+        if _is_terminal(code):
             last = self._final_event("refused", {"code": code, "reason": reason})
         else:
             # Also if its time has run out. Only the next connect shows whether it needs a token for that.
-            last = event_format.come_back(event_format.SOON, reason)
+            last = event_format.retry_field(event_format.SHORT_RETRY_MS, reason)
         return b"".join([*self._unwritten, last])
 
     # Messages from the hub
@@ -117,7 +119,7 @@ class _EventSourceConnection(ResponseConnection):
         elif message.push.unsubscribe is not None:
             ended = message.push.unsubscribe
             if ended.code >= UnsubscribeCode.SUBSCRIBE_AGAIN:
-                self._end(event_format.come_back(event_format.SOON, ended.reason))
+                self._end(event_format.retry_field(event_format.SHORT_RETRY_MS, ended.reason))
             else:
                 about = {"channel": message.push.channel, "code": ended.code, "reason": ended.reason}
                 self._end(self._final_event("refused", about))
@@ -145,9 +147,9 @@ class _EventSourceConnection(ResponseConnection):
             self._on_error(reply.error, {"channel": channel})
 
     def _on_subscribed(self, index: int, channel: str, result: Subscribed) -> None:
-        asked = self._address.channels[channel]
+        requested = self._address.channels[channel]
         # A page that has asked for the start would load the same position again, for ever.
-        has_missed_events = asked is not None and not asked.is_the_start and not result.recovered
+        has_missed_events = requested is not None and not requested.is_the_start and not result.recovered
         if has_missed_events:
             # With the old id. If the connection breaks here, the client must still get its snapshot.
             self._add(event_format.notice("reload", {"channel": channel}))
@@ -162,7 +164,7 @@ class _EventSourceConnection(ResponseConnection):
         if error.code == ErrorCode.TOKEN_EXPIRED:
             self._end(self._final_event("expired", about))
         elif error.temporary or error.code == ErrorCode.INTERNAL:
-            self._end(event_format.come_back(event_format.LATER, error.message))
+            self._end(event_format.retry_field(event_format.LONG_RETRY_MS, error.message))
         else:
             self._end(self._final_event("refused", about))
 
@@ -190,7 +192,7 @@ class _EventSourceConnection(ResponseConnection):
 
     def _may_begin(self) -> bool:
         has_entered_all = len(self._entered) == len(self._positions)
-        return has_entered_all or sum(map(len, self._unwritten)) > _MAX_HELD
+        return has_entered_all or sum(map(len, self._unwritten)) > _MAX_HELD_BYTES
 
     def _add_events(self, events: Events | GrowingEvents) -> None:
         index, epoch = self._entered[events.channel]
@@ -238,7 +240,7 @@ class _EventSourceConnection(ResponseConnection):
 
     def _final_event(self, name: event_format.Notice, about: dict[str, Any]) -> bytes:
         final_id = b",".join(self._positions) + FINAL.encode()
-        retry = event_format.stay_away(self._address.format)
+        retry = event_format.final_retry_field(self._address.format)
         return retry + event_format.with_id(event_format.notice(name, about), final_id)
 
     def _end(self, last: bytes) -> None:
@@ -247,6 +249,6 @@ class _EventSourceConnection(ResponseConnection):
         self.response.close()
 
 
-def _means_stay_away(code: int) -> bool:
+def _is_terminal(code: int) -> bool:
     """Whether client libraries stop reconnecting after this ``CloseCode``."""
     return code == CloseCode.TOO_BIG or 3500 <= code < 4000 or code >= 4500

@@ -23,36 +23,36 @@ from zzol_relay.hub.wire.connection import Frames
 _BINARY = "application/octet-stream"
 _PONGS = (b"{}", b"\x00")
 """In JSON and in Protobuf."""
-_TIME_TO_LEAVE = 1.0
+_CLOSE_GRACE_SECONDS = 1.0
 """The time between the close message and the end of the response, unless the client ends it first."""
 
 
 class _FallbackConnection(ResponseConnection):
     content_type: str
     binary = False
-    _has_said_farewell = False
+    _has_sent_close = False
 
     @abc.abstractmethod
     def framed(self, messages: Sequence[bytes]) -> bytes:
         """The messages in a form in which the client can tell them apart."""
 
     def write(self, frames: Frames) -> None:
-        if not self._has_said_farewell:
+        if not self._has_sent_close:
             self.response.write(self.framed(frames.messages))
 
     @property
     def closed(self) -> bool:
-        return self._has_said_farewell or self.response.closed
+        return self._has_sent_close or self.response.closed
 
     def close(self, code: int, reason: str) -> None:
         # If centrifuge-js 5.0 reads the close message and the end together, it can miss the code and reconnect.
         if self.closed:
             return
-        self._has_said_farewell = True
-        self.response.write(self.farewell(code, reason))
-        asyncio.get_running_loop().call_later(_TIME_TO_LEAVE, self.response.close)
+        self._has_sent_close = True
+        self.response.write(self.close_message(code, reason))
+        asyncio.get_running_loop().call_later(_CLOSE_GRACE_SECONDS, self.response.close)
 
-    def farewell(self, code: int, reason: str) -> bytes:
+    def close_message(self, code: int, reason: str) -> bytes:
         push = {"push": {"disconnect": {"code": code, "reason": reason}}}
         return self.framed([codec_of(binary=self.binary).encode(push)])
 

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from zzol_relay.hub.http.response import CLOSE_TIMEOUT, EndlessResponse
 
-_AHEAD = 64 * 1024
+_CHUNK_BYTES = 64 * 1024
 """Bytes that are generated in one step, unless as many still wait for the network."""
-_PAUSE = 0.005
+_STEP_INTERVAL_SECONDS = 0.005
 
 
 class _Waiting(NamedTuple):
@@ -83,17 +83,17 @@ class PacedResponse:
         if self._response.closed or time.monotonic() > self._abort_at:
             self.abort()
             return
-        if self._response.buffered < _AHEAD:
+        if self._response.buffered < _CHUNK_BYTES:
             self._response.write(self._next_text())
             self._made_ahead = self._response.buffered
         if self._waiting:
-            asyncio.get_running_loop().call_later(_PAUSE, self._step)
+            asyncio.get_running_loop().call_later(_STEP_INTERVAL_SECONDS, self._step)
         elif self.closed:
             self._response.close()
 
     def _next_text(self) -> bytes:
         text = bytearray()
-        while self._waiting and len(text) < _AHEAD:
+        while self._waiting and len(text) < _CHUNK_BYTES:
             piece = next(self._waiting[0].pieces, None)
             if piece is None:
                 self._memory -= self._waiting.popleft().memory

@@ -31,7 +31,7 @@ TRUSTED_ORIGIN = "zzol_relay.trusted_origin"
 _TEXT = "text/plain; charset=utf-8"
 _NO_CACHING = b"no-cache, no-store, no-transform"
 """no-transform: a proxy that compresses would hold messages back."""
-_OF_EVERY_ANSWER = (
+_COMMON_HEADERS = (
     (b"x-content-type-options", b"nosniff"),
     (b"vary", b"Origin"),
 )
@@ -49,7 +49,7 @@ class HttpError(Exception):
         self.text = text
 
 
-def cookies_count(scope: Mapping[str, Any]) -> bool:
+def cookies_are_trusted(scope: Mapping[str, Any]) -> bool:
     """Whether cookies can be trusted: the browser names the page whose script sent them. Origins are checked later."""
     if _may_come_from_markup(scope):
         return False
@@ -147,9 +147,9 @@ class HttpRequest:
         return is_from_htmx or (is_from_a_script and accepted.startswith("text/html"))
 
     @property
-    def has_doubtful_login(self) -> bool:
+    def has_untrusted_credentials(self) -> bool:
         """Whether it may be a CSRF: it has credentials that browsers add by themselves, and an unknown origin."""
-        if cookies_count(self._scope):
+        if cookies_are_trusted(self._scope):
             return False
         return any(_is_automatic_login(name, value) for name, value in asgi.headers(self._scope))
 
@@ -159,7 +159,7 @@ class HttpRequest:
         if self._is_trusted_elsewhere:
             # The hub's own rules would refuse this origin.
             headers = [(name, value) for name, value in headers if name != "origin"]
-        if cookies_count(self._scope):
+        if cookies_are_trusted(self._scope):
             return headers
         if self.header("sec-fetch-site") is not None:
             # It is from a browser, and not from our script. A proxy may have turned its cookie into any other header.
@@ -219,7 +219,7 @@ class HttpRequest:
         self._scope = {}
 
     def _common_headers(self, caching: bytes = _NO_CACHING) -> Headers:
-        headers = ((b"cache-control", caching), *_OF_EVERY_ANSWER)
+        headers = ((b"cache-control", caching), *_COMMON_HEADERS)
         if self._origin is None or not self.is_origin_allowed:
             return headers
         return (

@@ -22,9 +22,9 @@ CLOSE_TIMEOUT = 5.0
 SOCKET_OFFER = "zzol_relay.socket_offer"
 """The key of a ``SocketOffer`` in the scope of a request."""
 
-_PIECE = 64 * 1024
+_CHUNK_BYTES = 64 * 1024
 """The server takes each piece whole, and then hides it from ``buffered``."""
-_LAST_SEND_TIMEOUT = 0.1
+_LAST_SEND_TIMEOUT_SECONDS = 0.1
 _NOT_TO_BE_COMPRESSED = (b"content-encoding", b"identity")
 """For an application's gzip middleware. It would keep a compressor for each client, and may hold messages back."""
 
@@ -91,7 +91,7 @@ class AsgiResponse:
         self._being_sent = 0
         self._closing: asyncio.TimerHandle | None = None
         self._is_complete = False
-        self._news = asyncio.Event()
+        self._wake_sender = asyncio.Event()
         self._ended = asyncio.Event()
         self._tasks = (
             asyncio.create_task(self._keep_sending(), name="zzol-relay-hub-http"),
@@ -109,12 +109,12 @@ class AsgiResponse:
     def write(self, data: bytes) -> None:
         if not self.closed:
             self._unsent += data
-            self._news.set()
+            self._wake_sender.set()
 
     def close(self) -> None:
         if not self.closed:
             self._closing = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT, self.abort)
-            self._news.set()
+            self._wake_sender.set()
 
     def abort(self) -> None:
         # ASGI has no abort. ``finish`` sees to it that the server closes the socket.
@@ -133,11 +133,11 @@ class AsgiResponse:
                 self._closing.cancel()
             await end_tasks(self._tasks)
         if not self._client_has_left:
-            self._server.cut_if_unread(after=CLOSE_TIMEOUT if self._is_complete else 0)
+            self._server.abort_if_unread(after=CLOSE_TIMEOUT if self._is_complete else 0)
         if not self._is_complete:
             # Servers log an error for a response that was left open, and Daphne keeps its socket.
             with suppress(Exception):
-                async with asyncio.timeout(_LAST_SEND_TIMEOUT):
+                async with asyncio.timeout(_LAST_SEND_TIMEOUT_SECONDS):
                     await self._send_body(b"", more=False)
 
     async def _keep_sending(self) -> None:
@@ -146,8 +146,8 @@ class AsgiResponse:
                 if self._unsent:
                     await self._send_piece()
                 else:
-                    self._news.clear()
-                    await self._news.wait()
+                    self._wake_sender.clear()
+                    await self._wake_sender.wait()
             self._is_complete = True
             await self._send_body(b"", more=False)
         except Exception as error:
@@ -157,8 +157,8 @@ class AsgiResponse:
             self.abort()
 
     async def _send_piece(self) -> None:
-        piece = bytes(self._unsent[:_PIECE])
-        del self._unsent[:_PIECE]
+        piece = bytes(self._unsent[:_CHUNK_BYTES])
+        del self._unsent[:_CHUNK_BYTES]
         self._being_sent = len(piece)
         await self._send_body(piece, more=True)
         self._being_sent = 0

@@ -12,19 +12,19 @@ import time
 from collections.abc import Iterator
 
 from zzol_relay.base.background.tasks import wait_for_event
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.http.connection import ResponseConnection
 from zzol_relay.hub.redis.inbox import Inbox, InboxSender, Outcome
 from zzol_relay.hub.wire.protocol import Reply
 
 _NODE = re.compile(r"[0-9a-f]{16}")
-_HEARTBEAT = 0.5
-_SLOW_WRITE = 1.0
+_HEARTBEAT_SECONDS = 0.5
+_SLOW_WRITE_SECONDS = 1.0
 """If Redis takes longer for a heartbeat, it holds up the commands from other hubs too."""
-_NEXT_SLOW_WRITE = _HEARTBEAT + _SLOW_WRITE
+_NEXT_SLOW_WRITE_SECONDS = _HEARTBEAT_SECONDS + _SLOW_WRITE_SECONDS
 """Seconds after a heartbeat until the next one can prove slow."""
-_PAUSES = (0.02, 0.1, 0.4, 0.5, 0.5)
+_RETRY_DELAYS_SECONDS = (0.02, 0.1, 0.4, 0.5, 0.5)
 """Before each further try of a command whose session Redis does not know. The session may be a moment old, or Redis was
 emptied. Together they are longer than a heartbeat and the pause after a failed one."""
 
@@ -84,10 +84,10 @@ class Sessions:
         if not _NODE.fullmatch(node):
             return Outcome.NO_HUB
         outcome = await self._sender.send(node, digest, commands)
-        for pause in _PAUSES:
+        for delay in _RETRY_DELAYS_SECONDS:
             if outcome not in (Outcome.NO_HUB, Outcome.NO_SESSION):
                 break
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
             if self.is_running:
                 outcome = await self._sender.send(node, digest, commands)
         return outcome
@@ -103,12 +103,12 @@ class Sessions:
         if client not in self._clients or overdue > self._sender.timeout:
             return False
         # Redis may respond to us sooner than to the other hub, so the pong's timeout starts again.
-        was_slow_lately = now - self._slow_write_ended_at < max(ping_timeout, _NEXT_SLOW_WRITE)
+        was_slow_lately = now - self._slow_write_ended_at < max(ping_timeout, _NEXT_SLOW_WRITE_SECONDS)
         return was_slow_lately or self._is_write_slow()
 
     async def write(self) -> None:
         """Wait for a new session or the next heartbeat, and tell Redis."""
-        await wait_for_event(self._has_new, _HEARTBEAT)
+        await wait_for_event(self._has_new, _HEARTBEAT_SECONDS)
         self._has_new.clear()
         changed = self._changed
         self._changed = set()
@@ -135,7 +135,7 @@ class Sessions:
             self._deliver_here(digest, commands)
 
     def _is_write_slow(self) -> bool:
-        return time.monotonic() - self._writing_since > _SLOW_WRITE
+        return time.monotonic() - self._writing_since > _SLOW_WRITE_SECONDS
 
     def _deliver_here(self, digest: str, commands: bytes) -> Outcome:
         connection = self._connections.get(digest)

@@ -12,11 +12,11 @@ from zzol_relay.hub.overload.gate import Gate
 
 _log = get_logger("zzol_relay.hub")
 
-_PERIOD = 0.01
+_PERIOD_SECONDS = 0.01
 """A period ends with the first loop iteration after this time, so a long iteration extends it."""
-_LONG_TURN = 1.0
+_LONG_ITERATION_SECONDS = 1.0
 """During a loop iteration of this length, and for as long after it, the hub counts as late."""
-_RECENT = 60.0
+_RECENT_SECONDS = 60.0
 """Seconds for which an overload is reported after its last refusal."""
 
 
@@ -37,15 +37,15 @@ class Overload:
     @property
     def is_recent(self) -> bool:
         """Whether it has refused something in the last minute. Thread-safe."""
-        return time.monotonic() - self._refused_at < _RECENT
+        return time.monotonic() - self._refused_at < _RECENT_SECONDS
 
     @property
     def is_late(self) -> bool:
         """Whether commands may have piled up in the sockets, because a loop iteration has just taken long."""
         now = time.monotonic()
-        is_after_long_turn = now - self._late_at < _LONG_TURN
-        is_in_long_turn = self._timer is not None and now - self._period_began > _LONG_TURN
-        return is_after_long_turn or is_in_long_turn
+        is_after_long_iteration = now - self._late_at < _LONG_ITERATION_SECONDS
+        is_in_long_iteration = self._timer is not None and now - self._period_began > _LONG_ITERATION_SECONDS
+        return is_after_long_iteration or is_in_long_iteration
 
     def takes_input(self, client: str) -> bool:
         if self._timer is None:
@@ -78,7 +78,7 @@ class Overload:
     def _begin_period(self, now: float, worked: float) -> None:
         self._period_began = now
         try:
-            self._timer = asyncio.get_running_loop().call_later(_PERIOD, self._end_period, now, worked)
+            self._timer = asyncio.get_running_loop().call_later(_PERIOD_SECONDS, self._end_period, now, worked)
         except RuntimeError:
             # A web server may ask for admission in a thread of its own.
             return
@@ -88,7 +88,7 @@ class Overload:
         now = time.monotonic()
         worked = self.work_clock()
         length = now - began
-        if length > _LONG_TURN:
+        if length > _LONG_ITERATION_SECONDS:
             self._late_at = now
         keeps_watching = self._gate.end_period(
             length=length,

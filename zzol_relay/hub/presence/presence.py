@@ -17,7 +17,7 @@ from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.presence.roster import Roster, info_as_reply
 from zzol_relay.hub.redis.announcements import Directive, Disconnect, PresenceChange
-from zzol_relay.hub.redis.member_table import MemberPlace
+from zzol_relay.hub.redis.member_table import MemberKey
 from zzol_relay.hub.redis.registry import HubRegistry, HubReport
 from zzol_relay.hub.rooms.room import Room
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -31,18 +31,18 @@ PresenceListener = Callable[[str, bool, ClientInfo], object]
 """Called with the channel, whether the client has joined (or else left), and who it is."""
 _Written = Mapping[tuple[str, str], bytes | None]
 
-_HEARTBEAT = 1.0
-_GATHER = 0.1
+_HEARTBEAT_SECONDS = 1.0
+_BATCH_DELAY_SECONDS = 0.1
 """The delay after a write. Changes meanwhile are batched, because each write wakes the hubs of its shard."""
-_KEEP_ROSTER = 30.0
+_ROSTER_TTL_SECONDS = 30.0
 """How long a roster stays cached after the last query. Until then it follows each change on this hub."""
-_KEEP_STAY = 10.0
+_LOCAL_CHANGE_TTL_SECONDS = 10.0
 """How long the times of a local change are kept. By then the hub has received its own announcement."""
-_MAX_QUEUED = 256 * 1024
+_MAX_QUEUED_BYTES = 256 * 1024
 """The limit for the queued bytes of each member of a room. Above it, further announcements wait in Redis."""
 
 
-class _Asked:
+class _CachedRoster:
     """The roster of a recently queried channel. ``others`` has the other hubs' write versions at the last read."""
 
     def __init__(self, roster: Roster, refresh: SharedRead[None]) -> None:
@@ -52,7 +52,7 @@ class _Asked:
         self.at = 0.0
 
 
-class _Stay(NamedTuple):
+class _LocalChange(NamedTuple):
     """When a client of this hub has last joined a channel, and when it has last joined or left it."""
 
     joined_at: float
@@ -82,8 +82,8 @@ class Presence:
         self._observe = observe
         self._reported_at = 0.0
         self._wake = asyncio.Event()
-        self._asked: dict[str, _Asked] = {}
-        self._stays: dict[MemberPlace, _Stay] = {}
+        self._rosters: dict[str, _CachedRoster] = {}
+        self._local_changes: dict[MemberKey, _LocalChange] = {}
         """Ordered by the time of the last change."""
         self._reads = TaskSet()
         self._others: dict[tuple[str, ...], SharedRead[_Written]] = {}
@@ -91,66 +91,70 @@ class Presence:
     async def stop(self) -> None:
         await self._reads.end()
         await self._registry.stop()
-        self._asked.clear()
+        self._rosters.clear()
         self._reported_at = 0.0
 
     def changed(self, member: Member) -> None:
-        place = member.client.id, member.channel
-        info = self._info_at(place)
-        asked = self._asked.get(member.channel)
-        if asked:
-            asked.roster.put(member.client.id, info)
+        member_key = member.client.id, member.channel
+        info = self._info_at(member_key)
+        cached = self._rosters.get(member.channel)
+        if cached:
+            cached.roster.put(member.client.id, info)
         if member.rules.joins != "off":
-            self._stays.pop(place, None)
-            self._stays[place] = _Stay(member.joined_at, time.monotonic())
-        self._registry.put(place, info)
+            self._local_changes.pop(member_key, None)
+            self._local_changes[member_key] = _LocalChange(member.joined_at, time.monotonic())
+        self._registry.put(member_key, info)
         self._wake.set()
 
     async def of(self, channel: str) -> Roster:
         """Who is in the channel. Raises ``BrokerError``."""
-        asked = self._asked.pop(channel, None)
-        if asked is None:
-            asked = _Asked(Roster(), SharedRead(functools.partial(self._refresh, channel), self._reads))
+        cached = self._rosters.pop(channel, None)
+        if cached is None:
+            cached = _CachedRoster(Roster(), SharedRead(functools.partial(self._refresh, channel), self._reads))
             # Redis may not know yet who has just come or gone here.
             for member in self._rooms.members(channel):
-                asked.roster.put(member.client.id, _info(member))
-        self._asked[channel] = asked
-        asked.at = time.monotonic()
-        await asked.refresh()
-        return asked.roster
+                cached.roster.put(member.client.id, _info(member))
+        self._rosters[channel] = cached
+        cached.at = time.monotonic()
+        await cached.refresh()
+        return cached.roster
 
     async def _refresh(self, channel: str) -> None:
         """Read the members of the other hubs, unless none of these has written since the last time."""
         tables = self._registry.tables_of(channel)
         if tables not in self._others:
             self._others[tables] = SharedRead(functools.partial(self._registry.others, tables), self._reads)
-        asked = self._asked.get(channel)
+        cached = self._rosters.get(channel)
         others = await self._others[tables]()
-        if asked is not None and others != asked.others:
+        if cached is not None and others != cached.others:
             remote = await self._registry.members(tables, channel) if others else []
-            asked.roster.replace_remote(remote)
-            asked.others = others
+            cached.roster.replace_remote(remote)
+            cached.others = others
 
     def _forget_rosters(self) -> None:
-        old = time.monotonic() - _KEEP_ROSTER
-        for channel in list(itertools.takewhile(lambda channel: self._asked[channel].at < old, self._asked)):
-            del self._asked[channel]
-        if not self._asked:
+        old = time.monotonic() - _ROSTER_TTL_SECONDS
+        for channel in list(itertools.takewhile(lambda channel: self._rosters[channel].at < old, self._rosters)):
+            del self._rosters[channel]
+        if not self._rosters:
             self._others.clear()
 
-    def _forget_stays(self) -> None:
-        old = time.monotonic() - _KEEP_STAY
-        for place in list(itertools.takewhile(lambda place: self._stays[place].changed_at < old, self._stays)):
-            del self._stays[place]
+    def _forget_local_changes(self) -> None:
+        old = time.monotonic() - _LOCAL_CHANGE_TTL_SECONDS
+        for member_key in list(
+            itertools.takewhile(
+                lambda member_key: self._local_changes[member_key].changed_at < old, self._local_changes
+            )
+        ):
+            del self._local_changes[member_key]
 
     async def wait_and_write(self) -> None:
         """Write as soon as something changes, or when the heartbeat is due."""
-        await wait_for_event(self._wake, self._reported_at + _HEARTBEAT - time.monotonic())
+        await wait_for_event(self._wake, self._reported_at + _HEARTBEAT_SECONDS - time.monotonic())
         self._wake.clear()
         self._forget_rosters()
-        self._forget_stays()
+        self._forget_local_changes()
         await self.write()
-        await asyncio.sleep(_GATHER)
+        await asyncio.sleep(_BATCH_DELAY_SECONDS)
 
     async def write(self) -> None:
         """Write all changes, and a heartbeat. Raises ``BrokerError``; the next call retries."""
@@ -169,21 +173,21 @@ class Presence:
             if room:
                 by_room.setdefault(room, []).append(change)
         for room, of_room in by_room.items():
-            _tell_members(room, of_room, [self._moment_of(change) for change in of_room])
+            _notify_members(room, of_room, [self._visible_since(change) for change in of_room])
         for change in changes:
-            self._tell_listeners(change)
+            self._notify_listeners(change)
         for room in by_room:
-            if room.queued_bytes > _MAX_QUEUED:
-                await self._rooms.turns.take(room.channel)
+            if room.queued_bytes > _MAX_QUEUED_BYTES:
+                await self._rooms.scheduler.take(room.channel)
 
-    def _moment_of(self, change: PresenceChange) -> float:
+    def _visible_since(self, change: PresenceChange) -> float:
         """The time since which ``of`` has shown the change. For a client of this hub, it does so at once."""
-        stay = self._stays.get((change.info.client, change.channel))
-        if stay is None:
+        local = self._local_changes.get((change.info.client, change.channel))
+        if local is None:
             return change.at
-        return stay.joined_at if change.joined else stay.changed_at
+        return local.joined_at if change.joined else local.changed_at
 
-    def _tell_listeners(self, change: PresenceChange) -> None:
+    def _notify_listeners(self, change: PresenceChange) -> None:
         for listener in self.listeners:
             try:
                 listener(change.channel, change.joined, change.info)
@@ -191,8 +195,8 @@ class Presence:
                 _log.exception("a listener of presence failed")
                 self._observe(HubRefused("internal"))
 
-    def _info_at(self, place: MemberPlace) -> ClientInfo | None:
-        client_id, channel = place
+    def _info_at(self, member_key: MemberKey) -> ClientInfo | None:
+        client_id, channel = member_key
         client = self._clients.get(client_id)
         if client is None:
             return None
@@ -200,7 +204,7 @@ class Presence:
         return None if member is None else _info(member)
 
     def _report_if_due(self) -> HubReport | None:
-        if time.monotonic() - self._reported_at < _HEARTBEAT - _GATHER:
+        if time.monotonic() - self._reported_at < _HEARTBEAT_SECONDS - _BATCH_DELAY_SECONDS:
             return None
         self._reported_at = time.monotonic()
         return self._report()
@@ -215,7 +219,7 @@ def _as_push(change: PresenceChange, member: Member) -> Reply:
     return {"push": {"channel": member.channel_name, kind: {"info": info_as_reply(change.info)}}}
 
 
-def _tell_members(room: Room, changes: Sequence[PresenceChange], moments: Sequence[float]) -> None:
+def _notify_members(room: Room, changes: Sequence[PresenceChange], moments: Sequence[float]) -> None:
     """Send each member the changes since it has joined. It gets the earlier ones with a presence query.
 
     Encode once, and write once to each member: a whole room may come or go at the same time.
@@ -224,7 +228,7 @@ def _tell_members(room: Room, changes: Sequence[PresenceChange], moments: Sequen
     encoded: dict[int, list[bytes]] = {}
     # Members with the same form, and the same number of changes before them, get the same bytes.
     framed: dict[tuple[int, int], Frames] = {}
-    told: list[tuple[Client, Frames]] = []
+    recipients: list[tuple[Client, Frames]] = []
     for member in room.members:
         if not member.wants_join_leave or member.joined_at > in_order[-1]:
             continue
@@ -235,8 +239,8 @@ def _tell_members(room: Room, changes: Sequence[PresenceChange], moments: Sequen
         if group not in framed:
             timed = zip(encoded[member.form], moments, strict=True)
             framed[group] = Frames([message for message, at in timed if at >= member.joined_at], codec.binary)
-        told.append((member.client, framed[group]))
-    if told:
-        write = room.writer(len(told), max(len(frames.wire) for frames in framed.values()))
-        for client, frames in told:
+        recipients.append((member.client, framed[group]))
+    if recipients:
+        write = room.writer(len(recipients), max(len(frames.wire) for frames in framed.values()))
+        for client, frames in recipients:
             write(client, frames)

@@ -25,17 +25,17 @@ T = TypeVar("T")
 
 _log = get_logger("zzol_relay.hub")
 
-_HEARTBEAT = 1.0
-_LIFETIME = 6.0
+_HEARTBEAT_SECONDS = 1.0
+_LEASE_SECONDS = 6.0
 """A hub that has not renewed its lease for this many seconds is dead."""
-_PATIENCE = 3.0
+_OUTAGE_GRACE_SECONDS = 3.0
 """After an outage of the database all hubs look dead. They have this long to renew their leases."""
-_GATHER = 0.02
+_BATCH_DELAY_SECONDS = 0.02
 """The delay after a write. Changes meanwhile are batched."""
 _MAX_WAITING = 10_000
 """With more changes waiting, a member that leaves before its join is written gets neither. So beyond these, at most the
 present members wait, and those that the database has."""
-_SIGN_OFF = 2.0
+_STOP_TIMEOUT_SECONDS = 2.0
 
 
 class Visits:
@@ -53,7 +53,7 @@ class Visits:
         self._is_lost = False
         self._written_at = -math.inf
         self._healthy_since = -math.inf
-        self._looked_at = -math.inf
+        self._scanned_at = -math.inf
 
     def changed(self, member: Member) -> None:
         """Queue a member's join or leave. A new token that gives an anonymous member a user causes both."""
@@ -77,25 +77,25 @@ class Visits:
     async def step(self) -> None:
         """Write as soon as something changes, or when the heartbeat is due. Raises the errors of the database."""
         if not self._waiting:
-            await wait_for_event(self._wake, self._written_at + _HEARTBEAT - time.monotonic())
+            await wait_for_event(self._wake, self._written_at + _HEARTBEAT_SECONDS - time.monotonic())
         self._wake.clear()
         await self._write()
         now = time.monotonic()
-        if now - self._healthy_since >= _PATIENCE and now - self._looked_at >= _HEARTBEAT:
-            self._looked_at = now
+        if now - self._healthy_since >= _OUTAGE_GRACE_SECONDS and now - self._scanned_at >= _HEARTBEAT_SECONDS:
+            self._scanned_at = now
             for lease, holder in await self._run(self._store.overdue):
                 # One batch, so that this hub's own heartbeat is in time.
                 if await self._run(functools.partial(self._store.end, lease, holder, own=False)):
-                    self._looked_at = -math.inf
+                    self._scanned_at = -math.inf
                     self._wake.set()
                     break
         if len(self._waiting) < BATCH:
-            await asyncio.sleep(_GATHER)
+            await asyncio.sleep(_BATCH_DELAY_SECONDS)
 
     async def stop(self) -> None:
         """Record a leave for every member. If that fails, another hub does it."""
         try:
-            async with asyncio.timeout(_SIGN_OFF):
+            async with asyncio.timeout(_STOP_TIMEOUT_SECONDS):
                 while self._waiting:
                     await self._write()
                 await self._end()
@@ -121,12 +121,14 @@ class Visits:
             self._waiting = {(visit, True): False for visit in self._present.values()}
         if not self._lease:
             self._holder = self._holder or new_holder()
-            self._lease = await self._run(functools.partial(self._store.begin, self._holder, _LIFETIME))
+            self._lease = await self._run(functools.partial(self._store.begin, self._holder, _LEASE_SECONDS))
         changes = list(itertools.islice(self._waiting, BATCH))
         self._waiting |= dict.fromkeys(changes, True)
-        in_time = await self._run(functools.partial(self._store.write, self._lease, self._holder, _LIFETIME, changes))
+        in_time = await self._run(
+            functools.partial(self._store.write, self._lease, self._holder, _LEASE_SECONDS, changes)
+        )
         now = time.monotonic()
-        if not in_time or now - self._written_at >= _PATIENCE:
+        if not in_time or now - self._written_at >= _OUTAGE_GRACE_SECONDS:
             self._healthy_since = now
         if in_time is None:
             _log.warning("another hub took this one for dead; its members leave and join again")

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.log import get_logger
@@ -21,16 +22,15 @@ from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.connections.errors import error_code
 from zzol_relay.base.redis.connections.node_clients import NodeClients, NodeTasks
 from zzol_relay.base.redis.connections.url import Address
-from zzol_relay.base.settings import Settings
 from zzol_relay.hub.redis.member_table import is_earlier_release, main_table
 
 _log = get_logger("zzol_relay.hub")
 
-_POLL = 0.1
+_POLL_SECONDS = 0.1
 """XREAD cannot block on several slots of a cluster, so these are polled at this interval."""
-_PAUSE_PER_TABLE = 0.0001
+_DELAY_PER_TABLE_SECONDS = 0.0001
 """A read costs more with each table, also if it brings little."""
-_ENTRIES = 2000
+_ENTRIES_PER_READ = 2000
 """The approximate size of one read, however many tables it covers."""
 
 
@@ -102,7 +102,7 @@ class Directive(Struct, frozen=True, omit_defaults=True):
     change: TableChange | None = None
 
 
-News = PresenceChange | Disconnect | Directive
+Announcement = PresenceChange | Disconnect | Directive
 
 
 def announcement(prefix: str, directive: Disconnect | Directive) -> Command:
@@ -130,7 +130,7 @@ class _Cursor:
 _Read = list[tuple[_Cursor, list[Any]]]
 
 
-class NewsReader:
+class AnnouncementReader:
     """Reads the announcements of some tables. It begins to read a further table within ``block`` seconds."""
 
     def __init__(self, settings: Settings, block: float) -> None:
@@ -140,10 +140,10 @@ class NewsReader:
         self._one_slot_at_a_time = self._clients.cluster
         self._tasks: NodeTasks[_Read] = NodeTasks("zzol-relay-hub-news")
         self._cursors: dict[str, _Cursor] = {}
-        self._pauses: dict[Address | None, float] = {}
+        self._delays: dict[Address | None, float] = {}
         self._error: BaseException | None = None
 
-    async def read(self, tables: Mapping[str, float]) -> list[News]:
+    async def read(self, tables: Mapping[str, float]) -> list[Announcement]:
         """The next announcements. Waits for some for a moment. Raises ``BrokerError``.
 
         ``tables`` says for each since when (``time.monotonic``) its announcements are wanted.
@@ -176,11 +176,11 @@ class NewsReader:
 
     async def _read(self, node: Address | None, tables: list[str]) -> _Read:
         cursors = {f"{table}:news": self._cursors[table] for table in tables}
-        await asyncio.sleep(self._pauses.pop(node, 0.0))
+        await asyncio.sleep(self._delays.pop(node, 0.0))
         new = {news: cursor for news, cursor in cursors.items() if not cursor.position}
         if new:
             await self._find_positions(node, new)
-        count = max(10, min(200, _ENTRIES // len(cursors)))
+        count = max(10, min(200, _ENTRIES_PER_READ // len(cursors)))
         polls = self._one_slot_at_a_time and len(cursors) > 1
         read: Command
         if polls:
@@ -204,7 +204,7 @@ class NewsReader:
             cursor.clock_offset = clock_offset
             cursor.position = entries[-1][0]
         if all(len(entries) < count for _, entries in found):
-            self._pauses[node] = _POLL if polls else _PAUSE_PER_TABLE * (len(cursors) - 1)
+            self._delays[node] = _POLL_SECONDS if polls else _DELAY_PER_TABLE_SECONDS * (len(cursors) - 1)
         return found
 
     async def _find_positions(self, node: Address | None, cursors: Mapping[str, _Cursor]) -> None:
@@ -219,7 +219,7 @@ class NewsReader:
             can_go_back = 0 < start <= _milliseconds(end) <= now
             cursor.position = b"%d-0" % start if can_go_back else end
 
-    def _decode_or_skip(self, cursor: _Cursor, entry_id: bytes, fields: Sequence[bytes]) -> News | None:
+    def _decode_or_skip(self, cursor: _Cursor, entry_id: bytes, fields: Sequence[bytes]) -> Announcement | None:
         """Decode an entry, or log it. The cursor has advanced, so raising would lose the other entries of the read."""
         try:
             return self._decode(cursor.table, cursor.added_by(entry_id), *fields)
@@ -228,7 +228,7 @@ class NewsReader:
             _log.warning("an announcement of another process could not be read, and is skipped", extra=extra)
             return None
 
-    def _decode(self, table: str, added_by: float, kind: bytes, value: bytes, *rest: bytes) -> News | None:
+    def _decode(self, table: str, added_by: float, kind: bytes, value: bytes, *rest: bytes) -> Announcement | None:
         if kind == b"order":
             directive = msgspec.json.decode(value, type=Directive)
             if not rest:

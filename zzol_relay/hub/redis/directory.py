@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 from redis.exceptions import RedisError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe
-from zzol_relay.base.settings import Settings
 from zzol_relay.hub.redis.announcements import Disconnect, announcement
 from zzol_relay.hub.redis.member_table import (
     PresenceLayout,

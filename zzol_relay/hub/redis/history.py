@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, Literal, TypeVar
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.async_client import AsyncClient
@@ -20,8 +21,7 @@ from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.epochs import epoch_command
 from zzol_relay.base.redis.info import group_infos, stream_info
 from zzol_relay.base.redis.keys import ShardKeys
-from zzol_relay.base.settings import Settings
-from zzol_relay.hub.redis.quiet_channels import quiet_until, read_note, write_notes
+from zzol_relay.hub.redis.quiet_channels import quiet_until, read_marker, write_markers
 
 T = TypeVar("T")
 
@@ -29,10 +29,10 @@ Verdict = Literal["complete", "trimmed", "future", "far"]
 
 _Id = tuple[int, int]
 
-_FIRST_CHUNK = 100
-_LARGEST_CHUNK = 2000
+_FIRST_CHUNK_ENTRIES = 100
+_MAX_CHUNK_ENTRIES = 2000
 _CHUNK_BYTES = 2 * 1024 * 1024
-_LARGEST_NUMBER = (1 << 64) - 1
+_MAX_ID_SEQUENCE = (1 << 64) - 1
 _ENTRIES_PER_SECOND = 50_000
 _BYTES_PER_SECOND = 40 * 1024 * 1024
 """The reader throttles itself to these rates. Otherwise one client could keep the process and Redis busy."""
@@ -59,17 +59,17 @@ class _Request(Generic[T]):
     after: _Id
     until: _Id | None
     partial: bool
-    answer: asyncio.Future[PastEntries[T]]
+    future: asyncio.Future[PastEntries[T]]
 
     def succeed(self, history: PastEntries[T]) -> None:
-        if not self.answer.done():
-            self.answer.set_result(history)
+        if not self.future.done():
+            self.future.set_result(history)
 
     def fail(self, reason: str, cause: Exception | None) -> None:
-        if not self.answer.done():
+        if not self.future.done():
             error = BrokerUnavailableError(reason)
             error.__cause__ = cause
-            self.answer.set_exception(error)
+            self.future.set_exception(error)
 
 
 class HistoryReader(Generic[T]):
@@ -98,7 +98,7 @@ class HistoryReader(Generic[T]):
         self._waiting: list[_Request[T]] = []
         self._serving: list[_Request[T]] = []
         self._task: asyncio.Task[None] | None = None
-        self._rest = 0.0
+        self._throttle_seconds = 0.0
 
     async def read(self, room: str, after: str, until: str = "", *, partial: bool = False) -> PastEntries[T]:
         """Read what ``room`` (a channel's key) got after the entry id ``after``, up to ``until`` ('': up to now).
@@ -106,19 +106,19 @@ class HistoryReader(Generic[T]):
         If entries after ``after`` were trimmed, the result has no items, or with ``partial`` those that are left.
         Raises ``BrokerUnavailableError``.
         """
-        answer: asyncio.Future[PastEntries[T]] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[PastEntries[T]] = asyncio.get_running_loop().create_future()
         request = _Request(
             room=room,
             after=entry_order(after),
             until=entry_order(until) if until else None,
             partial=partial,
-            answer=answer,
+            future=future,
         )
         self._waiting.append(request)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name=f"zzol-relay-history-{self.key}")
         try:
-            history = await request.answer
+            history = await request.future
             return dataclasses.replace(history, since=after) if history.verdict == "complete" else history
         finally:
             if request in self._waiting:
@@ -141,10 +141,10 @@ class HistoryReader(Generic[T]):
         )
         return str(epoch.decode()) if epoch == birth and not earlier else ""
 
-    async def note_quiet(self, epoch: str, since: Mapping[str, str], until: str) -> None:
+    async def record_quiet(self, epoch: str, since: Mapping[str, str], until: str) -> None:
         """Record that rooms got nothing from ``since`` to ``until``. Reads of all processes then skip this part, even
         after it was trimmed. Raises ``BrokerError``."""
-        for command in write_notes(self.key, epoch, since, until):
+        for command in write_markers(self.key, epoch, since, until):
             await self._client.run(command)
 
     async def close(self) -> None:
@@ -175,17 +175,17 @@ class HistoryReader(Generic[T]):
                 for request in self._serving:
                     request.fail(f"{self.key}: the history cannot be read: {describe(error)}", error)
             self._serving = []
-            if self._rest:
-                await asyncio.sleep(self._rest)
-                self._rest = 0.0
+            if self._throttle_seconds:
+                await asyncio.sleep(self._throttle_seconds)
+                self._throttle_seconds = 0.0
         self._task = None
 
     async def _serve(self, batch: Sequence[_Request[T]]) -> None:
         epoch, state = await self._state()
         reading: list[_Request[T]] = []
-        notes = await self._client.execute(*(read_note(self.key, request.room) for request in batch))
-        for request, note in zip(batch, notes, strict=True):
-            request.after = entry_order(quiet_until(note, epoch, _text(request.after)))
+        markers = await self._client.execute(*(read_marker(self.key, request.room) for request in batch))
+        for request, marker in zip(batch, markers, strict=True):
+            request.after = entry_order(quiet_until(marker, epoch, _text(request.after)))
             verdict = state.verdict(request.after)
             if verdict == "complete" or (verdict == "trimmed" and request.partial):
                 reading.append(request)
@@ -201,7 +201,7 @@ class HistoryReader(Generic[T]):
         ids_of = {room: [at for at, _ in pairs] for room, pairs in found.items()}
         items_of = {room: [item for _, item in pairs] for room, pairs in found.items()}
         for request in reading:
-            since = max(state.complete_behind(request.after), reached)
+            since = max(state.complete_after(request.after), reached)
             if since == request.after:
                 verdict = "complete"
             elif since == reached:
@@ -224,7 +224,7 @@ class HistoryReader(Generic[T]):
         reached = max((min(request.until or last, last) for request in reading), default=last)
         entries = 0
         size = 0
-        count = _FIRST_CHUNK
+        count = _FIRST_CHUNK_ENTRIES
         while reached > oldest:
             # Only asking for one more shows that the last entry within the limits is also the oldest one wanted.
             count = min(count, self._max_entries + 1 - entries)
@@ -242,7 +242,7 @@ class HistoryReader(Generic[T]):
                 item = self._transform(entry) if name in found else None
                 if name is not None and item is not None:
                     found[name].append((entry_order(entry.id), item))
-            self._rest += max(len(reply) / _ENTRIES_PER_SECOND, chunk / _BYTES_PER_SECOND)
+            self._throttle_seconds += max(len(reply) / _ENTRIES_PER_SECOND, chunk / _BYTES_PER_SECOND)
             if len(reply) < count:
                 reached = oldest
                 break
@@ -252,7 +252,7 @@ class HistoryReader(Generic[T]):
             # The next chunk has about 2 MiB: 2,000 entries of 500 bytes, 512 of 4 KiB, but never under 100 that fit.
             mean = max(1, chunk // len(reply))
             fitting = (self._max_bytes - size) // mean + 1
-            count = min(max(_FIRST_CHUNK, min(_LARGEST_CHUNK, _CHUNK_BYTES // mean)), fitting)
+            count = min(max(_FIRST_CHUNK_ENTRIES, min(_MAX_CHUNK_ENTRIES, _CHUNK_BYTES // mean)), fitting)
             # Let other tasks run during a long read.
             await asyncio.sleep(0)
         for room in found.values():
@@ -272,10 +272,10 @@ class HistoryReader(Generic[T]):
             return epoch, _State((0, 0), (0, 0))
         stream = stream_info(info)
         last = entry_order(stream.last)
-        kept_behind = _before(entry_order(stream.first)) if stream.first else last
+        kept_after = _before(entry_order(stream.first)) if stream.first else last
         if stream.added != stream.length:
-            return epoch, _State(last, kept_behind)
-        return epoch, _State(last, kept_behind, entry_order(moved.decode()) if moved else (0, 0))
+            return epoch, _State(last, kept_after)
+        return epoch, _State(last, kept_after, entry_order(moved.decode()) if moved else (0, 0))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -287,17 +287,17 @@ class _State:
     """
 
     last: _Id
-    kept_behind: _Id
+    kept_after: _Id
     start: _Id | None = None
 
-    def complete_behind(self, after: _Id) -> _Id:
+    def complete_after(self, after: _Id) -> _Id:
         """The lowest id, from ``after`` on, after which no entry is missing."""
-        return after if after == self.start else max(after, self.kept_behind)
+        return after if after == self.start else max(after, self.kept_after)
 
     def verdict(self, after: _Id) -> Verdict:
         if after > self.last:
             return "future"
-        return "complete" if self.complete_behind(after) == after else "trimmed"
+        return "complete" if self.complete_after(after) == after else "trimmed"
 
 
 async def handled_until(settings: Settings, key: str, consumer: str) -> str:
@@ -322,7 +322,7 @@ def _before(order: _Id) -> _Id:
     if number:
         return ms, number - 1
     if ms:
-        return ms - 1, _LARGEST_NUMBER
+        return ms - 1, _MAX_ID_SEQUENCE
     return 0, 0
 
 

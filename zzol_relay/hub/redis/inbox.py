@@ -16,23 +16,23 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.connections.node_clients import NodeClients
 from zzol_relay.base.redis.connections.url import Address
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.base.settings import Settings
 
-_ENTRY_COST = 1024
+_ENTRY_COST_BYTES = 1024
 """The overhead of each command against the quota, as in ``inbox.lua``."""
-_ROOM = 512 * 1024
+_SESSION_QUOTA_BYTES = 512 * 1024
 """A session gets no further command while this many bytes wait for it: 4 large ones, or about 500 small ones."""
-_SMALL = 1024
+_MAX_UNCHECKED_BYTES = 1024
 """Larger data goes to Redis only after it has confirmed the session."""
-_READ_AT_ONCE = 500
+_MAX_COMMANDS_PER_READ = 500
 """As many as one session may have waiting, so its flood delays the others by one read at most."""
-_SENT_AT_ONCE = 200
-_BLOCK = 1.0
+_MAX_COMMANDS_PER_SEND = 200
+_BLOCK_SECONDS = 1.0
 _INBOX = read_script(__package__, "inbox.lua")
 
 
@@ -91,9 +91,9 @@ class Inbox:
         # Each time, because after a failover the commands that were removed may be back.
         remove = self._keys.script("remove", self._last_read)
         # From the beginning, not from the last id: after a loss, Redis may give out smaller ones.
-        read = ("XREAD", "COUNT", _READ_AT_ONCE, "BLOCK", round(_BLOCK * 1000), "STREAMS", key, 0)
+        read = ("XREAD", "COUNT", _MAX_COMMANDS_PER_READ, "BLOCK", round(_BLOCK_SECONDS * 1000), "STREAMS", key, 0)
         (node,) = await self._reader.split([key])
-        _, found = await self._reader.run(node, remove, read, wait=_BLOCK)
+        _, found = await self._reader.run(node, remove, read, wait=_BLOCK_SECONDS)
         entries = found[0][1] if found else []
         if entries:
             self._last_read = entries[-1][0]
@@ -121,30 +121,30 @@ class InboxSender:
         self.timeout = 4 * settings.redis_timeout
         self._clients = NodeClients(settings)
         self._waiting: dict[Address | None, dict[asyncio.Future[bytes], Command]] = {}
-        self._under_way: Counter[str] = Counter()
+        self._in_flight: Counter[str] = Counter()
         """The bytes of each session that are in flight to Redis."""
         self._tasks = TaskSet()
 
     async def send(self, hub: str, session: str, data: bytes) -> Outcome:
         """Send a command to a hub's inbox. After a ``BrokerError``, it may still arrive."""
-        if self._under_way[session] >= _ROOM:
+        if self._in_flight[session] >= _SESSION_QUOTA_BYTES:
             return Outcome.FULL
         keys = _Keys.of(self._prefix, hub)
-        size = len(data) + _ENTRY_COST
-        self._under_way[session] += size
+        size = len(data) + _ENTRY_COST_BYTES
+        self._in_flight[session] += size
         try:
             async with asyncio.timeout(self.timeout):
-                if len(data) > _SMALL:
-                    outcome = await self._run(keys, keys.script("ask", session, _ROOM))
+                if len(data) > _MAX_UNCHECKED_BYTES:
+                    outcome = await self._run(keys, keys.script("ask", session, _SESSION_QUOTA_BYTES))
                     if outcome is not Outcome.ACCEPTED:
                         return outcome
-                return await self._run(keys, keys.script("send", session, _ROOM, data))
+                return await self._run(keys, keys.script("send", session, _SESSION_QUOTA_BYTES, data))
         except TimeoutError:
             raise BrokerUnavailableError("Redis has not taken a client's command in time") from None
         finally:
-            self._under_way[session] -= size
-            if not self._under_way[session]:
-                del self._under_way[session]
+            self._in_flight[session] -= size
+            if not self._in_flight[session]:
+                del self._in_flight[session]
 
     async def close(self) -> None:
         await self._tasks.end()
@@ -167,7 +167,7 @@ class InboxSender:
         waiting = self._waiting[node]
         try:
             while waiting:
-                futures = list(itertools.islice(waiting, _SENT_AT_ONCE))
+                futures = list(itertools.islice(waiting, _MAX_COMMANDS_PER_SEND))
                 commands = [waiting.pop(future) for future in futures]
                 await self._exchange(node, futures, commands)
         finally:

@@ -11,7 +11,7 @@ from zzol_relay.base.redis.connections.node_clients import NodeClients, NodeTask
 from zzol_relay.base.redis.connections.url import Address
 from zzol_relay.hub.redis.member_table import PresenceLayout, main_table, removal
 
-_LOOKS = 5
+_SCANS_UNTIL_DEAD = 5
 """A hub is dead only if this many scans in a row find the same heartbeat. After an outage, or if the clock was set
 forward, all hubs look dead for a moment."""
 
@@ -34,10 +34,10 @@ class MemberSweeper:
             raise error
         tables = {layout: layout.tables(self._prefix) for layout in layouts}
         self._oldest = {key: self._oldest.get(key, ([], 0)) for keys in tables.values() for key in keys}
-        empty = {key for key, (oldest, looks) in self._oldest.items() if looks and not oldest}
+        empty = {key for key, (oldest, scans) in self._oldest.items() if scans and not oldest}
         ended = [str(layout) for layout, used in layouts.items() if not used and empty.issuperset(tables[layout])]
         keys = [*self._oldest, main_table(self._prefix)] if ended else self._oldest
-        self._tasks.start(await self._clients.split(keys), functools.partial(self._look, ended))
+        self._tasks.start(await self._clients.split(keys), functools.partial(self._scan, ended))
 
     def forget(self) -> None:
         """Drop the scan counts, because other hubs sweep now."""
@@ -47,7 +47,7 @@ class MemberSweeper:
         await self._tasks.stop()
         self.forget()
 
-    async def _look(self, ended: list[str], node: Address | None, tables: list[str]) -> None:
+    async def _scan(self, ended: list[str], node: Address | None, tables: list[str]) -> None:
         try:
             main = main_table(self._prefix)
             if main in tables:
@@ -55,10 +55,10 @@ class MemberSweeper:
                 await self._clients.run(node, ("ZREM", f"{main}:layouts", *ended))
             replies = await self._clients.run(node, *[("ZRANGE", table, 0, 0, "WITHSCORES") for table in tables])
             for table, oldest in zip(tables, replies, strict=True):
-                before, looks = self._oldest.get(table, ([], 0))
-                looks = looks + 1 if oldest == before else 1
-                self._oldest[table] = oldest, looks
-                more = bool(oldest) and looks >= _LOOKS
+                before, scans = self._oldest.get(table, ([], 0))
+                scans = scans + 1 if oldest == before else 1
+                self._oldest[table] = oldest, scans
+                more = bool(oldest) and scans >= _SCANS_UNTIL_DEAD
                 while more:
                     ((_, more, _),) = await self._clients.run(node, removal(table))
         except BrokerError:

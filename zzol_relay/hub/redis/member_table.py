@@ -24,20 +24,20 @@ from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.keys import shard_of, stream_key
 from zzol_relay.base.redis.scripts import read_script
 
-MemberPlace = tuple[str, str]
+MemberKey = tuple[str, str]
 """A client's id, and a channel that it is in."""
 
 _HUB_REGISTRY = read_script(__package__, "registry.lua")
 
 LIFETIME = 6.0
 """A hub without a heartbeat for this many seconds is dead."""
-_PATIENCE = 3.0
+_OUTAGE_GRACE_SECONDS = 3.0
 """After an outage of Redis all hubs look dead. They have this long to send a heartbeat."""
-_LAYOUT_LIFETIME = 15.0
+_LAYOUT_TTL_SECONDS = 15.0
 """A layout is in use for this many seconds after a hub has last named it."""
-_PASSERS = 50
+_MAX_TRANSIENT_CLIENTS = 50
 """The limit for announcing transient clients: those that have joined and left between two writes."""
-_MARK = "s"
+_HUB_ID_PREFIX = "s"
 """The prefix of hub ids. Those of earlier releases have only hexadecimal digits."""
 
 _versions = itertools.count(1)
@@ -75,15 +75,15 @@ class MemberTable:
         """None for the main table."""
         self.announces = announces
         """Whether the members leave with an announcement if this hub stops or dies."""
-        self.members: dict[MemberPlace, ClientInfo] = {}
+        self.members: dict[MemberKey, ClientInfo] = {}
         self.occupied_since = 0.0
-        self.doubtful = False
+        self.needs_resync = False
         """Whether Redis may differ from our copy. ``compare`` resolves that."""
         self._hub = hub
-        self._changed: dict[MemberPlace, bool] = {}
+        self._changed: dict[MemberKey, bool] = {}
         """The pending changes, each with whether to announce it."""
-        self._sent: set[MemberPlace] = set()
-        self._passed: dict[MemberPlace, tuple[ClientInfo, float]] = {}
+        self._sent: set[MemberKey] = set()
+        self._transient: dict[MemberKey, tuple[ClientInfo, float]] = {}
         """The clients that have left before their join was written, with the ``time.monotonic()`` of the leave."""
         self._version = 0
         self._next_version = 0
@@ -92,30 +92,30 @@ class MemberTable:
 
     @property
     def pending(self) -> bool:
-        return bool(self._changed or self._passed) or self.doubtful
+        return bool(self._changed or self._transient) or self.needs_resync
 
     @property
     def unused(self) -> bool:
         """Neither this hub nor Redis has anything in it."""
         return not (self.members or self.pending or self._version)
 
-    def put(self, place: MemberPlace, info: ClientInfo | None, *, announce: bool) -> None:
+    def put(self, member_key: MemberKey, info: ClientInfo | None, *, announce: bool) -> None:
         """Record who a client is, or that it has left (None)."""
         if info is not None:
             if not self.members:
                 self.occupied_since = time.monotonic()
-            self.members[place] = info
-        elif place not in self.members:
+            self.members[member_key] = info
+        elif member_key not in self.members:
             return
         else:
-            gone = self.members.pop(place)
-            if place not in self._sent:
+            gone = self.members.pop(member_key)
+            if member_key not in self._sent:
                 # Redis has never had it, so only the announcements are left to write.
-                owes_join = self._changed.pop(place, False)
-                if owes_join and announce and len(self._passed) < _PASSERS:
-                    self._passed[place] = gone, time.monotonic()
+                owes_join = self._changed.pop(member_key, False)
+                if owes_join and announce and len(self._transient) < _MAX_TRANSIENT_CLIENTS:
+                    self._transient[member_key] = gone, time.monotonic()
                 return
-        self._changed[place] = announce or self._changed.get(place, False)
+        self._changed[member_key] = announce or self._changed.get(member_key, False)
 
     def set_announces(self, announces: bool) -> None:
         if announces != self.announces:
@@ -131,7 +131,7 @@ class MemberTable:
         found = {field.partition(" ")[::2]: announce == b"1" for field, announce in pairs(stored)}
         self._changed = found | dict.fromkeys(self.members, self.announces) | self._changed
         self._sent = set(found)
-        self.doubtful = False
+        self.needs_resync = False
 
     def write(self, limit: int, report: bytes = b"", layouts: Iterable[PresenceLayout] = ()) -> tuple[Command, bool]:
         """A heartbeat with up to ``limit`` changes, and whether more wait. Give its reply to ``written``.
@@ -144,11 +144,11 @@ class MemberTable:
         self._next_version = next(_versions) if stays else 0
         lifetime = LIFETIME if stays else 0.0
         # Until ``written`` gets the reply, Redis may or may not have these changes.
-        self.doubtful = True
+        self.needs_resync = True
         # If Redis is back at 100 s, a hub that writes each second removes dead hubs only after 103 s.
         now = time.monotonic()
-        has_written_recently = now - self._written_at < _PATIENCE
-        others_had_time = now - self._healthy_since > _PATIENCE
+        has_written_recently = now - self._written_at < _OUTAGE_GRACE_SECONDS
+        others_had_time = now - self._healthy_since > _OUTAGE_GRACE_SECONDS
         command = _script(
             self.key,
             hub=self._hub,
@@ -166,36 +166,36 @@ class MemberTable:
         """Take pending changes, as three values each: key, client info (empty for a leave), and announce flag."""
         changes: list[str | bytes | int] = []
         # A transient client needs two changes, so these take at most half of the limit.
-        for place, (gone, left_at) in itertools.islice(self._passed.items(), limit // 4):
+        for member_key, (gone, left_at) in itertools.islice(self._transient.items(), limit // 4):
             # After a write that failed, Redis may turn out to have it. Then its change is all that it needs.
-            if place not in self._sent:
-                changes += " ".join(place), _as_passer(gone, left_at), 1
-                changes += " ".join(place), b"", 1
-        self._passed.clear()
-        for place in list(itertools.islice(self._changed, limit - len(changes) // 3)):
-            info = self.members.get(place)
+            if member_key not in self._sent:
+                changes += " ".join(member_key), _encode_transient(gone, left_at), 1
+                changes += " ".join(member_key), b"", 1
+        self._transient.clear()
+        for member_key in list(itertools.islice(self._changed, limit - len(changes) // 3)):
+            info = self.members.get(member_key)
             if info is None:
-                self._sent.discard(place)
+                self._sent.discard(member_key)
             else:
-                self._sent.add(place)
+                self._sent.add(member_key)
             encoded = msgspec.json.encode(info, enc_hook=encode_model) if info else b""
-            changes += " ".join(place), encoded, int(self._changed.pop(place))
+            changes += " ".join(member_key), encoded, int(self._changed.pop(member_key))
         return changes
 
     def written(self, reply: Sequence[Any]) -> bool:
         """Returns whether to write again at once: Redis has lost earlier writes, or has more members to remove."""
         before, more, expired = reply
         now = time.monotonic()
-        if expired or now - self._written_at >= _PATIENCE:
+        if expired or now - self._written_at >= _OUTAGE_GRACE_SECONDS:
             self._healthy_since = now
         if self._next_version:
             # Our last write was number 41. If Redis knows only of 39, it has lost writes.
-            self.doubtful = int(before) != self._version
+            self.needs_resync = int(before) != self._version
         else:
-            self.doubtful = bool(more)
+            self.needs_resync = bool(more)
         self._version = self._next_version
         self._written_at = now
-        return self.doubtful or bool(more)
+        return self.needs_resync or bool(more)
 
     def sign_off(self) -> Command:
         """Removes this hub and its members. Repeat it while the second part of the reply is 1."""
@@ -212,11 +212,11 @@ def main_table(prefix: str) -> str:
 
 
 def new_hub_id() -> str:
-    return _MARK + secrets.token_hex(6)
+    return _HUB_ID_PREFIX + secrets.token_hex(6)
 
 
 def is_earlier_release(hub: str) -> bool:
-    return not hub.startswith(_MARK)
+    return not hub.startswith(_HUB_ID_PREFIX)
 
 
 def read_hubs(table: str) -> tuple[Command, Command]:
@@ -249,7 +249,7 @@ def listed_layouts(now: Sequence[Any], listed: Sequence[Any]) -> dict[PresenceLa
     found = {}
     for name, named_at in pairs(listed):
         stream, _, shards = name.rpartition(":")
-        found[PresenceLayout(stream, int(shards))] = float(named_at) / 1000 > int(now[0]) - _LAYOUT_LIFETIME
+        found[PresenceLayout(stream, int(shards))] = float(named_at) / 1000 > int(now[0]) - _LAYOUT_TTL_SECONDS
     return found
 
 
@@ -258,7 +258,7 @@ def pairs(flat: Sequence[Any]) -> list[tuple[str, Any]]:
     return list(zip(names, flat[1::2], strict=True))
 
 
-def _as_passer(info: ClientInfo, left_at: float) -> bytes:
+def _encode_transient(info: ClientInfo, left_at: float) -> bytes:
     """Encode a transient client's info, with the delay of its announcements. Earlier releases ignore that field."""
     late = {"late_ms": int((time.monotonic() - left_at) * 1000)}
     return msgspec.json.encode(msgspec.structs.asdict(info) | late, enc_hook=encode_model)

@@ -8,30 +8,39 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.scripts import read_script
 
-_KEPT = 3600
-_BATCH = 200
+_MARKER_TTL_SECONDS = 3600
+_MARKERS_PER_SCRIPT = 200
 _DIGITS = 20
 _QUIET_CHANNELS = read_script(__package__, "quiet_channels.lua")
 
 
-def write_notes(key: str, epoch: str, since: Mapping[str, str], until: str) -> Iterator[Command]:
+def write_markers(key: str, epoch: str, since: Mapping[str, str], until: str) -> Iterator[Command]:
     """The commands that mark each room as quiet after its entry in ``since``, up to and including ``until``."""
     keys = [f"{key}:quiet:{room}" for room in since]
     ids = [_padded(each) for each in since.values()]
-    for first in range(0, len(keys), _BATCH):
-        part = slice(first, first + _BATCH)
-        yield ("EVAL", _QUIET_CHANNELS, len(keys[part]), *keys[part], epoch, _padded(until), _KEPT, *ids[part])
+    for first in range(0, len(keys), _MARKERS_PER_SCRIPT):
+        part = slice(first, first + _MARKERS_PER_SCRIPT)
+        yield (
+            "EVAL",
+            _QUIET_CHANNELS,
+            len(keys[part]),
+            *keys[part],
+            epoch,
+            _padded(until),
+            _MARKER_TTL_SECONDS,
+            *ids[part],
+        )
 
 
-def read_note(key: str, room: str) -> Command:
+def read_marker(key: str, room: str) -> Command:
     return ("GET", f"{key}:quiet:{room}")
 
 
-def quiet_until(note: bytes | None, epoch: str, after: str) -> str:
+def quiet_until(marker: bytes | None, epoch: str, after: str) -> str:
     """The entry up to which a room got nothing after ``after``. That is ``after`` itself if no marker covers it."""
-    if note is not None:
-        noted_epoch, since, until = note.decode().split()
-        if noted_epoch == epoch and since <= _padded(after) <= until:
+    if marker is not None:
+        stored_epoch, since, until = marker.decode().split()
+        if stored_epoch == epoch and since <= _padded(after) <= until:
             return f"{int(until[:_DIGITS])}-{int(until[_DIGITS:])}"
     return after
 

@@ -17,16 +17,23 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.connections.node_clients import NodeClients, NodeTasks
 from zzol_relay.base.redis.connections.url import Address
-from zzol_relay.base.settings import Settings
-from zzol_relay.hub.redis.announcements import Directive, Disconnect, News, NewsReader, PresenceChange, announcement
+from zzol_relay.hub.redis.announcements import (
+    Announcement,
+    AnnouncementReader,
+    Directive,
+    Disconnect,
+    PresenceChange,
+    announcement,
+)
 from zzol_relay.hub.redis.member_sweeper import MemberSweeper
 from zzol_relay.hub.redis.member_table import (
     LIFETIME,
-    MemberPlace,
+    MemberKey,
     MemberTable,
     PresenceLayout,
     alive_hubs,
@@ -43,16 +50,16 @@ from zzol_relay.hub.redis.user_table import UserTable
 
 _WEBSOCKET = "websocket"
 
-_BATCH = 200
+_MAX_CHANGES_PER_SCRIPT = 200
 """Changes in one script, because Redis serves nobody else meanwhile."""
-_ROUND = 1000
+_CHANGES_PER_ROUND_TRIP = 1000
 """About this many changes go to one server at once."""
-_NODE_WAIT = 0.5
+_NODE_TIMEOUT_SECONDS = 0.5
 """After this many seconds, the other nodes of a cluster go on without one that does not answer."""
-_SWITCH_DELAY = 5.0
+_SWITCH_DELAY_SECONDS = 5.0
 """For this many seconds after the number of shards has changed, a hub still announces in the old tables. All hubs read
 these, and clients that subscribe again have their leave announced before their join."""
-_LOOK_BACK = 3.0
+_LOOKBACK_SECONDS = 3.0
 """A hub learns of another's layout with its next heartbeat. It then reads the announcements of this many seconds."""
 _SWEEPERS = 2
 """This many hubs look for dead ones in all shards. With one, its own death would be noticed late."""
@@ -103,7 +110,7 @@ class HubRegistry:
         # Separate connections: clients' queries must not delay the heartbeat, and reading announcements blocks one.
         self._writer = NodeClients(settings)
         self._reader = NodeClients(settings)
-        self._news = NewsReader(settings, block=0.2 if announces else 2.0)
+        self._news = AnnouncementReader(settings, block=0.2 if announces else 2.0)
         self._writes: NodeTasks[bool] = NodeTasks("zzol-relay-hub-write")
         self._sweeper = MemberSweeper(self._prefix, self._writer)
         self.blocks = UserTable(self._prefix, "blocks", self._run_at_main, evicts=False)
@@ -119,7 +126,7 @@ class HubRegistry:
         self._hub = new_hub_id()
         self._began_at = time.monotonic()
         self._unwatched_at = self._began_at
-        self._members: dict[MemberPlace, ClientInfo] = {}
+        self._members: dict[MemberKey, ClientInfo] = {}
         self._main = MemberTable(main_table(self._prefix), self._hub, None, announces=self.announces)
         self._tables = {self._main.key: self._main}
         self._writing: set[str] = set()
@@ -135,7 +142,7 @@ class HubRegistry:
         self._layouts: dict[str, list[PresenceLayout]] = {}
         self._copies_to_main = False
         self._all_tables: list[str] = []
-        self._recent: set[MemberPlace] = set()
+        self._recent: set[MemberKey] = set()
         """The members that have come since the last heartbeat."""
 
     def new_client_id(self, transport: str = _WEBSOCKET) -> str:
@@ -150,18 +157,18 @@ class HubRegistry:
         """Whether a hub of an earlier release has appeared since the last ``write``."""
         return self._earlier_release and not self._copies_to_main
 
-    def put(self, place: MemberPlace, info: ClientInfo | None) -> None:
+    def put(self, member_key: MemberKey, info: ClientInfo | None) -> None:
         """Record who a client is, or that it has left (None). The next ``write`` tells Redis."""
         if info is not None:
-            if place not in self._members:
-                self._recent.add(place)
-            self._members[place] = info
-        elif self._members.pop(place, None) is None:
+            if member_key not in self._members:
+                self._recent.add(member_key)
+            self._members[member_key] = info
+        elif self._members.pop(member_key, None) is None:
             return
         else:
-            self._recent.discard(place)
-        for table in self._tables_to_write(place[1]):
-            table.put(place, info, announce=table.announces)
+            self._recent.discard(member_key)
+        for table in self._tables_to_write(member_key[1]):
+            table.put(member_key, info, announce=table.announces)
 
     async def write(self, shards: Mapping[str, int], report_if_due: Callable[[], HubReport | None]) -> None:
         """Write all changes. With each report, all tables get a heartbeat. The next call retries after an error.
@@ -177,7 +184,7 @@ class HubRegistry:
             due = [key for key, table in self._tables.items() if report or table.pending]
             started = self._writes.start(await self._writer.split(due), functools.partial(self._write_to, report))
             if started:
-                await asyncio.wait(started, timeout=_NODE_WAIT if self._writer.cluster else None)
+                await asyncio.wait(started, timeout=_NODE_TIMEOUT_SECONDS if self._writer.cluster else None)
             results, error = self._writes.collect()
             if report and self._sweeps:
                 await self._sweeper.sweep(self._listed)
@@ -218,26 +225,26 @@ class HubRegistry:
         mine = {table.key for table in tables}
         self._writing |= mine
         try:
-            doubtful = [table for table in tables if table.doubtful]
-            if doubtful:
-                stored = await self._writer.run(node, *[table.own_members() for table in doubtful])
-                for table, reply in zip(doubtful, stored, strict=True):
+            needs_resync = [table for table in tables if table.needs_resync]
+            if needs_resync:
+                stored = await self._writer.run(node, *[table.own_members() for table in needs_resync])
+                for table, reply in zip(needs_resync, stored, strict=True):
                     table.compare(reply)
             # With changes in 2 tables, each may write 200. With changes in 20, each may write 50.
             busy_tables = max(1, sum(table.pending for table in tables))
-            limit = max(10, min(_BATCH, _ROUND // busy_tables))
+            limit = max(10, min(_MAX_CHANGES_PER_SCRIPT, _CHANGES_PER_ROUND_TRIP // busy_tables))
             writes = [self._next_write(table, limit, report) for table in tables]
-            looks: tuple[Command, ...] = ()
-            recent: set[MemberPlace] = set()
+            reads: tuple[Command, ...] = ()
+            recent: set[MemberKey] = set()
             if report and self._main in tables:
-                looks = (*read_hubs(self._main.key), read_layouts(self._prefix))
+                reads = (*read_hubs(self._main.key), read_layouts(self._prefix))
                 recent = set(self._recent)
-            replies = await self._writer.run(node, *[command for command, _ in writes], *looks)
+            replies = await self._writer.run(node, *[command for command, _ in writes], *reads)
             again = [table.written(reply) for table, reply in zip(tables, replies, strict=False)]
         finally:
             self._writing -= mine
-        if looks:
-            self._note_others(*replies[len(tables) :])
+        if reads:
+            self._record_other_hubs(*replies[len(tables) :])
             if self._copies_to_main or not self._earlier_release:
                 self._recent -= recent
         return any(again) or any(more for _, more in writes)
@@ -248,7 +255,7 @@ class HubRegistry:
             return table.write(limit, msgspec.json.encode(report), self._own.keys() | self._announcing)
         return table.write(limit)
 
-    def _note_others(self, now: Sequence[Any], hubs: Sequence[Any], layouts: Sequence[Any]) -> None:
+    def _record_other_hubs(self, now: Sequence[Any], hubs: Sequence[Any], layouts: Sequence[Any]) -> None:
         self._listed = listed_layouts(now, layouts)
         # A dead one counts until its members have been removed.
         if any(is_earlier_release(hub) for hub, _ in pairs(hubs)):
@@ -294,7 +301,7 @@ class HubRegistry:
         former = {layout.stream: layout for layout in self._announcing}
         announcing = set()
         for layout, since in self._own.items():
-            is_time_to_switch = now - since >= _SWITCH_DELAY
+            is_time_to_switch = now - since >= _SWITCH_DELAY_SECONDS
             announcing.add(layout if is_time_to_switch else former.get(layout.stream, layout))
         return announcing
 
@@ -305,17 +312,17 @@ class HubRegistry:
             if stays_in_use:
                 table.set_announces(self._announces_in(table.layout))
             else:
-                for place in tuple(table.members):
-                    table.put(place, None, announce=False)
+                for member_key in tuple(table.members):
+                    table.put(member_key, None, announce=False)
 
     def _add_missing_copies(self, now: float) -> None:
-        for place, info in self._members.items():
-            for table in self._tables_to_write(place[1]):
-                if place not in table.members:
+        for member_key, info in self._members.items():
+            for table in self._tables_to_write(member_key[1]):
+                if member_key not in table.members:
                     # The hub of an earlier release has been listening since some time after our last heartbeat.
-                    is_news = table is self._main and table.announces and place in self._recent
-                    table.put(place, info, announce=is_news)
-                    table.occupied_since = min(table.occupied_since, now - _LOOK_BACK)
+                    is_news = table is self._main and table.announces and member_key in self._recent
+                    table.put(member_key, info, announce=is_news)
+                    table.occupied_since = min(table.occupied_since, now - _LOOKBACK_SECONDS)
 
     def _announces_in(self, layout: PresenceLayout | None) -> bool:
         """Whether joins and leaves are announced in this layout. None stands for the main table."""
@@ -359,12 +366,12 @@ class HubRegistry:
     async def announce(self, directive: Disconnect | Directive) -> None:
         await self._run_at_main(announcement(self._prefix, directive))
 
-    async def news(self, *, everywhere: bool) -> list[News]:
+    async def news(self, *, everywhere: bool) -> list[Announcement]:
         """The next announcements of the shards in which this hub has members, or of all. Waits a moment for some."""
         tables = {self._main.key: self._began_at}
         now = time.monotonic()
         if everywhere:
-            tables |= dict.fromkeys(self._all_tables, max(self._unwatched_at, now - _LOOK_BACK))
+            tables |= dict.fromkeys(self._all_tables, max(self._unwatched_at, now - _LOOKBACK_SECONDS))
         else:
             self._unwatched_at = now
             if self.announces:

@@ -29,9 +29,9 @@ Key = tuple[str, str]
 """A user, and a channel or ''."""
 
 MAX_RECORDS = 100_000
-_PAGE = 500
-_REMOVAL_LIFETIME = 600.0
-_PURGE_INTERVAL = 60.0
+_RECORDS_PER_PAGE = 500
+_TOMBSTONE_TTL_SECONDS = 600.0
+_PURGE_INTERVAL_SECONDS = 60.0
 
 
 class _Record(NamedTuple):
@@ -95,9 +95,9 @@ class UserTable:
         return bool(stored)
 
     async def remove(self, directive: Directive) -> None:
-        await self.put(directive, b"", time.time() + _REMOVAL_LIFETIME)
+        await self.put(directive, b"", time.time() + _TOMBSTONE_TTL_SECONDS)
 
-    def heard(self, change: TableChange) -> None:
+    def received(self, change: TableChange) -> None:
         for key, record in self._readable([change.record]):
             self._take(key, record)
         if change.before == self._mark:
@@ -105,7 +105,7 @@ class UserTable:
         if self._awaited == self._mark:
             self._awaited = None
 
-    def doubt(self) -> None:
+    def invalidate(self) -> None:
         """Make the next check compare the copy with the table."""
         self._mark = None
 
@@ -114,7 +114,7 @@ class UserTable:
 
         ``on_new(user, channel)`` is called for each value that the copy lacked.
         """
-        if time.monotonic() - self._purged_at > _PURGE_INTERVAL:
+        if time.monotonic() - self._purged_at > _PURGE_INTERVAL_SECONDS:
             self._purged_at = time.monotonic()
             now = time.time() * 1000
             for key in [key for key, record in self._records.items() if record.ends <= now]:
@@ -130,7 +130,7 @@ class UserTable:
             try:
                 await self._compare(on_new)
             except BaseException:
-                self.doubt()
+                self.invalidate()
                 raise
         elif mark not in (known, self._mark):
             self._awaited = mark
@@ -139,17 +139,19 @@ class UserTable:
         lacking = dict(self._records)
         start = b"-"
         while start:
-            (page,) = await self._run(("ZRANGE", f"{self._key}:ends", start, "+", "BYLEX", "LIMIT", 0, _PAGE))
+            (page,) = await self._run(
+                ("ZRANGE", f"{self._key}:ends", start, "+", "BYLEX", "LIMIT", 0, _RECORDS_PER_PAGE)
+            )
             for key, record in self._readable(page):
                 if key in lacking and lacking[key].at <= record.at:
                     del lacking[key]
                 if self._take(key, record) and self.get(*key):
                     on_new(*key)
-            start = b"(" + page[-1] if len(page) == _PAGE else b""
+            start = b"(" + page[-1] if len(page) == _RECORDS_PER_PAGE else b""
         await self._restore(list(lacking))
 
     async def _restore(self, keys: Sequence[Key]) -> None:
-        for page in batched(keys, _PAGE):
+        for page in batched(keys, _RECORDS_PER_PAGE):
             now = time.time() * 1000
             present = [(key, self._records.get(key)) for key in page]
             texts = [_text(key, record) for key, record in present if record is not None and record.ends > now]

@@ -16,7 +16,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry, former_ids, has_tags_or_bytes, is_repeat, with_data
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.telemetry import HubRenderFailed, Observer
-from zzol_relay.hub.per_user_slips import Slips
+from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.presence.roster import info_as_reply
 from zzol_relay.hub.rooms.positions import offset_of
 from zzol_relay.hub.rules import Rulebook, Rules
@@ -29,7 +29,7 @@ Render = Callable[[Entry], bytes | None]
 """Makes the JSON that the room of an entry gets, or returns None if clients should not get the entry."""
 
 _MAX_REPORTED = 1000
-_ENVELOPE = 160
+_ENVELOPE_BYTES = 160
 """About this many bytes of a publication are not its data."""
 
 
@@ -57,7 +57,7 @@ class Publication(msgspec.Struct, gc=False):
     """What Protobuf clients get, if that is not ``data``: binary data, or JSON with line breaks."""
     info: Reply | None = None
     """The sender, if clients see it."""
-    overhead: int = _ENVELOPE
+    overhead: int = _ENVELOPE_BYTES
     """About this many of its bytes are not ``data``."""
     shares: per_user.Shares | None = None
     """With ``Rules.per_user``, what only single users get. ``data`` is then what a spectator gets."""
@@ -92,7 +92,7 @@ def publication_of(data: Any, binary: bool | None) -> Publication:
     line = as_json(json)
     if line == data:
         return Publication(line)
-    return Publication(line, exact=data, overhead=_ENVELOPE + len(data))
+    return Publication(line, exact=data, overhead=_ENVELOPE_BYTES + len(data))
 
 
 def publication_in(rules: Rules, data: Any) -> Publication:
@@ -155,7 +155,7 @@ class Renderer:
         self._private_fields = {
             stream: each.per_user for stream, each in self._rules.by_stream.items() if each.per_user is not None
         }
-        self.slips = Slips(self._rules)
+        self.per_user_validator = PerUserValidator(self._rules)
         self._reported: dict[tuple[str, str], None] = {}
 
     def __call__(self, entry: Entry) -> Publication | None:
@@ -175,7 +175,9 @@ class Renderer:
             publication = self._make(with_data(entry, public))
             if publication is not None and publication.data:
                 had_field = public is not entry.data
-                self.slips.look_at_event(stream, publication.tags["type"], publication.data, had_field=had_field)
+                self.per_user_validator.sample_event(
+                    stream, publication.tags["type"], publication.data, had_field=had_field
+                )
                 _keep_shares_apart(publication, field, shares)
         except ValueError as error:
             self._report(entry, error)

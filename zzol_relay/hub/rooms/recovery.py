@@ -108,14 +108,14 @@ async def missed_since(
 
 async def all_that_is_left(room: RoomWithPast, max_bytes: int, state: State) -> Missed:
     """The newest publications that the channel still has, as many as the limits and ``Rules.history`` allow."""
-    after, publications = await _whole_past(room)
+    after, publications = await _full_history(room)
     publications = latest_only(news(publications, state, 0) or [])
-    most = len(publications) if room.history_size is None else room.history_size
+    max_count = len(publications) if room.history_size is None else room.history_size
     kept: list[Publication] = []
     size = 0
     for each in reversed(publications):
         size += each.size
-        if len(kept) == most or (kept and size > max_bytes):
+        if len(kept) == max_count or (kept and size > max_bytes):
             after = each.id
             break
         kept.append(each)
@@ -150,7 +150,7 @@ async def after_snapshot(room: RoomWithPast, snapshot: Snapshot, position: str, 
         # Redis has lost the end of the stream. The state has all that is left.
         return Missed("stream", sequence=sequence, state=state)
     if state is State.UNKNOWN:
-        missed = missed._replace(publications=_judged_by_id(missed.publications, after, position))
+        missed = missed._replace(publications=_filter_repaired_by_id(missed.publications, after, position))
     missed = _shorten(missed._replace(sequence=sequence, state=state), max_bytes)
     if missed.how == "far":
         _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after})
@@ -256,7 +256,7 @@ async def _read_after(room: RoomWithPast, after: str, *, ignore_trimmed: bool = 
     return Missed("stream", after, [*past.items, *newer])
 
 
-async def _whole_past(room: RoomWithPast) -> tuple[str, list[Publication]]:
+async def _full_history(room: RoomWithPast) -> tuple[str, list[Publication]]:
     """An entry, and all publications after it. They come from memory, unless Redis may have older ones."""
     buffer = room.buffer
     if room.readable_since is None or entry_order(room.readable_since) < entry_order(buffer.start):
@@ -279,15 +279,15 @@ def _is_too_far(room: RoomWithPast, after: str, sequence: int) -> bool:
     return entry_order(after) <= far_entry and sequence <= far_sequence
 
 
-def _judged_by_id(publications: Sequence[Publication], after: str, position: str) -> list[Publication]:
+def _filter_repaired_by_id(publications: Sequence[Publication], after: str, position: str) -> list[Publication]:
     """Drop the repaired events that a lagging state has: those whose first entry id it had reached."""
-    judged = []
+    needed = []
     for each in publications:
         if not each.former or entry_order(each.id) > entry_order(position):
-            judged.append(each)
+            needed.append(each)
         elif entry_order(each.former) > entry_order(after):
-            judged.append(msgspec.structs.replace(each, former=""))
-    return judged
+            needed.append(msgspec.structs.replace(each, former=""))
+    return needed
 
 
 def _shorten(missed: Missed, max_bytes: int) -> Missed:

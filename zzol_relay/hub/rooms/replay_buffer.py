@@ -29,7 +29,7 @@ class ReplayBuffer:
     def __init__(self, start: str, limits: Limits, total: Total) -> None:
         self.start = start
         self.publications: deque[Publication] = deque()
-        self.given_up = 0
+        self.evictions = 0
         """How many publications were evicted because of ``replay_total_bytes``."""
         self.data_bytes = 0
         self._limits = limits
@@ -80,12 +80,12 @@ class ReplayBuffer:
             self._drop_oldest()
         while total.bytes > limits.replay_total_bytes:
             quietest = next(iter(total.buffers))
-            quietest.give_way()
+            quietest.evict_oldest()
 
-    def give_way(self) -> None:
+    def evict_oldest(self) -> None:
         """Remove the oldest publication, because all buffers together are full."""
         self._drop_oldest()
-        self.given_up += 1
+        self.evictions += 1
 
     def _drop_oldest(self) -> None:
         oldest = self.publications.popleft()

@@ -34,9 +34,9 @@ WaitForTurn = Callable[[str, int], Awaitable[None]]
 """Waits until a channel may write this many bytes."""
 Write = Callable[[Client, Frames], None]
 
-_AT_ONCE = 2 * 1024 * 1024
+_MAX_IMMEDIATE_BYTES = 2 * 1024 * 1024
 """If all members together get more bytes than this, the writes are spread over several loop iterations."""
-_FEW_MEMBERS = 200
+_MAX_IMMEDIATE_MEMBERS = 200
 """Writes to more members are spread too, because each costs a system call, however small the message is."""
 
 
@@ -232,7 +232,7 @@ class Room(abc.ABC):
     def writer(self, members: int, size: int) -> Write:
         """Choose how to write about ``size`` bytes to each member: at once, or scheduled if that is much."""
         if not self.queued_bytes:
-            if members <= _FEW_MEMBERS and members * size <= _AT_ONCE:
+            if members <= _MAX_IMMEDIATE_MEMBERS and members * size <= _MAX_IMMEDIATE_BYTES:
                 return Client.write
             # By then the caller has queued the writes.
             asyncio.get_running_loop().call_soon(self._count_when_written)
@@ -251,4 +251,4 @@ class Room(abc.ABC):
             return 0
 
         if size:
-            self.shard.turns.call(self.channel, written)
+            self.shard.scheduler.call(self.channel, written)

@@ -26,19 +26,19 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms.publication import Publication, Renderer
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer, Total
 from zzol_relay.hub.rooms.room import Room, RoomContext
-from zzol_relay.hub.rooms.shard import NotedEpoch, Shard
+from zzol_relay.hub.rooms.shard import ReadStoredEpoch, Shard
 from zzol_relay.hub.rooms.stream_room import StreamRoom
 from zzol_relay.hub.rules import Rulebook
+from zzol_relay.hub.scheduler import FairScheduler
 from zzol_relay.hub.sql.channel_log import ChannelLog
-from zzol_relay.hub.turns import Turns
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription, is_behind
 
 _log = get_logger("zzol_relay.hub")
 
-_OPENING = 1.0
+_SHARD_OPEN_TIMEOUT_SECONDS = 1.0
 """Seconds that a client of a durable stream waits for Redis. It can join without."""
-_LARGE_READ = 100
+_LARGE_READ_ENTRIES = 100
 """A read of this many entries is flushed to the clients at once. It is a sign of long loop iterations, and should not
 wait until the event loop has read all new inputs too.
 """
@@ -53,13 +53,13 @@ class Rooms:
         renderer: Renderer,
         limits: Limits,
         observe: Observer,
-        noted_epoch: NotedEpoch,
+        stored_epoch: ReadStoredEpoch,
         log: ChannelLog,
         durable: Collection[str],
         rules: Rulebook,
     ) -> None:
         self.rules = rules
-        self.turns = Turns()
+        self.scheduler = FairScheduler()
         self._renderer = renderer
         self._limits = limits
         self._observe = observe
@@ -68,7 +68,7 @@ class Rooms:
         self._empty_since: OrderedDict[Room, float] = OrderedDict()
         self._total = Total()
         self._reads = TaskSet()
-        self._noted_epoch = noted_epoch
+        self._read_stored_epoch = stored_epoch
         self._feeds = {feed.stream: feed for feed in feeds}
         self._subscriptions = {
             feed.stream: Subscription(
@@ -166,7 +166,7 @@ class Rooms:
             if durable_epoch is None:
                 await shard.open()
             elif not shard.position:
-                await asyncio.wait((self._open_in_background(shard),), timeout=_OPENING)
+                await asyncio.wait((self._open_in_background(shard),), timeout=_SHARD_OPEN_TIMEOUT_SECONDS)
         finally:
             shard.users -= 1
         if not self._running or self.durable.epoch(shard.stream) != durable_epoch:
@@ -184,12 +184,12 @@ class Rooms:
             yield room
         finally:
             room.visitors -= 1
-            self._note_if_empty(room)
+            self._mark_if_empty(room)
 
     def leave(self, member: Member) -> None:
         room = self._rooms[member.channel]
         room.leave(member)
-        self._note_if_empty(room)
+        self._mark_if_empty(room)
 
     async def remove_unused(self, now: float) -> None:
         """Remove the rooms that have been empty for long, and stop reading shards without rooms."""
@@ -202,7 +202,7 @@ class Rooms:
                 break
             self._remove(room)
             # After a mass disconnect, many rooms are due at the same time.
-            await self.turns.take(room.channel)
+            await self.scheduler.take(room.channel)
         for shard in self._shards.values():
             shard.close_if_unused()
 
@@ -234,13 +234,13 @@ class Rooms:
                 with suppress(BrokerError):
                     await shard.open()
                     return
-                await asyncio.sleep(_OPENING / 4)
+                await asyncio.sleep(_SHARD_OPEN_TIMEOUT_SECONDS / 4)
 
         if shard not in self._opening or self._opening[shard].done():
             self._opening[shard] = asyncio.create_task(keep_trying(), name="zzol-relay-hub-read")
         return self._opening[shard]
 
-    def _note_if_empty(self, room: Room) -> None:
+    def _mark_if_empty(self, room: Room) -> None:
         if not room.members and not room.visitors and not room.removed:
             self._empty_since[room] = time.monotonic()
 
@@ -266,7 +266,7 @@ class Rooms:
             room = self._rooms.get(entry.channel)
             if room is not None:
                 by_room.setdefault(room, []).append(entry)
-        shard.note_time(entries[-1].id)
+        shard.update_clock(entries[-1].id)
         count = 0
         deliveries = 0
         for room, its_entries in by_room.items():
@@ -275,8 +275,8 @@ class Rooms:
             deliveries += its_deliveries
         if count:
             self._observe(HubDelivered(shard.stream, count, deliveries))
-        if len(entries) >= _LARGE_READ:
-            self.turns.end_now()
+        if len(entries) >= _LARGE_READ_ENTRIES:
+            self.scheduler.end_now()
 
     def _on_loss(self, loss: Loss) -> None:
         shard = self._shards[loss.stream_key]
@@ -309,8 +309,8 @@ class Rooms:
                     subscription=self._subscriptions[stream],
                     key=key,
                     render=self._render,
-                    turns=self.turns,
-                    noted_epoch=self._noted_epoch,
+                    scheduler=self.scheduler,
+                    stored_epoch=self._read_stored_epoch,
                 )
         for room in self:
             if room.shard.stream != stream:

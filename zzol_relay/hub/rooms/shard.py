@@ -9,26 +9,26 @@ import operator
 import time
 from collections.abc import Callable
 
-from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import EntriesMissed
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.redis.history import HistoryReader, PastEntries
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.shared_read import SharedRead
-from zzol_relay.hub.turns import Turns
+from zzol_relay.hub.scheduler import FairScheduler
 from zzol_relay.hub.wire.codes import try_again
 from zzol_relay.subscriptions.subscription import Loss, Subscription, has_projection
 
-NotedEpoch = Callable[[str], str | None]
+ReadStoredEpoch = Callable[[str], str | None]
 """A blocking read of the shard's epoch that the database has stored: '' if it has none, None if the read fails."""
 
-_CHECK_INTERVAL = 0.02
-_ITEM_WORK = 32
+_POLL_SECONDS = 0.02
+_ITEM_COST_BYTES = 32
 """Looking at an entry takes about as long as writing this many bytes."""
 _CLOCK_DRIFT = 0.999
 """The clock of Redis runs at least so fast, compared with ours."""
@@ -45,10 +45,10 @@ class Shard:
         subscription: Subscription,
         key: str,
         render: Callable[[Entry], Publication | None],
-        turns: Turns,
-        noted_epoch: NotedEpoch,
+        scheduler: FairScheduler,
+        stored_epoch: ReadStoredEpoch,
     ) -> None:
-        self.turns = turns
+        self.scheduler = scheduler
         self.stream = subscription.stream
         self.key = key
         self.losses = 0
@@ -58,18 +58,18 @@ class Shard:
         self._incomplete_until = "0-0"
         self._gap_noticed_at = ""
         self._clock_offset = -math.inf
-        self._asking = asyncio.Lock()
-        self._asked_epoch = ""
-        self._noted_epoch = noted_epoch
-        self._thread = OwnThreads("hub-epoch")
+        self._epoch_lock = asyncio.Lock()
+        self._cached_epoch = ""
+        self._read_stored_epoch = stored_epoch
+        self._thread = ThreadPool("hub-epoch")
         self._first_epoch: tuple[str, str] | None = None
         """The cached result of ``first_epoch``, after the epoch for which it is valid."""
         self._reads = TaskSet()
-        self._ask_first_epoch = SharedRead(self._read_first_epoch, self._reads)
+        self._fetch_first_epoch = SharedRead(self._read_first_epoch, self._reads)
         self._history = HistoryReader(
             settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
         )
-        self.note_quiet = self._history.note_quiet
+        self.record_quiet = self._history.record_quiet
 
     @property
     def position(self) -> str:
@@ -84,14 +84,14 @@ class Shard:
     @property
     def known_epoch(self) -> str:
         """The result of ``fetch_epoch`` if it needs no Redis call, or ''."""
-        return self.epoch or self._asked_epoch
+        return self.epoch or self._cached_epoch
 
     @property
     def may_apply_repeats(self) -> bool:
         """Whether this process has a projection of the stream. Unlike listeners, it may need repeats."""
         return has_projection(self._subscription)
 
-    def note_time(self, entry_id: str) -> None:
+    def update_clock(self, entry_id: str) -> None:
         """Update our estimate of Redis's clock, which is at least at the id of an entry that was just read."""
         offset = entry_order(entry_id)[0] / 1000 - _CLOCK_DRIFT * time.monotonic()
         self._clock_offset = max(self._clock_offset, offset)
@@ -100,21 +100,21 @@ class Shard:
         """The ``time.monotonic()`` at which Redis had this entry at the latest."""
         return ((entry_order(entry_id)[0] + 1) / 1000 - self._clock_offset) / _CLOCK_DRIFT
 
-    async def ask_epoch(self) -> str:
+    async def fetch_epoch(self) -> str:
         """Like ``epoch``, but queries Redis if the shard is not read.
 
         That result is cached until ``close_if_unused``.
         """
-        async with self._asking:
+        async with self._epoch_lock:
             if not self.known_epoch:
-                self._asked_epoch = await self._history.epoch()
+                self._cached_epoch = await self._history.epoch()
             return self.known_epoch
 
     async def first_epoch(self) -> str:
         """The present epoch if the shard never had another, or else ''. Raises ``BrokerError`` or ``RefusedError``."""
         if self._first_epoch is not None and self._first_epoch[0] == self.epoch:
             return self._first_epoch[1]
-        return await self._ask_first_epoch()
+        return await self._fetch_first_epoch()
 
     async def open(self) -> None:
         """Read the shard, and wait until no entry is left out any more. Raises ``BrokerUnavailableError``."""
@@ -123,14 +123,14 @@ class Shard:
             # It may share a reader that is just reading the shard again after a loss.
             self._incomplete_until = self._subscription.end(self.key)
         while entry_order(self.position) < entry_order(self._incomplete_until):
-            await self._pause()
+            await self._wait_for_next_poll()
 
     def close_if_unused(self) -> None:
         if not self.users:
             self._subscription.close(self.key)
-            if not self._asked_epoch and not self._asking.locked():
+            if not self._cached_epoch and not self._epoch_lock.locked():
                 self._history.disconnect()
-        self._asked_epoch = ""
+        self._cached_epoch = ""
 
     async def stop(self) -> None:
         await self._reads.end()
@@ -150,7 +150,7 @@ class Shard:
         """Wait until the hub has read up to ``entry_id``, or entries were lost."""
         losses = self.losses
         while entry_order(self.position) < entry_order(entry_id) and losses == self.losses:
-            await self._pause()
+            await self._wait_for_next_poll()
 
     async def catch_up(self) -> None:
         """Wait until the hub has read all that the shard has now."""
@@ -160,7 +160,7 @@ class Shard:
         """See ``HistoryReader.read``. The result begins after the last entry that is not recoverable."""
         history = await self._history.read(room, after, until, partial=partial)
         # All callers that have shared the read resume here together, so spread their work.
-        await self.turns.take(f"{self.stream}:{room}", _ITEM_WORK * len(history.items))
+        await self.scheduler.take(f"{self.stream}:{room}", _ITEM_COST_BYTES * len(history.items))
         if all(map(_DATA, history.items)):
             return history
         index = max(index for index, item in enumerate(history.items) if not item.data)
@@ -169,21 +169,21 @@ class Shard:
         return dataclasses.replace(history, verdict="far", since=since, items=items)
 
     async def _read_first_epoch(self) -> str:
-        asked_in = self.epoch
+        epoch_at_start = self.epoch
         first = await self._history.first_epoch()
         if first:
-            noted = await self._thread.run(self._noted_epoch, self.key)
-            if noted is None:
+            stored = await self._thread.run(self._read_stored_epoch, self.key)
+            if stored is None:
                 raise try_again("the database is unavailable; try again")
-            if noted in ("", first):
+            if stored in ("", first):
                 # Redis is asked again: a worker may have found it emptied, and stored this epoch, in the meantime.
                 first = await self._history.first_epoch()
             else:
                 first = ""
-        self._first_epoch = asked_in, first
+        self._first_epoch = epoch_at_start, first
         return first
 
-    async def _pause(self) -> None:
-        await asyncio.sleep(_CHECK_INTERVAL)
+    async def _wait_for_next_poll(self) -> None:
+        await asyncio.sleep(_POLL_SECONDS)
         if not self.position:
             raise BrokerUnavailableError(f"{self.key} is not read any more")

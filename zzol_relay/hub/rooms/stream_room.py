@@ -27,8 +27,8 @@ from zzol_relay.hub.wire.protocol import Reply
 
 _log = get_logger("zzol_relay.hub")
 
-_FIRST_PAUSE = 0.005
-_LONGEST_PAUSE = 0.2
+_MIN_BACKOFF_SECONDS = 0.005
+_MAX_BACKOFF_SECONDS = 0.2
 
 
 class StreamRoom(Room):
@@ -148,18 +148,18 @@ class StreamRoom(Room):
 
     async def load_history(self) -> None:
         """Fill the buffer with what came before it. Raises ``BrokerUnavailableError`` or ``RefusedError``."""
-        if self._history_loaded_at != self.buffer.given_up:
+        if self._history_loaded_at != self.buffer.evictions:
             self._history_read = self._history_read or SharedRead(self._read_history, self._context.reads)
             await self._history_read()
 
     async def _read_history(self) -> None:
         until = self.buffer.start
-        given_up = self.buffer.given_up
-        if self._history_loaded_at != given_up:
+        evictions = self.buffer.evictions
+        if self._history_loaded_at != evictions:
             past = await self.shard.history(self.key, "0-0", until, partial=True)
             self.check_not_lost(past.epoch)
             self.buffer.prepend(past.since, past.items, until)
-            self._history_loaded_at = given_up
+            self._history_loaded_at = evictions
 
     def quiet_since(self) -> str | None:
         newest = self.buffer.newest
@@ -182,13 +182,13 @@ class StreamRoom(Room):
         """Wait until Redis has the channel's last committed event, and so all before it. Paused events do not count."""
         reader = self._context.reader
         last = (await asyncio.shield(reader.end(self.channel, None))).released
-        pause = _FIRST_PAUSE
+        backoff = _MIN_BACKOFF_SECONDS
         while last and member.subscribed:
             found = await asyncio.shield(reader.rows(Range(self.channel, last - 1, last, rows=1, size=1)))
             if not found.rows or found.rows[0].entry_id != "0-0":
                 return
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            await asyncio.sleep(backoff)
+            backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
 
     # New entries
 

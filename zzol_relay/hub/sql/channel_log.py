@@ -16,24 +16,24 @@ from sqlalchemy import Connection, select
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.deployment.sql.durable_streams import durable_epochs
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import Event, entry_fields
-from zzol_relay.base.settings import Settings
 
 T = TypeVar("T")
 
-_SMALL = 1024
+_INLINE_BYTES = 1024
 """Larger payloads are read in a second step, when it is known how many of them fit."""
-_IDS_AT_ONCE = 1000
-_PARTS_AT_ONCE = 100
+_MAX_IDS_PER_QUERY = 1000
+_MAX_SELECTS_PER_UNION = 100
 _UNSENT = "(status IN ('PENDING', 'IN_PROGRESS') AND stream_entry_id = '' AND replays = 0)"
 # PyMySQL decodes each column in Python. One column of JSON is much faster.
 _EVENT = (
-    f"CASE WHEN LENGTH(payload) <= {_SMALL} THEN payload END, JSON_ARRAY(sequence, prev_sequence, status, id,"
+    f"CASE WHEN LENGTH(payload) <= {_INLINE_BYTES} THEN payload END, JSON_ARRAY(sequence, prev_sequence, status, id,"
     " LENGTH(payload), stream_entry_id, HEX(event_id), event_type, schema_version, correlation_id, causation_id,"
     " traceparent, occurred_at)"
 )
@@ -107,20 +107,20 @@ class ChannelLog:
         # The pool may have had this connection since before a restart of the database.
         return self._db.run("log", with_epochs)
 
-    def ends(self, connection: Connection, asked: Sequence[tuple[str, int | None]]) -> list[End]:
+    def ends(self, connection: Connection, requested: Sequence[tuple[str, int | None]]) -> list[End]:
         """The ``End`` of each channel. Each comes with a sequence that is known to be released, or None.
 
         A committed event is released whether or not Redis has it, unless an operator holds it back: by a pause, or by
         ``on_dead_letter = "block"``. Then it is released when it has been sent.
         """
-        last = self._last_sequences(connection, [channel for channel, _ in asked])
+        last = self._last_sequences(connection, [channel for channel, _ in requested])
         if not last:
-            return [End(0, 0)] * len(asked)
+            return [End(0, 0)] * len(requested)
         pauses = self._pauses(connection)
-        blocks = self._db.agreement.on_dead_letter(self._settings) == "block"
+        blocks = self._db.effective_settings.on_dead_letter(self._settings) == "block"
         held = [
             (channel, known)
-            for channel, known in asked
+            for channel, known in requested
             if last.get(channel, 0) > (known or 0)
             and (blocks or any(pause.covers("stream", channel.partition(":")[0]) for pause in pauses))
         ]
@@ -132,13 +132,13 @@ class ChannelLog:
         ]
         waiting = dict(zip(held, self._union(connection, "prev_sequence", parts), strict=True))
         ends = []
-        for question in asked:
-            end = last.get(question[0], 0)
-            first = waiting.get(question)
+        for request in requested:
+            end = last.get(request[0], 0)
+            first = waiting.get(request)
             ends.append(End(min(end, first[0][0] or 0) if first else end, end))
         return ends
 
-    def ranges(self, connection: Connection, asked: Sequence[Range]) -> list[Rows]:
+    def ranges(self, connection: Connection, requested: Sequence[Range]) -> list[Rows]:
         """The rows of each range. Those that the cleanup has deleted are missing: compare ``before``."""
         parts = [
             _Part(
@@ -146,55 +146,57 @@ class ChannelLog:
                 f"sequence > {each.after:d} AND sequence <= {each.until:d}"
                 f" ORDER BY sequence {'DESC' if each.reverse else ''} LIMIT {each.rows:d}",
             )
-            for each in asked
+            for each in requested
         ]
         found = [
             [(*orjson.loads(text), data) for data, text in rows] for rows in self._union(connection, _EVENT, parts)
         ]
-        chosen = [_fitting(each, rows) for each, rows in zip(asked, found, strict=True)]
+        chosen = [_fitting(each, rows) for each, rows in zip(requested, found, strict=True)]
         large = self._payloads(connection, [row[3] for rows in chosen for row in rows if row[-1] is None])
-        answers = []
-        for each, rows, all_rows in zip(asked, chosen, found, strict=True):
+        results = []
+        for each, rows, all_rows in zip(requested, chosen, found, strict=True):
             # A row may have been deleted between the two steps.
             whole = [self._log_row(each.channel, row, large) for row in rows if row[-1] is not None or row[3] in large]
-            answers.append(Rows(whole, len(rows) < len(all_rows) or len(rows) == each.rows))
-        return answers
+            results.append(Rows(whole, len(rows) < len(all_rows) or len(rows) == each.rows))
+        return results
 
-    def are_whole(self, connection: Connection, asked: Sequence[tuple[str, int, int]]) -> list[bool]:
+    def are_whole(self, connection: Connection, requested: Sequence[tuple[str, int, int]]) -> list[bool]:
         """For each channel, whether it has every row after one sequence and up to another."""
-        parts = [_Part(channel, f"sequence > {after:d} AND sequence <= {until:d}") for channel, after, until in asked]
+        parts = [
+            _Part(channel, f"sequence > {after:d} AND sequence <= {until:d}") for channel, after, until in requested
+        ]
         found = self._union(connection, "MIN(prev_sequence), SUM(sequence - prev_sequence)", parts)
         return [
             first is not None and first <= after and first + int(covered) == until
-            for (_, after, until), ((first, covered),) in zip(asked, found, strict=True)
+            for (_, after, until), ((first, covered),) in zip(requested, found, strict=True)
         ]
 
-    def predecessors(self, connection: Connection, asked: Sequence[tuple[str, int, str]]) -> list[int | None]:
+    def predecessors(self, connection: Connection, requested: Sequence[tuple[str, int, str]]) -> list[int | None]:
         """For each channel, sequence and event id, the sequence before that event; None if it was not recorded."""
-        parts = [_Part(channel, f"sequence = {sequence:d}") for channel, sequence, _ in asked]
+        parts = [_Part(channel, f"sequence = {sequence:d}") for channel, sequence, _ in requested]
         found = self._union(connection, "event_id, prev_sequence", parts)
         return [
             (rows[0][1] or 0) if rows and str(uuid.UUID(bytes=bytes(rows[0][0]))) == event_id else None
-            for (_, _, event_id), rows in zip(asked, found, strict=True)
+            for (_, _, event_id), rows in zip(requested, found, strict=True)
         ]
 
-    def sequences_at(self, connection: Connection, asked: Sequence[tuple[str, str]]) -> list[int | None]:
+    def sequences_at(self, connection: Connection, requested: Sequence[tuple[str, str]]) -> list[int | None]:
         """For each channel and entry id, the last sequence that a reader of the stream has had at that entry.
 
         None if the next event is in flight: it may be in the stream, and its row does not say where yet.
         """
-        last = self._last_sequences(connection, [channel for channel, _ in asked])
+        last = self._last_sequences(connection, [channel for channel, _ in requested])
         pauses = self._pauses(connection)
-        read = self._newest(connection, [(channel, _published_until(entry_id)) for channel, entry_id in asked])
+        read = self._newest(connection, [(channel, _published_until(entry_id)) for channel, entry_id in requested])
         parts = [
             _Part(channel, f"sequence > {sequence:d} ORDER BY sequence LIMIT 1")
-            for (channel, _), sequence in zip(asked, read, strict=True)
+            for (channel, _), sequence in zip(requested, read, strict=True)
         ]
         following = self._union(connection, "prev_sequence, status, stream_entry_id", parts)
-        answers: list[int | None] = []
-        for (channel, entry_id), sequence, rows in zip(asked, read, following, strict=True):
+        results: list[int | None] = []
+        for (channel, entry_id), sequence, rows in zip(requested, read, following, strict=True):
             if not rows:
-                answers.append(max(sequence, last.get(channel, 0)))
+                results.append(max(sequence, last.get(channel, 0)))
                 continue
             before, status, its_entry = rows[0]
             if status in (Status.PENDING, Status.IN_PROGRESS):
@@ -202,8 +204,8 @@ class ChannelLog:
             else:
                 # It may have been marked between the two steps.
                 sure = not its_entry or entry_order(its_entry) > entry_order(entry_id)
-            answers.append((before or 0) if sure else None)
-        return answers
+            results.append((before or 0) if sure else None)
+        return results
 
     def _pauses(self, connection: Connection) -> list[Pause]:
         return [Pause(*row) for row in connection.execute(select(self._tables.pause))]
@@ -213,9 +215,11 @@ class ChannelLog:
         rows = connection.execute(select(c.channel, c.last_sequence).where(c.channel.in_(channels)))
         return {row.channel: row.last_sequence for row in rows}
 
-    def _newest(self, connection: Connection, asked: Sequence[tuple[str, str]]) -> list[int]:
+    def _newest(self, connection: Connection, requested: Sequence[tuple[str, str]]) -> list[int]:
         """For each channel, the last sequence whose row meets a condition, or 0."""
-        parts = [_Part(channel, f"sequence > 0 AND {where} ORDER BY sequence DESC LIMIT 1") for channel, where in asked]
+        parts = [
+            _Part(channel, f"sequence > 0 AND {where} ORDER BY sequence DESC LIMIT 1") for channel, where in requested
+        ]
         return [rows[0][0] if rows else 0 for rows in self._union(connection, "sequence", parts)]
 
     def _union(self, connection: Connection, columns: str, parts: Sequence[_Part]) -> list[list[Sequence[Any]]]:
@@ -233,7 +237,7 @@ class ChannelLog:
             form = "({})"
             source = f"{table} FORCE INDEX (`uq_{outbox.name}_sequence`) WHERE channel = %s"
         selects = [f"SELECT {number}, {columns} FROM {source} AND {part.rest}" for number, part in enumerate(parts)]  # noqa: S608
-        for some in batched(list(zip(selects, parts, strict=True)), _PARTS_AT_ONCE):
+        for some in batched(list(zip(selects, parts, strict=True)), _MAX_SELECTS_PER_UNION):
             statement = " UNION ALL ".join(form.format(text) for text, _ in some)
             channels = tuple(part.channel for _, part in some)
             for row in connection.exec_driver_sql(statement, channels).all():
@@ -243,7 +247,7 @@ class ChannelLog:
     def _payloads(self, connection: Connection, ids: Sequence[int]) -> dict[int, bytes]:
         c = self._tables.outbox.c
         found: dict[int, bytes] = {}
-        for some in batched(ids, _IDS_AT_ONCE):
+        for some in batched(ids, _MAX_IDS_PER_QUERY):
             rows = connection.execute(select(c.id, c.payload).where(c.id.in_(some)))
             found.update((row.id, row.payload) for row in rows)
         return found
@@ -263,12 +267,12 @@ class ChannelLog:
         return LogRow(sequence, before or 0, entry_id or "0-0", raw)
 
 
-def _fitting(asked: Range, rows: Sequence[Sequence[Any]]) -> Sequence[Sequence[Any]]:
-    ordered = sorted(rows, key=lambda row: row[0], reverse=asked.reverse)
+def _fitting(requested: Range, rows: Sequence[Sequence[Any]]) -> Sequence[Sequence[Any]]:
+    ordered = sorted(rows, key=lambda row: row[0], reverse=requested.reverse)
     size = 0
     for index, row in enumerate(ordered):
         size += row[4]
-        if index and size > asked.size:
+        if index and size > requested.size:
             return ordered[:index]
     return ordered
 

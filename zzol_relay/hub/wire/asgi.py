@@ -43,7 +43,7 @@ class AsgiConnection:
         self._bytes = 0
         self._binary = False
         self._ending: tuple[int, str] | None = None
-        self._news = asyncio.Event()
+        self._wake_sender = asyncio.Event()
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._sender = asyncio.create_task(self._send(), name="zzol-relay-hub-asgi")
 
@@ -61,14 +61,14 @@ class AsgiConnection:
         self._binary = frames.binary
         self._queue.extend(frames.messages)
         self._bytes += sum(map(len, frames.messages))
-        self._news.set()
+        self._wake_sender.set()
 
     def close(self, code: int, reason: str) -> None:
         if not self.closed:
             self._ending = (code, reason)
             # The close waits behind everything that the client does not read.
             asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT, self.abort, code, reason)
-            self._news.set()
+            self._wake_sender.set()
 
     def abort(self, code: int, reason: str) -> None:
         self._queue.clear()
@@ -98,7 +98,7 @@ class AsgiConnection:
         self._bytes = 0
         self._end()
         # Also after the client's own close frame, the server waits until the client has read what is left.
-        self._server.cut_if_unread(after=_CLOSE_TIMEOUT)
+        self._server.abort_if_unread(after=_CLOSE_TIMEOUT)
 
     async def _receive(self, on_message: Callable[[bytes], None]) -> None:
         while (message := await self._socket.receive())["type"] == "websocket.receive":
@@ -124,8 +124,8 @@ class AsgiConnection:
                     await self._socket.send({"type": "websocket.close", "code": code, "reason": reason})
                     self._end()
                     return
-                self._news.clear()
-                await self._news.wait()
+                self._wake_sender.clear()
+                await self._wake_sender.wait()
         except asyncio.CancelledError:
             raise
         except Exception as error:

@@ -30,7 +30,7 @@ from zzol_relay.base.log import get_logger
 _log = get_logger("zzol_relay.hub")
 
 _CHECK_INTERVAL = 0.1
-_CUT_INTERVAL = 1.0
+_ABORT_INTERVAL_SECONDS = 1.0
 """Aborting scans all connections of the server, so it runs at most once in this time."""
 _MODULES_OF_SERVERS = ("uvicorn.server", "gunicorn.workers.gasgi")
 
@@ -58,10 +58,10 @@ class ServerSide:
         finally:
             self._watch.discard(end)
 
-    def cut_if_unread(self, after: float) -> None:
+    def abort_if_unread(self, after: float) -> None:
         """Abort the connection if its client has not read all bytes within ``after`` seconds."""
         if self._watch is not None:
-            asyncio.get_running_loop().call_later(after, self._watch.cut_soon, self)
+            asyncio.get_running_loop().call_later(after, self._watch.abort_soon, self)
 
 
 class _Watch:
@@ -71,8 +71,8 @@ class _Watch:
         self._server = weakref.ref(server)
         self._ends: set[Callable[[], None]] = set()
         self._next_check: asyncio.TimerHandle | None = None
-        self._to_cut: list[ServerSide] = []
-        self._last_cut = -math.inf
+        self._to_abort: list[ServerSide] = []
+        self._last_abort = -math.inf
 
     @property
     def is_listening(self) -> bool:
@@ -102,16 +102,16 @@ class _Watch:
             end = self._ends.pop()
             end()
 
-    def cut_soon(self, side: ServerSide) -> None:
-        if not self._to_cut:
-            pause = max(0.0, self._last_cut + _CUT_INTERVAL - time.monotonic())
-            asyncio.get_running_loop().call_later(pause, self._cut)
-        self._to_cut.append(side)
+    def abort_soon(self, side: ServerSide) -> None:
+        if not self._to_abort:
+            delay = max(0.0, self._last_abort + _ABORT_INTERVAL_SECONDS - time.monotonic())
+            asyncio.get_running_loop().call_later(delay, self._abort)
+        self._to_abort.append(side)
 
-    def _cut(self) -> None:
-        sides = self._to_cut
-        self._to_cut = []
-        self._last_cut = time.monotonic()
+    def _abort(self) -> None:
+        sides = self._to_abort
+        self._to_abort = []
+        self._last_abort = time.monotonic()
         # gunicorn has no such list. It ends its connections by itself, after its graceful_timeout.
         server_state = getattr(self._server(), "server_state", None)
         if server_state is None:
@@ -183,10 +183,10 @@ def _is_a_server(candidate: Any) -> bool:
     if connections is None:
         return False
     # Not all of them: a WebSocket has no scope until its handshake is read.
-    return not connections or any(map(_can_be_cut, connections))
+    return not connections or any(map(_can_be_aborted, connections))
 
 
-def _can_be_cut(connection: Any) -> bool:
+def _can_be_aborted(connection: Any) -> bool:
     # Over HTTP/2, many requests share a connection. There uvicorn resets the stream of a response that is left open.
     is_shared = "h2" in type(connection).__module__
     return is_shared or (hasattr(connection, "scope") and hasattr(connection, "transport"))

@@ -15,7 +15,7 @@ from typing import Any
 
 from websockets.protocol import CONNECTING
 
-from zzol_relay.hub.turns import DEPARTURE, Turns
+from zzol_relay.hub.scheduler import DISCONNECT_COST_BYTES, FairScheduler
 from zzol_relay.hub.wire.websockets_shortcuts import DirectServerConnection
 
 _CLOSE_FRAME = 0x88
@@ -30,31 +30,31 @@ class DepartingServerConnection(DirectServerConnection):
     """
 
     _held: tuple[Callable[[], None], ...] = ()
-    _has_had_its_turn = False
+    _is_released = False
 
-    def __init__(self, *arguments: Any, turns: Turns, **options: Any) -> None:
+    def __init__(self, *arguments: Any, scheduler: FairScheduler, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._turns = turns
+        self._scheduler = scheduler
 
     def data_received(self, data: bytes) -> None:
         if self._held:
             # Data does not pile up here. Only a faulty client sends any behind its close frame.
             self._depart()
         if self._between_frames and data[0] == _CLOSE_FRAME:
-            self._in_turn(functools.partial(super().data_received, data))
+            self._defer(functools.partial(super().data_received, data))
         else:
             super().data_received(data)
 
     def eof_received(self) -> bool:  # type: ignore[override]
         """Returns whether the transport stays open for now. With TLS it cannot."""
         can_stay_open = self.transport.can_write_eof()
-        self._in_turn(super().eof_received)
+        self._defer(super().eof_received)
         if can_stay_open:
-            self._in_turn(self.transport.close)
+            self._defer(self.transport.close)
         return can_stay_open
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._in_turn(functools.partial(super().connection_lost, exc))
+        self._defer(functools.partial(super().connection_lost, exc))
 
     def send_data(self) -> None:
         if self.transport.is_closing():
@@ -63,21 +63,21 @@ class DepartingServerConnection(DirectServerConnection):
         else:
             super().send_data()
 
-    def _in_turn(self, event: Callable[[], None]) -> None:
+    def _defer(self, event: Callable[[], None]) -> None:
         # Refused handshakes do not wait. No limit counts them, so they could fill the queue.
         if self.protocol.state is CONNECTING:
-            self._has_had_its_turn = True
-        if self._has_had_its_turn:
+            self._is_released = True
+        if self._is_released:
             event()
             return
         self._held += (event,)
         if len(self._held) == 1:
-            self._turns.call_or_run("", self._depart)
+            self._scheduler.call_or_run("", self._depart)
 
     def _depart(self) -> int:
         events = self._held
         self._held = ()
-        self._has_had_its_turn = True
+        self._is_released = True
         for event in events:
             event()
-        return DEPARTURE
+        return DISCONNECT_COST_BYTES

@@ -31,7 +31,7 @@ HOOKS = ("connection_lost", "data_received", "process_event", "send_data")
 """The methods of the library without which a guard would be lost."""
 
 _FLOOD_CLOSE_TIMEOUT = 1.0
-_MAX_PIECE = 16 * 1024
+_MAX_CHUNK_BYTES = 16 * 1024
 _OVER_A_LIMIT = "it has too many headers (WEBSOCKETS_MAX_NUM_HEADERS), or too long a line (WEBSOCKETS_MAX_LINE_LENGTH)"
 
 
@@ -70,10 +70,10 @@ class BoundedServerConnection(ServerConnection):
 
     def _parse(self, data: bytes) -> None:
         # One read can contain 40,000 frames. Pass it on in pieces, to stop in time.
-        for begin in range(0, len(data), _MAX_PIECE):
+        for begin in range(0, len(data), _MAX_CHUNK_BYTES):
             if self._flooded:
                 return
-            super().data_received(data[begin : begin + _MAX_PIECE])
+            super().data_received(data[begin : begin + _MAX_CHUNK_BYTES])
 
     def _read_head(self, data: bytes) -> bytes:
         """Parse as much as the handshake may still have. Returns the rest, unless the handshake is refused."""

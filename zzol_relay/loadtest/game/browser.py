@@ -17,9 +17,9 @@ from yarl import URL
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.shared import ServerError
 
-_KEEP_ALIVE = 1.0
+_KEEP_ALIVE_SECONDS = 1.0
 """Servers close idle connections after as little as two seconds. A request that is sent just then would fail."""
-_SHOWN = 120
+_MAX_ERROR_CHARS = 120
 """How much of an error response's body is shown."""
 
 
@@ -47,7 +47,7 @@ class Browser:
         self._socket_path = parts.path
         self._timeout = timeout
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(keepalive_timeout=_KEEP_ALIVE),
+            connector=aiohttp.TCPConnector(keepalive_timeout=_KEEP_ALIVE_SECONDS),
             # Otherwise it ignores the cookies of a host such as 127.0.0.1.
             cookie_jar=_CookieJar(unsafe=True),
             timeout=aiohttp.ClientTimeout(timeout, ceil_threshold=math.inf),
@@ -73,8 +73,8 @@ class Browser:
         try:
             async with self._session.request(
                 method, url, headers=headers, json=json, data=form, allow_redirects=False
-            ) as answer:
-                body = await answer.read()
+            ) as response:
+                body = await response.read()
         except aiohttp.InvalidURL:
             raise ValueError(f"{path!r} is neither a path nor an HTTP address") from None
         except aiohttp.ClientSSLError as error:
@@ -87,12 +87,12 @@ class Browser:
         except aiohttp.ClientError as error:
             raise ConnectionError(f"the request failed: {type(error).__name__}") from None
         # A login may answer "303 See Other". With these two, the server has not done what was asked.
-        must_repeat = answer.status in (HTTPStatus.TEMPORARY_REDIRECT, HTTPStatus.PERMANENT_REDIRECT)
+        must_repeat = response.status in (HTTPStatus.TEMPORARY_REDIRECT, HTTPStatus.PERMANENT_REDIRECT)
         if must_repeat:
-            raise RefusedError(f"HTTP {answer.status}: check the path, and the slash at its end", answer.status)
-        if answer.status >= HTTPStatus.BAD_REQUEST:
-            kind = ServerError if answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR else RefusedError
-            raise kind(f"HTTP {answer.status} {body.decode(errors='replace')[:_SHOWN]}", answer.status)
+            raise RefusedError(f"HTTP {response.status}: check the path, and the slash at its end", response.status)
+        if response.status >= HTTPStatus.BAD_REQUEST:
+            kind = ServerError if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else RefusedError
+            raise kind(f"HTTP {response.status} {body.decode(errors='replace')[:_MAX_ERROR_CHARS]}", response.status)
         try:
             return orjson.loads(body)
         except ValueError:

@@ -8,11 +8,11 @@ from typing import Any
 
 import centrifuge
 
-from zzol_relay.loadtest.game.log import Stay, Stretch
+from zzol_relay.loadtest.game.log import Membership, Segment
 from zzol_relay.loadtest.game.shared import Shared
 from zzol_relay.loadtest.sdk import Trouble
 
-_INBOX = 1000
+_MAX_INBOX_EVENTS = 1000
 """Events that are kept for ``wait_for``. Beyond that, the oldest go."""
 
 
@@ -21,42 +21,42 @@ class Channel:
 
     def __init__(self, shared: Shared, player: str, name: str) -> None:
         self.name = name
-        self.stay = Stay(player, before_load=not shared.load_has_begun)
-        self.inbox: deque[tuple[str | None, Any]] = deque(maxlen=_INBOX)
-        self.was_away = False
+        self.membership = Membership(player, before_load=not shared.load_has_begun)
+        self.inbox: deque[tuple[str | None, Any]] = deque(maxlen=_MAX_INBOX_EVENTS)
+        self.was_disconnected = False
         """Whether the player was disconnected since the inbox was last cleared."""
         self.snapshot: Any = None
         """The snapshot of the first subscription."""
         self.reloads = 0
         """How often the player was told to load its state again."""
-        self.is_the_servers = False
+        self.is_server_side = False
         """The server has subscribed the player."""
         self.refusal: Trouble | None = None
         self._shared = shared
         self._log = shared.logs[name]
-        self._log.stays.append(self.stay)
+        self._log.memberships.append(self.membership)
 
     def forget(self) -> None:
         self.inbox.clear()
-        self.was_away = self.stay.state != "inside"
+        self.was_disconnected = self.membership.state != "inside"
 
-    def went_away(self) -> None:
-        if self.stay.state == "inside":
-            self.stay.state = "away"
-            self.was_away = True
+    def mark_disconnected(self) -> None:
+        if self.membership.state == "inside":
+            self.membership.state = "away"
+            self.was_disconnected = True
 
-    def begin_stretch(self, position: centrifuge.StreamPosition | None, snapshot: Any, *, recovered: bool) -> None:
+    def begin_segment(self, position: centrifuge.StreamPosition | None, snapshot: Any, *, recovered: bool) -> None:
         position = position or centrifuge.StreamPosition(offset=0, epoch="")
-        stretch = Stretch("entered", position.offset, has_snapshot=snapshot is not None)
-        if self.stay.stretches:
-            stretch.began = "recovered" if recovered else "told"
+        segment = Segment("entered", position.offset, has_snapshot=snapshot is not None)
+        if self.membership.segments:
+            segment.began = "recovered" if recovered else "told"
             self.reloads += not recovered
         else:
             self.snapshot = snapshot
-            self.stay.surely_inside_at = time.monotonic() + self._shared.patience
+            self.membership.surely_inside_at = time.monotonic() + self._shared.patience
         self._log.durable = position.epoch.startswith("db-")
-        self.stay.stretches.append(stretch)
-        self.stay.state = "inside"
+        self.membership.segments.append(segment)
+        self.membership.state = "inside"
 
     def receive(self, publication: centrifuge.Publication, data: Any) -> None:
         tags = publication.tags or {}
@@ -67,7 +67,7 @@ class Channel:
             sequence = int(tags["sequence"]) if "sequence" in tags else None
             event = self._log.event(tags["id"], tags.get("type", ""), sequence)
             event.offset = event.offset or publication.offset
-            self.stay.stretches[-1].events.append(event)
+            self.membership.segments[-1].events.append(event)
         else:
             counts["messages"] += 1
         self.inbox.append((tags.get("type"), data))

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable
 from typing import NamedTuple
 
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.loadtest.game.script import Script
 
 
@@ -23,7 +23,7 @@ async def run_check(script: Script, check: Callable[[], object], seconds: float)
     try:
         async with limit:
             # A plain function may block, or call asyncio.run().
-            outcome = await OwnThreads("check").run(check)
+            outcome = await ThreadPool("check").run(check)
             if inspect.isawaitable(outcome):
                 outcome = await outcome
     except asyncio.CancelledError:
@@ -44,5 +44,5 @@ def _failed(reason: str) -> Checked:
 def _in_the_users_words(script: Script, error: BaseException) -> str:
     first_line = str(error).partition("\n")[0]
     if isinstance(error, AssertionError):
-        return first_line or f"the assertion in {script.place(error)} is false"
+        return first_line or f"the assertion in {script.location(error)} is false"
     return f"{type(error).__name__}: {first_line}"

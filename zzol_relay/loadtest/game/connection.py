@@ -16,7 +16,14 @@ from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, UnansweredError
 from zzol_relay.loadtest.plan import shown
-from zzol_relay.loadtest.sdk import LONGEST_PAUSE, OVERLOAD_CODES, ConnectionEvents, Trouble, new_client, trouble_of
+from zzol_relay.loadtest.sdk import (
+    MAX_BACKOFF_SECONDS,
+    OVERLOAD_CODES,
+    ConnectionEvents,
+    Trouble,
+    failure_of,
+    new_client,
+)
 
 _READ_THE_LOG = "The game has failed or is overloaded; read its log."
 
@@ -42,12 +49,12 @@ class Connection:
         self._player = player
         self._show = show
         self._target = target
-        self._news = asyncio.Event()
-        self._trouble: Trouble | None = None
+        self._changed = asyncio.Event()
+        self._failure: Trouble | None = None
         """The last failure of the connection, or of a subscription."""
-        self.sent_away = False
+        self.is_rejected = False
         """The server has ended the connection or the entered channel, and the SDK does not try again."""
-        self._knocked_at = 0.0
+        self._connect_started_at = 0.0
         self.is_cut_off = False
         """The connection was lost unexpectedly."""
         self.is_closed = False
@@ -60,43 +67,45 @@ class Connection:
     @property
     def is_inside(self) -> bool:
         """Whether it is in each channel that it has not left."""
-        return self._entered.stay.state == "inside" and not self._is_missing_somewhere()
+        return self._entered.membership.state == "inside" and not self._is_missing_somewhere()
 
     @property
     def is_returning(self) -> bool:
-        return self._is_missing_somewhere() and not self.sent_away
+        return self._is_missing_somewhere() and not self.is_rejected
 
     @property
     def has_recovered(self) -> bool:
         """Whether the last reconnect recovered all missed events."""
-        stays = [channel.stay for channel in self._channels.values() if channel.stay.state == "inside"]
-        return all(stay.stretches[-1].began != "told" for stay in stays)
+        memberships = [
+            channel.membership for channel in self._channels.values() if channel.membership.state == "inside"
+        ]
+        return all(membership.segments[-1].began != "told" for membership in memberships)
 
     async def open(self) -> Any:
         """Connect and subscribe. Returns the snapshot. Raises ``RefusedError`` and ``ConnectionError``."""
-        await self._ask_for(self._entered, token="")
+        await self._subscribe_to(self._entered, token="")
         await self.come_back()
         return self._snapshot_of(self._entered)
 
     async def subscribe(self, name: str, token: str) -> Any:
         """Subscribe to one more channel. Returns and raises like ``open``."""
         channel = self._channels.get(name)
-        if channel is None or channel.stay.state == "left":
+        if channel is None or channel.membership.state == "left":
             channel = self._add(name)
-            await self._ask_for(channel, token)
-        await self._until(lambda: channel.stay.state != "away" or self.sent_away)
-        if not channel.stay.stretches and channel.stay.state == "away":
+            await self._subscribe_to(channel, token)
+        await self._until(lambda: channel.membership.state != "away" or self.is_rejected)
+        if not channel.membership.segments and channel.membership.state == "away":
             await self._give_up(channel)
         return self._snapshot_of(channel)
 
     async def drop(self) -> None:
         for channel in self._channels.values():
-            channel.went_away()
+            channel.mark_disconnected()
         await self._client.disconnect()
 
     async def come_back(self) -> None:
         """Connect, and wait until the player is in its channels, is rejected, or times out."""
-        self._knocked_at = time.monotonic()
+        self._connect_started_at = time.monotonic()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._shared.patience):
                 await self._client.connect()
@@ -105,20 +114,20 @@ class Connection:
     async def close(self) -> None:
         self.is_closed = True
         for channel in self._channels.values():
-            channel.stay.state = "left"
+            channel.membership.state = "left"
         await self._client.disconnect()
 
     async def publish(self, data: Any, name: str | None) -> None:
         channel = self._channel(name)
         encoded = self._encoded(data)
         # A subscription waits until it is subscribed again. The server's channels come with the connection.
-        subscription = None if channel.is_the_servers else self._client.get_subscription(channel.name)
+        subscription = None if channel.is_server_side else self._client.get_subscription(channel.name)
         answer = subscription.publish(encoded) if subscription else self._client.publish(channel.name, encoded)
-        was_sent_away = channel is self._entered and self.sent_away
+        was_rejected = channel is self._entered and self.is_rejected
         try:
             await self._command("publish", answer)
         except RefusedError as error:
-            if was_sent_away and not isinstance(error, ServerError):
+            if was_rejected and not isinstance(error, ServerError):
                 raise SentAwayError(str(error), error.code, temporary=error.temporary) from None
             raise
 
@@ -128,9 +137,9 @@ class Connection:
 
     def begin_load(self) -> list[str]:
         """Expect all later events, after a join during the ramp-up. Returns the subscribed channels."""
-        inside = [channel for channel in self._channels.values() if channel.stay.state == "inside"]
+        inside = [channel for channel in self._channels.values() if channel.membership.state == "inside"]
         for channel in inside:
-            channel.stay.before_load = True
+            channel.membership.before_load = True
         return [channel.name for channel in inside]
 
     def forget(self) -> None:
@@ -157,30 +166,30 @@ class Connection:
                             return data
                     if self._shared.gives_up_at_reload and self._reloads_in(name) > reloads:
                         raise ConnectionError(f"the player was told to load again while it waited for {what}")
-                    await self._next_news()
+                    await self._wait_for_change()
         text = f"no such {what} came within {self._shared.patience:g} s"
         if name not in self._channels:
             raise UnansweredError(f"{text}: the player is not in that channel")
         channel = self._channels[name]
-        was_away = channel.was_away
+        was_disconnected = channel.was_disconnected
         channel.forget()
-        raise ConnectionError(f"{text}, but the player was away") if was_away else UnansweredError(text)
+        raise ConnectionError(f"{text}, but the player was away") if was_disconnected else UnansweredError(text)
 
     def explain_absence(self) -> RefusedError | ConnectionError:
         """Why the player has not got in."""
-        trouble = self._trouble
-        if trouble and self.sent_away:
-            return RefusedError(f"{trouble}. Check the token and the channel.", trouble.code)
-        advice = self._shared.about_the_address
-        if trouble and trouble.code == ErrorCode.INTERNAL:
+        failure = self._failure
+        if failure and self.is_rejected:
+            return RefusedError(f"{failure}. Check the token and the channel.", failure.code)
+        advice = self._shared.connect_hint
+        if failure and failure.code == ErrorCode.INTERNAL:
             advice = _READ_THE_LOG
-        return ConnectionError(f"{shown(self._target)} does not let the player in ({trouble or 'no answer'}). {advice}")
+        return ConnectionError(f"{shown(self._target)} does not let the player in ({failure or 'no answer'}). {advice}")
 
     def _reloads_in(self, name: str) -> int:
         return self._channels[name].reloads if name in self._channels else 0
 
     def _is_missing_somewhere(self) -> bool:
-        return any(channel.stay.state == "away" for channel in self._channels.values())
+        return any(channel.membership.state == "away" for channel in self._channels.values())
 
     def _add(self, name: str) -> Channel:
         channel = self._channels[name] = Channel(self._shared, self._player, name)
@@ -191,18 +200,20 @@ class Connection:
             raise RuntimeError(f"the player is not in {name!r}: first call 'await player.subscribe(channel)'")
         return self._entered if name is None else self._channels[name]
 
-    async def _ask_for(self, channel: Channel, token: str) -> None:
+    async def _subscribe_to(self, channel: Channel, token: str) -> None:
         events = _SubscriptionEvents(self, channel)
-        subscription = self._client.new_subscription(channel.name, events, token, max_resubscribe_delay=LONGEST_PAUSE)
+        subscription = self._client.new_subscription(
+            channel.name, events, token, max_resubscribe_delay=MAX_BACKOFF_SECONDS
+        )
         await subscription.subscribe()
 
     async def _give_up(self, channel: Channel) -> None:
-        channel.stay.state = "left"
+        channel.membership.state = "left"
         if subscription := self._client.get_subscription(channel.name):
             await subscription.unsubscribe()
 
     def _snapshot_of(self, channel: Channel) -> Any:
-        if channel.stay.stretches:
+        if channel.membership.segments:
             return channel.snapshot
         if channel.refusal:
             raise RefusedError(f"{channel.refusal}. Check the token and the channel.", channel.refusal.code)
@@ -213,11 +224,11 @@ class Connection:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._shared.patience):
                 while not is_true():
-                    await self._next_news()
+                    await self._wait_for_change()
 
-    async def _next_news(self) -> None:
-        self._news.clear()
-        await self._news.wait()
+    async def _wait_for_change(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
 
     async def _command(self, name: str, answer: Awaitable[Any]) -> Any:
         try:
@@ -228,7 +239,7 @@ class Connection:
                 raise ServerError(f"{text}. {_READ_THE_LOG}", error.code, temporary=error.temporary) from None
             raise RefusedError(text, error.code, temporary=error.temporary) from None
         except (centrifuge.CentrifugeError, OSError) as error:
-            raise ConnectionError(str(trouble_of(name, error))) from None
+            raise ConnectionError(str(failure_of(name, error))) from None
 
     def _encoded(self, data: Any) -> Any:
         # Also with JSON, so that unserializable data raises in the user's line.
@@ -243,69 +254,69 @@ class Connection:
 
     # What the SDK reports
 
-    def note(self, trouble: Trouble, for_good: bool) -> None:
-        self._shared.meter.note_error(str(trouble))
-        self._shared.meter.counts["errors"] += trouble.code in (HTTPStatus.SERVICE_UNAVAILABLE, *OVERLOAD_CODES)
-        self._trouble = trouble
-        if for_good:
-            self.sent_away = True
+    def record_failure(self, failure: Trouble, is_terminal: bool) -> None:
+        self._shared.meter.record_error(str(failure))
+        self._shared.meter.counts["errors"] += failure.code in (HTTPStatus.SERVICE_UNAVAILABLE, *OVERLOAD_CODES)
+        self._failure = failure
+        if is_terminal:
+            self.is_rejected = True
             for channel in self._channels.values():
-                channel.went_away()
-        self._news.set()
+                channel.mark_disconnected()
+        self._changed.set()
 
     def on_interrupted(self, name: str) -> None:
         channel = self._channels[name]
         if channel is self._entered:
-            self._knocked_at = time.monotonic()
-            if channel.stay.state == "inside":
+            self._connect_started_at = time.monotonic()
+            if channel.membership.state == "inside":
                 self.is_cut_off = True
                 self._shared.meter.counts["cut off"] += 1
                 self._shared.meter.counts["errors"] += 1
-        channel.went_away()
+        channel.mark_disconnected()
 
     def on_subscribed(self, name: str, ctx: centrifuge.SubscribedContext | centrifuge.ServerSubscribedContext) -> None:
         channel = self._channels.get(name)
-        if channel is None or channel.stay.state == "left":
+        if channel is None or channel.membership.state == "left":
             channel = self._add(name)
-        channel.is_the_servers = isinstance(ctx, centrifuge.ServerSubscribedContext)
+        channel.is_server_side = isinstance(ctx, centrifuge.ServerSubscribedContext)
         meter = self._shared.meter
-        if channel is self._entered and channel.stay.stretches:
+        if channel is self._entered and channel.membership.segments:
             meter.counts["recovered" if ctx.recovered else "not_recovered"] += 1
             meter.counts["back after a cut"] += self.is_cut_off
-            meter.took["return"].add(time.monotonic() - self._knocked_at)
+            meter.took["return"].add(time.monotonic() - self._connect_started_at)
             self.is_cut_off = False
         snapshot = self._decoded(ctx.data)
-        channel.begin_stretch(ctx.stream_position, snapshot, recovered=ctx.recovered)
+        channel.begin_segment(ctx.stream_position, snapshot, recovered=ctx.recovered)
         if snapshot is not None:
             self._show(snapshot)
-        self._news.set()
+        self._changed.set()
 
     def on_publication(self, name: str, publication: centrifuge.Publication) -> None:
         data = self._decoded(publication.data)
         self._channels[name].receive(publication, data)
         self._show(data)
-        self._news.set()
+        self._changed.set()
 
     def on_subscription_ended(self, channel: Channel, code: int, reason: str) -> None:
         if subscription := self._client.get_subscription(channel.name):
             self._client.remove_subscription(subscription)
         # The server has subscribed the player itself, as to its personal channel. The events come that way.
-        is_the_servers = code == ErrorCode.ALREADY_SUBSCRIBED
-        if is_the_servers or channel.stay.state == "left":
+        is_server_side = code == ErrorCode.ALREADY_SUBSCRIBED
+        if is_server_side or channel.membership.state == "left":
             return
         channel.refusal = Trouble(f"unsubscribed: {code} {reason}", code)
-        self.note(channel.refusal, for_good=False)
+        self.record_failure(channel.refusal, is_terminal=False)
         if channel is self._entered:
-            self.sent_away = True
+            self.is_rejected = True
         self.on_removed(channel.name)
 
     def on_removed(self, name: str) -> None:
         """Handle an unsubscribe by the server. That is normal, except for the player's main channel."""
         channel = self._channels[name]
-        channel.went_away()
+        channel.mark_disconnected()
         if channel is not self._entered:
-            channel.stay.state = "left"
-        self._news.set()
+            channel.membership.state = "left"
+        self._changed.set()
 
 
 class _SubscriptionEvents(centrifuge.SubscriptionEventHandler):
@@ -328,14 +339,14 @@ class _SubscriptionEvents(centrifuge.SubscriptionEventHandler):
         self._connection.on_subscription_ended(self._channel, ctx.code, ctx.reason)
 
     async def on_error(self, ctx: centrifuge.SubscriptionErrorContext) -> None:
-        self._connection.note(trouble_of("subscribe", ctx.error), for_good=False)
+        self._connection.record_failure(failure_of("subscribe", ctx.error), is_terminal=False)
 
 
 class _ServerEvents(ConnectionEvents):
     """SDK callbacks for the connection and its server-side subscriptions."""
 
     def __init__(self, connection: Connection) -> None:
-        super().__init__(connection.note)
+        super().__init__(connection.record_failure)
         self._connection = connection
 
     async def on_subscribing(self, ctx: centrifuge.ServerSubscribingContext) -> None:

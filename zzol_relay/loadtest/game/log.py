@@ -20,7 +20,7 @@ class LoggedEvent:
 
 
 @dataclasses.dataclass(slots=True)
-class Stretch:
+class Segment:
     """A part of a membership.
 
     It has The events from one subscription to the next. ``offset`` is the position that the server named at its start.
@@ -33,13 +33,13 @@ class Stretch:
 
 
 @dataclasses.dataclass(slots=True)
-class Stay:
+class Membership:
     """One player's membership of a channel, across reconnects."""
 
     player: str
     before_load: bool
     """It was in the channel when the load began."""
-    stretches: list[Stretch] = dataclasses.field(default_factory=list)
+    segments: list[Segment] = dataclasses.field(default_factory=list)
     state: Literal["inside", "away", "left"] = "away"
     surely_inside_at: float = math.inf
     """The join time plus the player timeout. A direct event first seen after that cannot predate the join."""
@@ -51,7 +51,7 @@ class ChannelLog:
     has_delivered: bool = False
     """A player has got an event or a message."""
     events: dict[str, LoggedEvent] = dataclasses.field(default_factory=dict)
-    stays: list[Stay] = dataclasses.field(default_factory=list)
+    memberships: list[Membership] = dataclasses.field(default_factory=list)
 
     def event(self, id_: str, type_: str, sequence: int | None) -> LoggedEvent:
         """Get or create the event with this id."""

@@ -20,7 +20,7 @@ STEP = "step "
 ACTIVE_TURN = "active turn"
 """In a ``Meter``, the latency of the turns in which the player has sent something or waited."""
 
-_MOST_STEPS = 50
+_MAX_STEPS = 50
 _READING_METHODS = ("GET", "HEAD")
 _NOT_ASYNC = "watch() takes a plain function: write 'def', not 'async def'"
 
@@ -173,8 +173,8 @@ class Player:
         """Measure a ``with`` block. The report has a row for each name. A block that raises counts as failed."""
         shared = self._shared
         shared.steps.add(name)
-        if len(shared.steps) > _MOST_STEPS:
-            raise ValueError(f"there are over {_MOST_STEPS} names of steps; leave rooms and players out of {name!r}")
+        if len(shared.steps) > _MAX_STEPS:
+            raise ValueError(f"there are over {_MAX_STEPS} names of steps; leave rooms and players out of {name!r}")
         key = f"{STEP}{name}"
         # So that the report has the steps in the order in which they begin.
         shared.meter.counts[key] += 1
@@ -207,7 +207,7 @@ class Player:
             raise
         except BaseException as error:
             # pytest.fail() raises a BaseException.
-            self._shared.on_objection(error)
+            self._shared.on_watch_error(error)
 
     def _connection(self) -> Connection:
         self._device.was_used = True

@@ -10,10 +10,10 @@ from typing import Any, ClassVar
 from zzol_relay.loadtest.game.player import ACTIVE_TURN, STEP
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Latencies
-from zzol_relay.loadtest.result import FLAWS, SHORTFALL, WAYS, Result, Row, counted
+from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, SHORTFALL, Result, Row, counted
 from zzol_relay.loadtest.thresholds import Samples
 
-_PLOTTED = 3
+_MAX_PLOTTED_STEPS = 3
 """Steps in a chart, which has six colours."""
 
 
@@ -61,7 +61,7 @@ class GameResult(Result):
 
     @property
     def rows(self) -> list[Row]:
-        returns = [Row(WAYS["return"], self.figures("return"), 0)] if "return" in self.latencies else []
+        returns = [Row(LATENCY_LABELS["return"], self.figures("return"), 0)] if "return" in self.latencies else []
         return [*self.steps.values(), *returns]
 
     @property
@@ -82,16 +82,16 @@ class GameResult(Result):
             rows[name] = meter.took.get(f"{STEP}{name}", Latencies())
         # In a game of turns, most players only see that it is not theirs. That must not hide the slow moves.
         rows["play"] = self.measured.took.get(ACTIVE_TURN, Latencies())
-        return Samples(self.measured.error_percent, rows, in_turns, {WAYS["return"]: "return"})
+        return Samples(self.measured.error_percent, rows, in_turns, {LATENCY_LABELS["return"]: "return"})
 
     @property
     def plotted(self) -> dict[str, str]:
         named = [name for name in self.steps if name not in ("join", "play")]
-        return {name: f"{STEP}{name}" for name in [*named, "play"][:_PLOTTED]}
+        return {name: f"{STEP}{name}" for name in [*named, "play"][:_MAX_PLOTTED_STEPS]}
 
     @property
     def distributed(self) -> dict[str, str]:
-        return {name: f"{STEP}{name}" for name in list(self.steps)[: 2 * _PLOTTED]}
+        return {name: f"{STEP}{name}" for name in list(self.steps)[: 2 * _MAX_PLOTTED_STEPS]}
 
     @property
     def untested(self) -> str:
@@ -217,7 +217,7 @@ class GameResult(Result):
         inputs = counted(*((counts[name], name) for name in ("sent", "acknowledged", "refused", "uncertain")))
         return [("inputs", inputs), *self._summary_of_deliveries()]
 
-    def _deliveries_a_second(self) -> float:
+    def _deliveries_per_second(self) -> float:
         """The delivery rate, without the overtime after the planned end."""
         seconds = math.ceil(self.seconds)
         return sum(meter.counts["delivered"] for second, meter in self.timeline.items() if second < seconds) / seconds

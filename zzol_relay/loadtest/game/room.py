@@ -10,15 +10,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from zzol_relay.hub.wire.codes import RefusedError
-from zzol_relay.loadtest.crowd import LONGEST_WAIT
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.browser import Browser
 from zzol_relay.loadtest.game.player import Device, Player
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError, is_error
 from zzol_relay.loadtest.plan import LoadPlan
+from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
 
-_POLL = 0.05
+_POLL_INTERVAL_SECONDS = 0.05
 
 
 class ScriptError(Exception):
@@ -79,7 +79,7 @@ class Room:
                 end = time.monotonic()
             # Each turn has a time limit, so this ends.
             while any(began < end for began in self.open_turns):
-                await asyncio.sleep(_POLL)
+                await asyncio.sleep(_POLL_INTERVAL_SECONDS)
             for seat in seats:
                 seat.cancel()
 
@@ -88,8 +88,8 @@ class Room:
 
         A player drops out only between two turns, so that it cuts off none of its own inputs.
         """
-        pause = 1 / self._plan.rate
-        turn_at = time.monotonic() + random.random() * pause if player.seat < self._plan.publishers else math.inf
+        interval = 1 / self._plan.rate
+        turn_at = time.monotonic() + random.random() * interval if player.seat < self._plan.publishers else math.inf
         drop_at = self._next_drop(end)
         while (due := min(turn_at, drop_at)) < math.inf:
             await asyncio.sleep(due - time.monotonic())
@@ -99,7 +99,7 @@ class Room:
                 continue
             await self._turn(player, device, load_began=end - self._plan.duration)
             # No burst after a delay.
-            turn_at = max(turn_at + pause, time.monotonic())
+            turn_at = max(turn_at + interval, time.monotonic())
 
     def _next_drop(self, end: float) -> float:
         if not self._plan.drops:
@@ -123,7 +123,7 @@ class Room:
             cause = _first(error)
             if not isinstance(cause, RefusedError | ConnectionError | TimeoutError):
                 raise ScriptError(self._script.traceback(error)) from None
-            self._meter.note_error(f"{self._script.place(cause)}: {str(cause) or type(cause).__name__}")
+            self._meter.record_error(f"{self._script.location(cause)}: {str(cause) or type(cause).__name__}")
         finally:
             del self._turn_began[player.seat]
         self._count_errors(device, cause)
@@ -157,7 +157,7 @@ class Room:
 
     async def _call(self, name: str, function: Callable[[Player], Awaitable[object]], player: Player) -> None:
         """Run a function of the file as a step, with a time limit."""
-        seconds = LONGEST_WAIT * self._plan.patience
+        seconds = MAX_WAIT_FACTOR * self._plan.patience
         limit = asyncio.timeout(seconds)
         with player.step(name):
             try:

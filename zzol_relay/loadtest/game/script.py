@@ -59,7 +59,7 @@ class Script:
             lines.append(self.traceback(error.exceptions[0]))
         return "".join(lines).rstrip()
 
-    def place(self, error: BaseException) -> str:
+    def location(self, error: BaseException) -> str:
         """The last line of the file that the error has passed, such as ``players.py:12``."""
         frames = traceback.walk_tb(error.__traceback__)
         lines = [line for frame, line in frames if frame.f_code.co_filename == str(self.path)]

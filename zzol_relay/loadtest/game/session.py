@@ -12,11 +12,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
-from zzol_relay.loadtest.crowd import LONGEST_WAIT
-from zzol_relay.loadtest.game.crowd import Broken, ChannelsJoined, Compare, Hidden, Played, Progress, crowd
+from zzol_relay.loadtest.game.player_group import Broken, ChannelsJoined, Compare, Hidden, Played, Progress, run_group
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.runner import NO_ANSWER, Load, Scenario, Watcher, check_open_files, gather
 from zzol_relay.loadtest.sql.recorded import PublishedRow, RecordedEvents
@@ -40,16 +40,16 @@ def run(plan: LoadPlan, watcher: Watcher) -> GameResult:
             outbox = RecordedEvents(database)
         result = GameResult(plan, ", ".join(map(shown, plan.targets)))
         watcher.say(result.description)
-        crowds = exits.enter_context(gather_players(plan, watcher))
+        groups = exits.enter_context(gather_players(plan, watcher))
         if outbox:
             outbox.begin_load()
-        Load(result, crowds, watcher, Game(result, outbox)).run()
+        Load(result, groups, watcher, Game(result, outbox)).run()
         return result
 
 
 def gather_players(plan: LoadPlan, watcher: Watcher) -> contextlib.AbstractContextManager[Processes]:
     """Start the player processes. The players of a room join serially, and each may use its whole timeout."""
-    return gather(plan, crowd, watcher, patience=LONGEST_WAIT * plan.patience * plan.players)
+    return gather(plan, run_group, watcher, timeout=MAX_WAIT_FACTOR * plan.patience * plan.players)
 
 
 class Game(Scenario):
@@ -60,25 +60,25 @@ class Game(Scenario):
 
     def __init__(self, result: GameResult, outbox: RecordedEvents | None) -> None:
         plan = result.plan
-        self.longest_silence = plan.patience
+        self.report_timeout = plan.patience
         self.no_answer = f"{NO_ANSWER}. Does {plan.script} block, as with time.sleep(), or catch CancelledError?"
         self._result = result
         self._plan = plan
         self._outbox = outbox
         self._played: list[Played] = []
         # The last turn may use its whole timeout, and then a player may have to reconnect.
-        self._overtime = (LONGEST_WAIT + 1) * plan.patience
+        self._overtime = (MAX_WAIT_FACTOR + 1) * plan.patience
 
     def play(self, load: Load) -> None:
         plan = self._plan
         load.wait_until(lambda: len(self._played) == plan.processes, within=plan.duration + self._overtime)
 
-    def judge(self, load: Load) -> None:
+    def verify(self, load: Load) -> None:
         channels = {channel for each in self._played for channel in each.channels}
         types = {type_ for each in self._played for type_ in each.types}
         streams = {stream for each in self._played for stream in each.streams}
-        order = Compare(self._read_outbox(load, channels), types, streams, self._result.in_doubt(load.began))
-        load.collect_verdicts(order, within=self._overtime)
+        command = Compare(self._read_outbox(load, channels), types, streams, self._result.in_doubt(load.began))
+        load.collect_verdicts(command, within=self._overtime)
         result = self._result
         result.without_stream = sum(":" not in channel for channel in channels)
         result.verdict["unanswered"] = sum(count for turn, count in result.calm_turns.items() if turn.unanswered)
@@ -117,6 +117,6 @@ class Game(Scenario):
         return found.published
 
     def _wait_for_outbox(self, load: Load, outbox: RecordedEvents, channels: set[str]) -> None:
-        deadline = time.monotonic() + LONGEST_WAIT * self._plan.patience
+        deadline = time.monotonic() + MAX_WAIT_FACTOR * self._plan.patience
         while outbox.read(channels).waiting and time.monotonic() < deadline:
             load.pause(0.5)

@@ -52,10 +52,10 @@ class Turn(NamedTuple):
 @dataclasses.dataclass(slots=True)
 class Shared:
     patience: float
-    on_objection: Callable[[BaseException], None]
+    on_watch_error: Callable[[BaseException], None]
     """Gets the error of a function of ``Player.watch``. It has no caller of the user's that it could be raised to."""
     protobuf: bool = False
-    about_the_address: str = "Is --target the address of the game's WebSocket, with its path?"
+    connect_hint: str = "Is --target the address of the game's WebSocket, with its path?"
     """The advice for a player that cannot connect."""
     gives_up_at_reload: bool = False
     """A ``wait_for`` ends when its player is told to load again. After a fault, all would idle for ``patience``."""

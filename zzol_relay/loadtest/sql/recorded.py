@@ -15,7 +15,7 @@ from zzol_relay.base.batches import batched
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 
-_CHANNELS = 500
+_MAX_CHANNELS_PER_QUERY = 500
 """In one query."""
 
 
@@ -67,7 +67,7 @@ class RecordedEvents:
             c.id > self._before_joins, c.id <= self._at_end, c.sequence.is_not(None)
         )
         found = Found()
-        for some in batched(sorted(channels), _CHANNELS):
+        for some in batched(sorted(channels), _MAX_CHANNELS_PER_QUERY):
             rows = self._database.read("loadtest", query.where(c.channel.in_(some)))
             for row_id, channel, event_id, type_, sequence, status in rows:
                 if status == Status.PUBLISHED:

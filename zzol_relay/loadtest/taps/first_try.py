@@ -59,7 +59,7 @@ async def _try(plan: LoadPlan, writer: RoomWriter | None) -> None:
     try:
         for player in players:
             try:
-                await player.enter(gives_up=lambda trouble: trouble.code not in _TRY_AGAIN)
+                await player.enter(gives_up=lambda failure: failure.code not in _TRY_AGAIN)
             except EntryError:
                 raise _why_not_in(plan, player) from None
         if plan.publishers:
@@ -84,20 +84,20 @@ async def _try(plan: LoadPlan, writer: RoomWriter | None) -> None:
 
 async def _tap(plan: LoadPlan, player: Player) -> None:
     deadline = time.monotonic() + plan.patience
-    while trouble := await player.tap():
-        if trouble.code in _TRY_AGAIN and time.monotonic() < deadline:
+    while failure := await player.tap():
+        if failure.code in _TRY_AGAIN and time.monotonic() < deadline:
             await asyncio.sleep(0.2)
-        elif not plan.api and trouble.code in _MAY_NOT_PUBLISH:
-            raise _ForbiddenError(str(trouble))
-        elif plan.api and trouble.code == 401:
+        elif not plan.api and failure.code in _MAY_NOT_PUBLISH:
+            raise _ForbiddenError(str(failure))
+        elif plan.api and failure.code == 401:
             raise PlanError(f"The HTTP API at {shown(plan.api)} refuses the key. Check ZZOL_API_KEY or --api-key.")
-        elif plan.api and trouble.code in (0, 200, 403, 404, 405):
-            raise PlanError(f"There is no HTTP API at {shown(plan.api)} ({trouble}). Give its address with --api.")
-        elif trouble.code in (*_TRY_AGAIN, 0):
-            raise UnreachableError(f"The server takes no taps ({trouble}). Look at 'zzol-relay status' and its log.")
+        elif plan.api and failure.code in (0, 200, 403, 404, 405):
+            raise PlanError(f"There is no HTTP API at {shown(plan.api)} ({failure}). Give its address with --api.")
+        elif failure.code in (*_TRY_AGAIN, 0):
+            raise UnreachableError(f"The server takes no taps ({failure}). Look at 'zzol-relay status' and its log.")
         else:
             raise PlanError(
-                f"The server refuses a tap ({trouble}). Check --size, and what your publish callback accepts."
+                f"The server refuses a tap ({failure}). Check --size, and what your publish callback accepts."
                 " --publishers 0 sends only recorded events. If your game checks its inputs, describe a player in a"
                 " file: zzol-relay loadtest players.py"
             )
@@ -106,17 +106,17 @@ async def _tap(plan: LoadPlan, player: Player) -> None:
 async def _arrives(plan: LoadPlan, players: Sequence[Player], meter: Meter, seat: int, what: str, cause: str) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(plan.patience):
-            while not (all(player.heard[seat].numbers for player in players) or meter.errors[ALTERED]):
+            while not (all(player.received[seat].numbers for player in players) or meter.errors[ALTERED]):
                 await asyncio.sleep(0.01)
-    if waiting := [player for player in players if not player.heard[seat].numbers]:
+    if waiting := [player for player in players if not player.received[seat].numbers]:
         if meter.errors[ALTERED]:
             raise PlanError(f"{what}, but players got other data. Your publish and render must pass it on unchanged.")
         raise PlanError(f"{what}, but did not reach {shown(waiting[0].target)} within {plan.patience:g} s. {cause}")
 
 
 def _why_not_in(plan: LoadPlan, player: Player) -> PlanError:
-    trouble, target = player.trouble or Trouble("no answer"), shown(player.target)
-    match trouble.code:
+    failure, target = player.failure or Trouble("no answer"), shown(player.target)
+    match failure.code:
         case CloseCode.INVALID_TOKEN | ErrorCode.PERMISSION_DENIED if not plan.secret:
             advice = f"It needs tokens: give its key with {_KEY}."
         case CloseCode.INVALID_TOKEN:
@@ -128,11 +128,11 @@ def _why_not_in(plan: LoadPlan, player: Player) -> PlanError:
         case ErrorCode.PERMISSION_DENIED:
             advice = f"Let tokens subscribe to channels such as {plan.channel(0)}, or choose another --stream."
         case code if code in _TRY_AGAIN or code in (502, 504):
-            return UnreachableError(f"{target} lets no player in ({trouble}). It is full, overloaded or not ready.")
+            return UnreachableError(f"{target} lets no player in ({failure}). It is full, overloaded or not ready.")
         case 0:
-            return UnreachableError(f"{target} does not answer ({trouble}). Start the server, or check --target.")
-        case code if 200 <= code < 500 and "HTTP" in str(trouble):
+            return UnreachableError(f"{target} does not answer ({failure}). Start the server, or check --target.")
+        case code if 200 <= code < 500 and "HTTP" in str(failure):
             advice = f"Check the path in --target; that of 'zzol-relay serve' is {SOCKET_PATH}."
         case _:
             advice = "Check --target, --stream and the key, and look at the server's log."
-    return PlanError(f"{target} lets no player in ({trouble}). {advice}")
+    return PlanError(f"{target} lets no player in ({failure}). {advice}")

@@ -18,18 +18,18 @@ from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
-from zzol_relay.loadtest.sdk import OVERLOAD_CODES, ChannelClient, Trouble, trouble_of
-from zzol_relay.loadtest.tally import Heard, Sent
+from zzol_relay.loadtest.sdk import OVERLOAD_CODES, ChannelClient, Trouble, failure_of
+from zzol_relay.loadtest.tally import Received, Sent
 
 ALTERED = "a publication is not what was published"
 
-_TIMEOUT = 10.0
+_TIMEOUT_SECONDS = 10.0
 
 
 def api_of(plan: LoadPlan) -> Endpoint | None:
     """Where the players of one process send their taps, if not to their WebSockets."""
     url = f"{plan.api.rstrip('/')}/publish"
-    return Endpoint("--api", url, timeout=_TIMEOUT, connections=API_CONNECTIONS) if plan.api else None
+    return Endpoint("--api", url, timeout=_TIMEOUT_SECONDS, connections=API_CONNECTIONS) if plan.api else None
 
 
 class Player(ChannelClient):
@@ -43,31 +43,31 @@ class Player(ChannelClient):
             meter,
             target=plan.targets[(room + seat) % len(plan.targets)],
             channel=channel,
-            timeout=_TIMEOUT,
+            timeout=_TIMEOUT_SECONDS,
             token=plan.token(sub=user),
             channel_token=plan.token(sub=user, channel=channel),
         )
         self.sent = Sent()
-        self.heard = [Heard() for _ in range(plan.publishers + 1)]
+        self.received = [Received() for _ in range(plan.publishers + 1)]
         """What it has received from each publisher, and then from the transactions."""
         self.inside = asyncio.Event()
         self.durable = False
         self._seat = seat
         self._channel = channel
         self._api = api
-        self._came_at = 0.0
+        self._subscribed_at = 0.0
         self._has_left = False
 
-    async def enter(self, gives_up: Callable[[Trouble], bool] = lambda trouble: False) -> None:
+    async def enter(self, gives_up: Callable[[Trouble], bool] = lambda failure: False) -> None:
         """Connect and subscribe. Raises ``EntryError``."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._plan.patience):
                 await self._subscription.subscribe()
                 await self._connect()
-                while not (self.inside.is_set() or self.sent_away or (self.trouble and gives_up(self.trouble))):
-                    await self._next_news()
+                while not (self.inside.is_set() or self.is_rejected or (self.failure and gives_up(self.failure))):
+                    await self._wait_for_change()
         if not self.inside.is_set():
-            raise EntryError(str(self.trouble or "no answer"))
+            raise EntryError(str(self.failure or "no answer"))
 
     async def leave(self) -> None:
         self._has_left = True
@@ -95,22 +95,22 @@ class Player(ChannelClient):
         self._meter.counts["sent"] += 1
         try:
             await self._send(self._plan.message(self._seat, number, now))
-        except Trouble as trouble:
+        except Trouble as failure:
             # A player that drops out cuts its own tap off.
             if not self._has_left:
-                self._meter.note_error(str(trouble))
-                self._meter.counts["errors"] += not trouble.refused or trouble.code in (0, *OVERLOAD_CODES)
-            self._meter.counts["refused" if trouble.refused else "uncertain"] += 1
-            if trouble.refused:
+                self._meter.record_error(str(failure))
+                self._meter.counts["errors"] += not failure.refused or failure.code in (0, *OVERLOAD_CODES)
+            self._meter.counts["refused" if failure.refused else "uncertain"] += 1
+            if failure.refused:
                 self.sent.refused.append(number)
-            return trouble
+            return failure
         self.sent.acknowledged.append(number)
         self._meter.counts["acknowledged"] += 1
         return None
 
     async def _drop_until(self, end: float) -> None:
-        while time.monotonic() + (pause := random.expovariate(self._plan.drops / 60)) < end:
-            await asyncio.sleep(pause)
+        while time.monotonic() + (interval := random.expovariate(self._plan.drops / 60)) < end:
+            await asyncio.sleep(interval)
             if self.inside.is_set():
                 await self.leave()
                 await asyncio.sleep(random.uniform(0.1, 0.5))
@@ -118,74 +118,74 @@ class Player(ChannelClient):
 
     async def _tap_until(self, end: float) -> None:
         """Tap at the planned rate. Each tap waits for the answer to the one before, so that their order is defined."""
-        pause = 1 / self._plan.rate
-        due = time.monotonic() + random.random() * pause
+        interval = 1 / self._plan.rate
+        due = time.monotonic() + random.random() * interval
         while due < end:
             await asyncio.sleep(due - time.monotonic())
             if self._api or self.inside.is_set():
                 await self.tap()
-            due += pause
-            if (now := time.monotonic()) > due + pause:
-                skipped = int((min(now, end) - due) / pause)
+            due += interval
+            if (now := time.monotonic()) > due + interval:
+                skipped = int((min(now, end) - due) / interval)
                 self._meter.counts["held_back"] += max(0, skipped)
-                due += int((now - due) / pause) * pause
+                due += int((now - due) / interval) * interval
 
     async def _send(self, data: Any) -> None:
         if self._api is None:
             try:
                 await self._subscription.publish(orjson.dumps(data) if self._plan.protobuf else data)
             except (centrifuge.CentrifugeError, OSError) as error:
-                raise trouble_of("publish", error) from None
+                raise failure_of("publish", error) from None
             return
         body = orjson.dumps({"channel": self._channel, "data": data})
         try:
-            answer = await self._api.post(body, {"X-API-Key": self._plan.api_key})
+            response = await self._api.post(body, {"X-API-Key": self._plan.api_key})
         except NoAnswerError as error:
             raise Trouble(f"publish: {error}", refused=not error.sent) from None
-        if answer.status != 200:
-            raise Trouble(f"publish: HTTP {answer.status}", answer.status, refused=answer.status < 500)
+        if response.status != 200:
+            raise Trouble(f"publish: HTTP {response.status}", response.status, refused=response.status < 500)
         try:
-            if not (refusal := orjson.loads(answer.body).get("error")):
+            if not (refusal := orjson.loads(response.body).get("error")):
                 return
             code, message = int(refusal["code"]), refusal["message"]
         except (AttributeError, LookupError, TypeError, ValueError):
-            raise Trouble("publish: the answer is not one of the HTTP API", answer.status) from None
+            raise Trouble("publish: the answer is not one of the HTTP API", response.status) from None
         raise Trouble(f"publish: {code} {message}", code, refused=code != ErrorCode.INTERNAL)
 
-    def _went_away(self) -> None:
+    def _mark_disconnected(self) -> None:
         has_lost_connection = self.inside.is_set() and not self._has_left
         self._meter.counts["errors"] += has_lost_connection
         self.inside.clear()
 
-    def _note(self, trouble: Trouble, for_good: bool) -> None:
-        super()._note(trouble, for_good)
-        is_turned_away = trouble.code == HTTPStatus.SERVICE_UNAVAILABLE
+    def _record_failure(self, failure: Trouble, is_terminal: bool) -> None:
+        super()._record_failure(failure, is_terminal)
+        is_turned_away = failure.code == HTTPStatus.SERVICE_UNAVAILABLE
         self._meter.counts["turned_away"] += is_turned_away
-        has_joined = bool(self._came_at)
-        self._meter.counts["errors"] += has_joined and not for_good and not self._has_left
+        has_joined = bool(self._subscribed_at)
+        self._meter.counts["errors"] += has_joined and not is_terminal and not self._has_left
 
     async def on_publication(self, ctx: centrifuge.PublicationContext) -> None:
         now = time.monotonic()
         try:
             data = orjson.loads(ctx.pub.data) if self._plan.protobuf else ctx.pub.data
             seat, sent = data["seat"], data["sent"]
-            way = "missed" if sent < self._came_at else "tap" if seat < self._plan.publishers else "recorded"
-            self.heard[seat].add(data["number"])
+            metric = "missed" if sent < self._subscribed_at else "tap" if seat < self._plan.publishers else "recorded"
+            self.received[seat].add(data["number"])
         except (LookupError, OverflowError, TypeError, ValueError):
-            self._meter.note_error(ALTERED)
+            self._meter.record_error(ALTERED)
         else:
-            self._meter.took[way].add(now - sent)
+            self._meter.took[metric].add(now - sent)
             self._meter.counts["delivered"] += 1
 
     async def on_subscribed(self, ctx: centrifuge.SubscribedContext) -> None:
-        now, is_back = time.monotonic(), bool(self._came_at)
+        now, is_back = time.monotonic(), bool(self._subscribed_at)
         self.durable = ctx.stream_position is not None and ctx.stream_position.epoch.startswith("db-")
-        self._meter.took["return" if is_back else "join"].add(now - self._knocked_at)
+        self._meter.took["return" if is_back else "join"].add(now - self._connect_started_at)
         if is_back:
             self._meter.counts["recovered" if ctx.recovered else "not_recovered"] += 1
             # A durable stream recovers no tap, and must deliver every recorded event, whatever ``recovered`` says.
-            for heard in self.heard[:-1] if self.durable else () if ctx.recovered else self.heard:
-                heard.begin_again("live_only" if self.durable else "announced", now)
-        self._came_at = now
+            for received in self.received[:-1] if self.durable else () if ctx.recovered else self.received:
+                received.allow_gap("live_only" if self.durable else "announced", now)
+        self._subscribed_at = now
         self.inside.set()
-        self._news.set()
+        self._changed.set()

@@ -18,11 +18,11 @@ import orjson
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
+from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error, is_outage
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import RelayError
-from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
@@ -107,7 +107,7 @@ class RoomWriter:
         except (SQLAlchemyError, RelayError) as error:
             return "away" if is_outage(error) else "refused"
 
-    def excuse(self, waiting: Mapping[str, int]) -> None:
+    def mark_uncertain(self, waiting: Mapping[str, int]) -> None:
         """Make the last events of these channels uncertain: they are late, but not lost."""
         for room, sent in self.sent.items():
             if count := waiting.get(self.plan.channel(room)):
@@ -134,7 +134,7 @@ class RoomWriter:
         return Relay(self._settings.database_url, [stream], settings=self._settings, worker=False)
 
     def _run(self, first: int, step: int, began: float) -> None:
-        plan, pause = self.plan, step / self.plan.transactions
+        plan, interval = self.plan, step / self.plan.transactions
         due, end = began + first / plan.transactions, began + plan.duration
         for count, room in enumerate(itertools.cycle(range(first, plan.rooms, step)), first + 1):
             if due >= end or self._stopping.wait(max(0.0, due - time.monotonic())):
@@ -142,7 +142,7 @@ class RoomWriter:
             if room in self.joined_rooms:
                 self._transact(room, commit=count % _ROLL_BACK_EVERY != 0)
             # No burst after a delay.
-            due = max(due + pause, time.monotonic() - pause)
+            due = max(due + interval, time.monotonic() - interval)
 
     def _transact(self, room: int, *, commit: bool) -> None:
         plan, sent, now = self.plan, self.sent[room], time.monotonic()
@@ -155,7 +155,7 @@ class RoomWriter:
             with self._lock:
                 self._meter.counts["failed"] += 1
                 self._meter.counts["errors"] += 1
-                self._meter.note_error(f"transaction: {format_error(error)}")
+                self._meter.record_error(f"transaction: {format_error(error)}")
             return
         with self._lock:
             self._meter.counts["committed" if commit else "rolled_back"] += 1

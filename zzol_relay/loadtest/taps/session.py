@@ -6,13 +6,13 @@ import contextlib
 import dataclasses
 import time
 
-from zzol_relay.loadtest.crowd import LONGEST_WAIT, RoomJoined
 from zzol_relay.loadtest.deployment import private_deployment
 from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, RoomJoined
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Load, Scenario, Watcher, check_open_files, gather
-from zzol_relay.loadtest.taps.crowd import LoadOver, crowd
 from zzol_relay.loadtest.taps.first_try import first_try
+from zzol_relay.loadtest.taps.player_group import LoadOver, run_group
 from zzol_relay.loadtest.taps.room_writer import RoomWriter
 
 
@@ -41,8 +41,8 @@ def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = Tru
             result.recording = "procedure" if writer.uses_procedure else "library"
         for line in (result.description, *notes):
             watcher.say(line)
-        crowds = exits.enter_context(gather(plan, crowd, watcher, patience=plan.patience))
-        Load(result, crowds, watcher, Taps(result, writer), deployment).run()
+        groups = exits.enter_context(gather(plan, run_group, watcher, timeout=plan.patience))
+        Load(result, groups, watcher, Taps(result, writer), deployment).run()
         return result
 
 
@@ -62,12 +62,12 @@ class Taps(Scenario):
         if writer:
             load.wait_until(lambda: not writer.running)
 
-    def judge(self, load: Load) -> None:
+    def verify(self, load: Load) -> None:
         writer = self._writer
         outbox_until = self._wait_for_outbox(load, writer) if writer else None
-        order = LoadOver(writer.sent if writer else {}, self._result.in_doubt(load.began), outbox_until)
+        command = LoadOver(writer.sent if writer else {}, self._result.in_doubt(load.began), outbox_until)
         for_the_outbox = max(0.0, outbox_until - time.monotonic()) if outbox_until else 0.0
-        load.collect_verdicts(order, within=for_the_outbox + LONGEST_WAIT * self._plan.patience)
+        load.collect_verdicts(command, within=for_the_outbox + MAX_WAIT_FACTOR * self._plan.patience)
 
     def on_poll(self, load: Load) -> None:
         if self._writer:
@@ -88,11 +88,11 @@ class Taps(Scenario):
 
         If the outbox cannot be read, the players must wait in its place. Returns until when.
         """
-        deadline = time.monotonic() + LONGEST_WAIT * self._plan.patience
+        deadline = time.monotonic() + MAX_WAIT_FACTOR * self._plan.patience
         while (waiting := writer.waiting()) not in ({}, "refused") and time.monotonic() < deadline:
             load.pause(0.25)
         if isinstance(waiting, str):
             return deadline
         self._result.verdict["stuck"] = sum(waiting.values())
-        writer.excuse(waiting)
+        writer.mark_uncertain(waiting)
         return None

@@ -15,6 +15,7 @@ from typing import Any, cast
 import redis
 from redis.exceptions import NoPermissionError, RedisError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_outage
@@ -26,10 +27,9 @@ from zzol_relay.base.redis.keys import ShardKeys, is_early_shard, stream_key
 from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.base.requirements.privileges import NEEDS, Role
 from zzol_relay.base.requirements.server_requirements import RedisFacts
-from zzol_relay.base.settings import Settings
 from zzol_relay.outbox.redis.publish_script import PUBLISH, PUBLISH_SHA
 
-_SEARCH = 2.0
+_SCAN_TIMEOUT_FACTOR = 2.0
 """The time limit for a SCAN of all keys, as a multiple of ``redis_timeout``."""
 _SHARDS_PER_PIPELINE = 128
 """Each pipeline must be sent within ``redis_timeout``."""
@@ -89,7 +89,7 @@ class Inspector:
     def __init__(self, settings: Settings) -> None:
         self.servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
 
-    def look(self, keys: Sequence[str], *, groups: bool = True) -> RedisState:
+    def read_state(self, keys: Sequence[str], *, groups: bool = True) -> RedisState:
         """The state of Redis and of these shards; without ``groups``, only their faults.
 
         Raises ``BrokerUnavailableError``.
@@ -210,11 +210,13 @@ def early_shards(settings: Settings) -> Search:
     return _search(settings, "{*}", "stream", lambda client, name: name if is_early_shard(name) else None)
 
 
-def _search(settings: Settings, pattern: str, kind: str, look_at: Callable[[redis.Redis, str], str | None]) -> Search:
-    """Collect the result of ``look_at`` for each key. Each server gets twice ``redis_timeout``."""
+def _search(
+    settings: Settings, pattern: str, kind: str, inspect_key: Callable[[redis.Redis, str], str | None]
+) -> Search:
+    """Collect the result of ``inspect_key`` for each key. Each server gets twice ``redis_timeout``."""
     found: set[str] = set()
     cut_short = ""
-    seconds = _SEARCH * settings.redis_timeout
+    seconds = _SCAN_TIMEOUT_FACTOR * settings.redis_timeout
     servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
     try:
         for client in servers.all():
@@ -223,7 +225,7 @@ def _search(settings: Settings, pattern: str, kind: str, look_at: Callable[[redi
             while cursor != 0 and time.monotonic() < until:
                 reply = client.scan(cursor or 0, f"{settings.key_prefix}:{pattern}", 5000, kind)
                 cursor, names = cast("tuple[int, list[str]]", reply)
-                found.update(filter(None, (look_at(client, name) for name in names)))
+                found.update(filter(None, (inspect_key(client, name) for name in names)))
             if cursor != 0:
                 cut_short = f"the search of all keys did not end within {seconds:g} s"
     except RedisError as error:
@@ -360,10 +362,10 @@ def _clock_ahead(client: redis.Redis) -> float:
     """Seconds that the server's clock is ahead of ours. The fastest of three round trips is the most accurate."""
     measured: list[tuple[float, float]] = []
     for _ in range(3):
-        asked = time.time()
+        sent_at = time.time()
         server: Any = client.time()
-        answered = time.time()
-        measured.append((answered - asked, server[0] + server[1] / 1e6 - (asked + answered) / 2))
+        received_at = time.time()
+        measured.append((received_at - sent_at, server[0] + server[1] / 1e6 - (sent_at + received_at) / 2))
     return min(measured)[1]
 
 

@@ -14,7 +14,7 @@ from zzol_relay.base.redis.connections.errors import describe
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.scripts import read_script
 
-_PIECE = 100
+_ENTRIES_PER_CALL = 100
 """Entries per call. The script blocks Redis while it runs."""
 _SEARCH_ENTRIES = read_script(__package__, "search_entries.lua")
 
@@ -31,7 +31,7 @@ def search_entries(
     found: list[tuple[str, Entry]] = []
 
     def read(key: str, before: str) -> None:
-        arguments = (f"({before}" if before else "+", since_ms, _PIECE, text)
+        arguments = (f"({before}" if before else "+", since_ms, _ENTRIES_PER_CALL, text)
         try:
             # Programs in other languages may write bytes that are not UTF-8.
             client = servers.of(key)

@@ -20,7 +20,7 @@ from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter, to_dead_le
 from zzol_relay.operations.sql.statistics import CAP
 from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
 
-PIECE = 10_000
+SCAN_BATCH_ROWS = 10_000
 """Rows that one query of a search reads."""
 _ENTRY_ID = re.compile("[0-9]{1,20}-[0-9]{1,20}")
 _MAX_ENTRY_ID_LENGTH = 41
@@ -85,7 +85,7 @@ class EventFinder:
         while below > above and len(found) < limit:
             newest = select(t.c.id).where(t.c.id < below, t.c.id >= above).order_by(t.c.id.desc())
             first = self._read(newest.limit(1))
-            lowest = max(above, first[0].id - PIECE) if first else above
+            lowest = max(above, first[0].id - SCAN_BATCH_ROWS) if first else above
             piece = newest.with_only_columns(*self._columns(payloads)).where(t.c.id >= lowest, *wanted)
             found += [to_record(row, payload=payloads) for row in self._read(piece.limit(limit - len(found)))]
             below = found[-1].id if len(found) == limit else lowest

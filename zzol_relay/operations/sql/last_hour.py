@@ -21,20 +21,20 @@ from zzol_relay.base.database.tables import Tables
 
 MINUTES = 60
 
-_HOUR = MINUTES * 60.0
-_EXACT = 2000
+_HOUR_SECONDS = MINUTES * 60.0
+_MAX_EXACT_ROWS = 2000
 """A status with more rows than this is sampled."""
-_SAMPLED = 4000
+_MAX_SAMPLED_ROWS = 4000
 """The maximum sample size for the last hour. At least half as many rows are read."""
-_OLDER = 64
+_OLDER_ROWS_PER_DOUBLING = 64
 """Older events may have waited until this hour. Their sample grows by about this much as their number doubles."""
-_IDS = 800
+_MAX_IDS_PER_STATEMENT = 800
 """Ids per statement. From 1,000 on, MariaDB turns the list into a join."""
-_DEAD_LETTERS = 10_000
+_MAX_COUNTED_DEAD_LETTERS = 10_000
 """The newest dead letters of each kind that are counted."""
 
 
-class Passage(NamedTuple):
+class WaitSpan(NamedTuple):
     """When an event was recorded and when it stopped waiting, in seconds ago. ``ended`` is 0 if it still waits.
 
     It stands for ``weight`` events. ``recorded`` is None if the event was sent again: no column says when that began.
@@ -53,12 +53,12 @@ class HourRows:
     ``dead_letters`` counts the new ones of each minute, the last minute first; None where counting has stopped.
     """
 
-    passages: list[Passage]
+    spans: list[WaitSpan]
     dead_letters: list[int | None]
 
     @property
     def is_estimate(self) -> bool:
-        return any(each.weight > 1 for each in self.passages)
+        return any(each.weight > 1 for each in self.spans)
 
 
 def read_last_hour(database: Database) -> HourRows:
@@ -73,41 +73,41 @@ def read_last_hour(database: Database) -> HourRows:
     def read(connection: Connection) -> HourRows:
         both = zip(_by_minute(connection, unsent), _by_minute(connection, unhandled), strict=True)
         dead = [None if one is None or other is None else one + other for one, other in both]
-        return HourRows(_passages(connection, tables), dead)
+        return HourRows(_read_spans(connection, tables), dead)
 
     return database.run("overview", read)
 
 
 def _by_minute(connection: Connection, newest_first: Select[Any]) -> list[int | None]:
-    rows = newest_first.limit(_DEAD_LETTERS).subquery()
+    rows = newest_first.limit(_MAX_COUNTED_DEAD_LETTERS).subquery()
     grouped = select(func.floor(seconds_since(rows.c.at) / 60).label("ago"), func.count()).group_by("ago")
     counts = {int(minute): count for minute, count in connection.execute(grouped)}
-    known = max(counts) if sum(counts.values()) == _DEAD_LETTERS else MINUTES
+    known = max(counts) if sum(counts.values()) == _MAX_COUNTED_DEAD_LETTERS else MINUTES
     return [counts.get(minute, 0) if minute <= known else None for minute in range(MINUTES)]
 
 
-def _passages(connection: Connection, tables: Tables) -> list[Passage]:
+def _read_spans(connection: Connection, tables: Tables) -> list[WaitSpan]:
     c = tables.outbox.c
     resent = (c.replays > 0) | c.former_entry_ids.is_not(None)
     columns = select(c.id, c.status, seconds_since(c.created_at), seconds_since(c.due_at), resent)
     # By id, because a row may change its status between two statements.
     found: dict[int, tuple[Any, int]] = {}
-    crowded = set()
+    sampled_statuses = set()
     for status in Status:
-        which = [c.status == status.value, *(() if status in UNPUBLISHED else (c.due_at > from_now(-_HOUR),))]
-        if connection.execute(tables.by_due(select(c.id).where(*which)).offset(_EXACT).limit(1)).first():
-            crowded.add(status.value)
+        which = [c.status == status.value, *(() if status in UNPUBLISHED else (c.due_at > from_now(-_HOUR_SECONDS),))]
+        if connection.execute(tables.by_due(select(c.id).where(*which)).offset(_MAX_EXACT_ROWS).limit(1)).first():
+            sampled_statuses.add(status.value)
         else:
-            rows = connection.execute(tables.by_due(columns.where(*which)).limit(_EXACT))
+            rows = connection.execute(tables.by_due(columns.where(*which)).limit(_MAX_EXACT_ROWS))
             found.update({row.id: (row, 1) for row in rows})
-    if crowded:
-        weights = dict(_spread(*_ids_of_the_hour(connection, tables)))
+    if sampled_statuses:
+        weights = dict(_sample_ids(*_ids_of_the_hour(connection, tables)))
         ids = list(weights)
-        for some in batched(ids, _IDS):
+        for some in batched(ids, _MAX_IDS_PER_STATEMENT):
             rows = connection.execute(columns.where(c.id.in_(some)))
-            found.update({row.id: (row, weights[row.id]) for row in rows if row.status in crowded})
-    passages = (
-        Passage(
+            found.update({row.id: (row, weights[row.id]) for row in rows if row.status in sampled_statuses})
+    spans = (
+        WaitSpan(
             None if again else float(recorded),
             0.0 if status in UNPUBLISHED else float(ended),
             status == Status.PUBLISHED,
@@ -116,7 +116,7 @@ def _passages(connection: Connection, tables: Tables) -> list[Passage]:
         for (_, status, recorded, ended, again), weight in found.values()
     )
     # A time in the future is from before the clock was set back.
-    return [each for each in passages if 0 <= each.ended < _HOUR]
+    return [each for each in spans if 0 <= each.ended < _HOUR_SECONDS]
 
 
 def _ids_of_the_hour(connection: Connection, tables: Tables) -> tuple[int, int, int]:
@@ -129,14 +129,14 @@ def _ids_of_the_hour(connection: Connection, tables: Tables) -> tuple[int, int, 
     while within - before > max(1, (highest - within) // 16):
         middle = (before + within) // 2
         age = connection.execute(tables.by_id(select(seconds_since(c.created_at)).where(c.id >= middle)).limit(1))
-        if (age.scalar() or 0) > _HOUR:
+        if (age.scalar() or 0) > _HOUR_SECONDS:
             before = middle
         else:
             within = middle
     return lowest, before, highest
 
 
-def _spread(lowest: int, first: int, highest: int) -> Iterator[tuple[int, int]]:
+def _sample_ids(lowest: int, first: int, highest: int) -> Iterator[tuple[int, int]]:
     """One id of each block of ids, and the block's size. Blocks grow with their distance below ``first``.
 
     Their sizes are powers of two, so every reader chooses the same rows. The offset in a block varies, because some
@@ -144,7 +144,10 @@ def _spread(lowest: int, first: int, highest: int) -> Iterator[tuple[int, int]]:
     """
     top = highest
     while top >= lowest:
-        size = 1 << max((highest - first) // _SAMPLED, (first - top) // (2 * _OLDER)).bit_length()
+        size = (
+            1
+            << max((highest - first) // _MAX_SAMPLED_ROWS, (first - top) // (2 * _OLDER_ROWS_PER_DOUBLING)).bit_length()
+        )
         bottom = top - top % size
         chosen = bottom + zlib.crc32(str(bottom).encode()) % size
         if chosen <= top:

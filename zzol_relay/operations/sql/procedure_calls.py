@@ -30,7 +30,7 @@ def read_failing_calls(database: Database) -> FailingCalls | None:
 
     def read(connection: Connection) -> FailingCalls | None:
         with _unless_locked(connection):
-            return _look_at(Procedures(connection, database.tables))
+            return _check_procedures(Procedures(connection, database.tables))
         return None
 
     if database.is_sqlite:
@@ -44,12 +44,12 @@ def read_failing_calls(database: Database) -> FailingCalls | None:
         return None
 
 
-def _look_at(procedures: Procedures) -> FailingCalls | None:
+def _check_procedures(procedures: Procedures) -> FailingCalls | None:
     if not procedures.streams():
         return None
     if lost := procedures.lost_grants():
         return FailingCalls(lost.found, lost.steps, is_certain=True)
-    if doubt := procedures.doubt():
+    if doubt := procedures.restore_warning():
         return FailingCalls(doubt.found, doubt.steps, is_certain=False)
     return None
 

@@ -11,6 +11,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, Connection, Row, case, exists, func, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.failures.failed_attempts import (
@@ -21,8 +22,7 @@ from zzol_relay.base.database.failures.failed_attempts import (
 )
 from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
-from zzol_relay.base.deployment.sql.agreement import on_dead_letter_in
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.outbox.ordering import predecessor_done
 from zzol_relay.outbox.sql.poller.predecessor_query import read_predecessors, release_followers
 

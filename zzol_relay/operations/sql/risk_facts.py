@@ -36,7 +36,7 @@ def read_risks(database: Database, *, log_bin: bool) -> RiskFacts:
         wait_point=variables.get(f"rpl_semi_sync_{word}_wait_point", ""),
         semi_sync_gave_up=status.get(f"rpl_semi_sync_{word}_status") == "OFF",
         max_connections=_number(variables, "max_connections"),
-        most_connections=_number(status, "max_used_connections"),
+        peak_connections=_number(status, "max_used_connections"),
     )
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, Table, delete, false, func, insert, literal, select, text, update
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_missing_table
 from zzol_relay.base.database.dialect import utc_now
@@ -21,18 +22,17 @@ from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.base.requirements.privileges import EVERYTHING, NEEDS, Role, TableNeeds
 from zzol_relay.base.requirements.server_requirements import DatabaseFacts
 from zzol_relay.base.requirements.server_risks import RiskFacts
-from zzol_relay.base.settings import Settings
 from zzol_relay.operations.sql.risk_facts import read_risks
 
-_DENIED = (1142, 1143, 1044, 1227)
+_ACCESS_DENIED_CODES = (1142, 1143, 1044, 1227)
 """Errors for missing privileges."""
-_REFUSED_TO_ALL = (1665, 1290, 1836)
+_WRITE_REFUSED_CODES = (1665, 1290, 1836)
 """Errors of a read-only server, or of one whose binary log holds statements. Other parts of the check report these."""
 _VARIABLES = (
     "transaction_isolation", "tx_isolation", "log_bin", "binlog_format", "read_only", "super_read_only",
     "innodb_read_only", "innodb_flush_log_at_trx_commit", "sync_binlog", "pxc_strict_mode", "max_allowed_packet",
 )  # fmt: skip
-_SILENCE_LIMITS = ("wait_timeout", "idle_transaction_timeout", "idle_write_transaction_timeout")
+_IDLE_TIMEOUT_VARIABLES = ("wait_timeout", "idle_transaction_timeout", "idle_write_transaction_timeout")
 """Only MariaDB has the last two, where 0 means no limit."""
 
 
@@ -54,7 +54,7 @@ def read_database(settings: Settings, role: Role = "app", engine: Engine | None 
 def _read(database: Database, settings: Settings, role: Role) -> DatabaseFacts:
     with database.engine.connect() as connection:
         clock_ahead = _clock_ahead(connection)
-        silent_transaction = None if database.is_sqlite else _silent_transaction(connection)
+        silent_transaction = None if database.is_sqlite else _idle_transaction_timeout(connection)
         if database.is_sqlite:
             version = str(connection.exec_driver_sql("SELECT sqlite_version()").scalar())
             variables = {}
@@ -93,10 +93,10 @@ def _clock_ahead(connection: Connection) -> float:
     """How many seconds the server's clock is ahead of ours. The fastest of three round trips is the most accurate."""
     measured = []
     for _ in range(3):
-        asked = time.time()
+        sent_at = time.time()
         now: datetime = connection.execute(select(utc_now())).scalar_one()
-        answered = time.time()
-        measured.append((answered - asked, now.replace(tzinfo=UTC).timestamp() - (asked + answered) / 2))
+        received_at = time.time()
+        measured.append((received_at - sent_at, now.replace(tzinfo=UTC).timestamp() - (sent_at + received_at) / 2))
     return min(measured)[1]
 
 
@@ -105,9 +105,9 @@ def _variables(connection: Connection) -> dict[str, str]:
     return {str(name).lower(): str(value) for name, value in connection.execute(statement)}
 
 
-def _silent_transaction(connection: Connection) -> int | None:
+def _idle_transaction_timeout(connection: Connection) -> int | None:
     """The shortest idle timeout that ends a transaction. Reads global values, since our session overrides them."""
-    statement = text("SHOW GLOBAL VARIABLES WHERE Variable_name IN :names").bindparams(names=_SILENCE_LIMITS)
+    statement = text("SHOW GLOBAL VARIABLES WHERE Variable_name IN :names").bindparams(names=_IDLE_TIMEOUT_VARIABLES)
     limits = [int(value) for _, value in connection.execute(statement)]
     return min((seconds for seconds in limits if seconds), default=None)
 
@@ -121,7 +121,7 @@ def _schema_fault(database: Database) -> str | None:
     try:
         return database.schema_fault()
     except DBAPIError as error:
-        if error_code(error) in _DENIED:
+        if error_code(error) in _ACCESS_DENIED_CODES:
             # The tables may exist. The check of privileges will report this.
             return None
         raise
@@ -136,9 +136,9 @@ def _denied(database: Database, role: Role) -> Iterator[str]:
                 try:
                     connection.execute(statement)
                 except DBAPIError as error:
-                    if error_code(error) in _REFUSED_TO_ALL:
+                    if error_code(error) in _WRITE_REFUSED_CODES:
                         continue
-                    if error_code(error) not in _DENIED and not is_missing_table(error):
+                    if error_code(error) not in _ACCESS_DENIED_CODES and not is_missing_table(error):
                         raise
                     yield f"{privilege} on {table.name}"
 

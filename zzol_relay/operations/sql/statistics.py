@@ -19,7 +19,7 @@ from zzol_relay.base.database.dialect import seconds_since
 from zzol_relay.base.database.failures.failed_attempts import Wait, WaitingEvent, is_retrying, read_waiting
 from zzol_relay.base.database.row_status import SETTLED, UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.base.deployment.sql.heartbeat import Standing
+from zzol_relay.base.deployment.sql.heartbeat import RedisRole
 from zzol_relay.base.deployment.sql.instances import Instance, read_instances
 from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.cleanup.pace import Load, pace_in
@@ -272,4 +272,4 @@ def _count_by_consumer(connection: Connection, table: Any, condition: Any, limit
 def _read_worker_beat_age(connection: Connection, tables: Tables) -> float | None:
     workers = [each for each in read_instances(connection, tables) if "worker" in each.role]
     # A worker of another Redis does not poll.
-    return min((each.beat_age for each in workers if each.redis_standing == Standing.CURRENT), default=None)
+    return min((each.beat_age for each in workers if each.redis_standing == RedisRole.CURRENT), default=None)

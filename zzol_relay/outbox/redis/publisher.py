@@ -16,8 +16,9 @@ import msgspec
 import redis
 from redis.exceptions import RedisError, ResponseError
 
-from zzol_relay.base.agreement import Agreement
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings, Stream
+from zzol_relay.base.effective_settings.rules import EffectiveSettings
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.event import ORIGIN, Event, entry_fields
 from zzol_relay.base.events.event_defaults import complete
@@ -30,7 +31,6 @@ from zzol_relay.base.redis.epochs import EpochCause, epoch_command, loss_reason
 from zzol_relay.base.redis.formats import REFUSED, format_command
 from zzol_relay.base.redis.keys import ShardKeys, stream_keys
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.base.settings import Settings, Stream
 from zzol_relay.base.telemetry import DataLossDetected, Observer
 from zzol_relay.outbox.ordering import Mode, OutgoingEvent
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
@@ -40,9 +40,9 @@ _log = get_logger("zzol_relay.streams")
 
 _DECIDED = frozenset({OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE, OutcomeKind.UNAVAILABLE})
 _KINDS = {kind.value: kind for kind in OutcomeKind}
-_AT_ONCE = 100
+_MAX_EVENTS_PER_CALL = 100
 """Events in one call of a script. Redis blocks other clients while it runs."""
-_BYTES_AT_ONCE = 256 * 1024
+_MAX_BYTES_PER_CALL = 256 * 1024
 """Data in one call. A larger event goes alone, also because Redis refuses a whole call if it is above a limit."""
 _FORGET = read_script(__package__, "forget.lua")
 
@@ -64,7 +64,7 @@ class OutboxPublisher:
         streams: Collection[Stream] = (),
         observe: Observer = lambda event: None,
         catch_up: Callable[[], object] | None = None,
-        agreement: Callable[[], Agreement] = Agreement,
+        effective_settings: Callable[[], EffectiveSettings] = EffectiveSettings,
     ) -> None:
         self.servers = Servers(settings.redis_url, timeout=settings.redis_timeout, on_connect=self._check_epochs)
         """Its connections, also for the searches of operators."""
@@ -72,7 +72,7 @@ class OutboxPublisher:
         self._dedup_ms = str(round(settings.dedup_window * 1000))
         self._sequence_ms = str(round(settings.sequence_ttl * 1000))
         self._streams = streams
-        self._agreement = agreement
+        self._effective_settings = effective_settings
         self._catch_up = catch_up or (lambda: self.use(self.latest_epochs()))
         self._settings = settings
         self._observe = observe
@@ -133,10 +133,10 @@ class OutboxPublisher:
 
     def _retentions(self) -> dict[str, int]:
         """The retention of each shard, in milliseconds."""
-        agreement = self._agreement()
+        effective_settings = self._effective_settings()
         retentions: dict[str, int] = {}
         for stream in self._streams:
-            trimming = agreement.trimming_of(stream.name) or stream
+            trimming = effective_settings.trimming_of(stream.name) or stream
             keys = stream_keys(self._settings.key_prefix, stream.name, stream.shards)
             retentions |= dict.fromkeys(keys, trimming.trim_ms)
         return retentions
@@ -221,10 +221,10 @@ class OutboxPublisher:
         Before that, Redis remembers an event for ``sequence_ttl``. So it recognises an event that is sent again long
         after the process that sent it first has died. ``events`` are (stream key, event id). Never raises.
         """
-        memories: dict[str, list[str]] = {}
+        ids_by_shard: dict[str, list[str]] = {}
         for key, event_id in events:
-            memories.setdefault(key, []).append(event_id)
-        calls = [(key, some) for key, ids in memories.items() for some in batched(ids, _AT_ONCE)]
+            ids_by_shard.setdefault(key, []).append(event_id)
+        calls = [(key, some) for key, ids in ids_by_shard.items() for some in batched(ids, _MAX_EVENTS_PER_CALL)]
         forget = [
             ("EVAL", _FORGET, str(len(ids)), *map(ShardKeys(key).seen, ids), self._dedup_ms) for key, ids in calls
         ]
@@ -232,8 +232,8 @@ class OutboxPublisher:
 
     def remembers(self, events: Sequence[tuple[str, str]]) -> list[bool]:
         """For each (stream key, event id), whether Redis says that it has added the event. Never raises."""
-        questions = [("GET", ShardKeys(key).seen(event_id)) for key, event_id in events]
-        replies = self._exchange([key for key, _ in events], lambda index: questions[index])
+        commands = [("GET", ShardKeys(key).seen(event_id)) for key, event_id in events]
+        replies = self._exchange([key for key, _ in events], lambda index: commands[index])
         return [isinstance(reply, str) for reply in replies]
 
     def close(self) -> None:
@@ -264,9 +264,9 @@ class OutboxPublisher:
             assert row.data is not None
             event = row.event
             mode = row.mode
-            fields = entry_fields(event, row.data, self._settings.source, self._marks_of(row))
+            fields = entry_fields(event, row.data, self._settings.source, self._extra_fields(row))
             # The row of a restored event is marked as published already.
-            remember = self._dedup_ms if mode is Mode.RESTORE else self._sequence_ms
+            dedup_ttl_ms = self._dedup_ms if mode is Mode.RESTORE else self._sequence_ms
             # Formatting the id once more would take longer than finding it.
             event_id = str(fields[fields.index("id") + 1])
             seen = shard.seen(event_id)
@@ -276,7 +276,7 @@ class OutboxPublisher:
                 before = row.follows
             keys += (seen, shard.last_sequence(event.channel), third_key)
             order = (mode.value, row.epoch, str(event.sequence or 0), str(before))
-            events.append([*order, remember, self._sequence_ms, *fields])
+            events.append([*order, dedup_ttl_ms, self._sequence_ms, *fields])
         script = ("EVAL", PUBLISH) if with_script else ("EVALSHA", PUBLISH_SHA)
         if len(events) == 1:
             return (*script, str(len(keys)), *keys, *events[0])
@@ -284,7 +284,7 @@ class OutboxPublisher:
         data = [each.pop() for each in events]
         return (*script, str(len(keys)), *keys, msgspec.msgpack.encode(events), *data)
 
-    def _marks_of(self, row: OutgoingEvent) -> list[str]:
+    def _extra_fields(self, row: OutgoingEvent) -> list[str]:
         """The fields that the outbox adds to those of the event: name, value, name, value, ..."""
         marks: list[str] = []
         if row.prev_sequence is not None:
@@ -293,7 +293,7 @@ class OutboxPublisher:
             marks += ("restored", "true")
         elif row.former_entry_ids:
             marks += ("formerids", row.former_entry_ids)
-        if row.replays and self._agreement().on_dead_letter(self._settings) == "skip":
+        if row.replays and self._effective_settings().on_dead_letter(self._settings) == "skip":
             marks += ("replay", str(row.replays))
         if self.origin:
             marks += (ORIGIN, self.origin)
@@ -366,13 +366,13 @@ def _calls(events: Sequence[OutgoingEvent]) -> list[list[int]]:
     latest: dict[str, tuple[list[int], int]] = {}
     for index, row in enumerate(events):
         size = len(row.data or b"")
-        call, room = latest.get(row.stream_key) or ([], -1)
-        if size > room or len(call) == _AT_ONCE:
+        call, free_bytes = latest.get(row.stream_key) or ([], -1)
+        if size > free_bytes or len(call) == _MAX_EVENTS_PER_CALL:
             call = []
-            room = _BYTES_AT_ONCE
+            free_bytes = _MAX_BYTES_PER_CALL
             calls.append(call)
         call.append(index)
-        latest[row.stream_key] = call, room - size
+        latest[row.stream_key] = call, free_bytes - size
     return calls
 
 

@@ -10,15 +10,15 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-_BRIEF = 0.1
-_LONGEST = 3.2
+_MIN_TIMEOUT_SECONDS = 0.1
+_MAX_TIMEOUT_SECONDS = 3.2
 
 
 @dataclasses.dataclass(slots=True)
 class _Channel:
     sequence: int
-    turn: int = 0
-    patience: float = _BRIEF
+    last_attempt: int = 0
+    timeout: float = _MIN_TIMEOUT_SECONDS
 
 
 class BusyChannels:
@@ -26,29 +26,29 @@ class BusyChannels:
 
     def __init__(self) -> None:
         self._known: dict[str, _Channel] = {}
-        self._turn = 0
+        self._attempts = 0
         self._round = 0
 
     def begin_round(self) -> None:
         """Begin a round, in which each channel whose sequence does not advance gets one attempt."""
-        self._round = self._turn
+        self._round = self._attempts
 
     def next(self, sequences: Mapping[str, int]) -> tuple[str, float] | None:
         """A channel and the seconds to wait for it, given the last sequence of each. None if the round is over."""
         known = self._known = {name: self._known.get(name) or _Channel(last) for name, last in sequences.items()}
         moving = [name for name, each in known.items() if each.sequence != sequences[name]]
-        candidates = moving or [name for name, each in known.items() if each.turn <= self._round]
+        candidates = moving or [name for name, each in known.items() if each.last_attempt <= self._round]
         if not candidates:
             return None
-        name = min(candidates, key=lambda name: known[name].turn)
+        name = min(candidates, key=lambda name: known[name].last_attempt)
         chosen = known[name]
-        self._turn = chosen.turn = self._turn + 1
+        self._attempts = chosen.last_attempt = self._attempts + 1
         if not moving:
-            return name, _BRIEF
-        chosen.sequence, chosen.patience = sequences[name], min(2 * chosen.patience, _LONGEST)
-        return name, chosen.patience
+            return name, _MIN_TIMEOUT_SECONDS
+        chosen.sequence, chosen.timeout = sequences[name], min(2 * chosen.timeout, _MAX_TIMEOUT_SECONDS)
+        return name, chosen.timeout
 
     def served(self, name: str) -> None:
         """Halve the timeout after the lock was acquired, so that the next wait is no longer than the last one."""
         chosen = self._known[name]
-        chosen.patience = max(chosen.patience / 2, _BRIEF)
+        chosen.timeout = max(chosen.timeout / 2, _MIN_TIMEOUT_SECONDS)

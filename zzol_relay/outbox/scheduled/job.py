@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from zzol_relay.base.background.jobs import Job
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import LoopFailed, LoopSucceeded, Observer, ScheduledRecorded
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.poller_lease import PollerLease
@@ -27,8 +27,8 @@ from zzol_relay.outbox.scheduled.sql.due_events import BATCH, DueEvents, Schedul
 
 _log = get_logger("zzol_relay.worker")
 
-_RETRY = 60.0
-_LATE = 5.0
+_RETRY_SECONDS = 60.0
+_LATE_WARNING_SECONDS = 5.0
 """Seconds after which a channel that stays locked is reported, and between two reports."""
 
 
@@ -97,12 +97,12 @@ class ScheduledEvents(Part):
             busy = tuple(self._busy)
             if not busy or not self._should_run():
                 break
-            turn = self._queue.next(self._store.sequences(busy))
-            if turn is None:
+            choice = self._queue.next(self._store.sequences(busy))
+            if choice is None:
                 break
-            channel = turn[0]
+            channel = choice[0]
             with self._postponing():
-                count = self._store.record_when_free(*turn)
+                count = self._store.record_when_free(*choice)
                 if count:
                     self._queue.served(channel)
                     self._busy[channel] = time.monotonic()
@@ -118,8 +118,10 @@ class ScheduledEvents(Part):
 
     def _report_late(self) -> None:
         now = time.monotonic()
-        late = [(since, channel) for channel, since in tuple(self._busy.items()) if now - since >= _LATE]
-        if late and now - self._reported >= _LATE:
+        late = [
+            (since, channel) for channel, since in tuple(self._busy.items()) if now - since >= _LATE_WARNING_SECONDS
+        ]
+        if late and now - self._reported >= _LATE_WARNING_SECONDS:
             self._reported = now
             _, held_longest = min(late)
             others = f" and of {len(late) - 1} other channels" if late[1:] else ""
@@ -138,7 +140,7 @@ class ScheduledEvents(Part):
         try:
             yield
         except ScheduledEventError as error:
-            self._store.postpone(error, _RETRY)
-            extra = {"event_id": str(error.event_id), "error": str(error), "retry_in": _RETRY}
+            self._store.postpone(error, _RETRY_SECONDS)
+            extra = {"event_id": str(error.event_id), "error": str(error), "retry_in": _RETRY_SECONDS}
             _log.error("could not record a scheduled event; remove the cause, or cancel it", extra=extra)
-            self._observe(LoopFailed("scheduled", str(error), _RETRY))
+            self._observe(LoopFailed("scheduled", str(error), _RETRY_SECONDS))

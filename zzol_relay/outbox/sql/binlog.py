@@ -21,7 +21,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.untraced import untraced
 
 _HEARTBEAT_NS = 250_000_000
-_SILENCE = 3.0
+_READ_TIMEOUT_SECONDS = 3.0
 """Seconds without a heartbeat after which the connection counts as lost."""
 _INSERTS = frozenset({2, 23, 30})
 """The types of log entries with a statement, or with inserted rows."""
@@ -63,7 +63,7 @@ class BinlogReader:
 
     def _open(self) -> None:
         self._connection = self._db.open_dedicated()
-        self._connection._read_timeout = _SILENCE
+        self._connection._read_timeout = _READ_TIMEOUT_SECONDS
         with self._connection.cursor() as cursor:
             cursor.execute(
                 "SET @master_binlog_checksum = 'NONE', @source_binlog_checksum = 'NONE', @mariadb_slave_capability = 4,"

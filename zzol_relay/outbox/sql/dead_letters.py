@@ -11,11 +11,11 @@ from typing import Any
 
 from sqlalchemy import Connection, Row, select
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.failures.failure_list import Action, FailureList
 from zzol_relay.base.database.tables import UNCLAIMED
-from zzol_relay.base.deployment.sql.agreement import on_dead_letter_in
-from zzol_relay.base.settings import Settings
+from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.outbox.sql.poller.predecessor_query import release_followers
 from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
 

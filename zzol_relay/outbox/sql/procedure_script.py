@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.outbox.sql import procedures
-from zzol_relay.outbox.sql.procedures import COPIES, PUBLIC, StreamRow, definition, detour_lock, full_name
+from zzol_relay.outbox.sql.procedures import COPIES, PUBLIC, StreamRow, definition, full_name, redirect_lock
 
 _LATEST = "/*M!101108 SET STATEMENT innodb_snapshot_isolation = OFF FOR */"
 """What ``on_latest`` returns, as a comment that only MariaDB 10.11.8 and later runs."""
@@ -36,7 +36,7 @@ SET sql_mode = @zzol_mode, lock_wait_timeout = @zzol_wait,
 def installation_script(tables: Tables, streams: Mapping[str, StreamRow]) -> str:
     """It can run again, and over an older installation. Callers go on working and keep their grants."""
     database = f"'{tables.metadata.schema}'" if tables.metadata.schema else "DATABASE()"
-    lock = detour_lock(tables, database)
+    lock = redirect_lock(tables, database)
     parts = [
         "-- The stored procedures of zzol-relay. Create its tables first. Always run this as the same user.",
         _guard(tables, database, streams),

@@ -41,8 +41,8 @@ _EXISTS = 1304
 _MAY_NOT_CALL = 1370
 _MISSING = 1305
 _REFUSED = 1644
-_QUIET_TRIES = 50
-_TRIES = 80
+_NOWAIT_ATTEMPTS = 50
+_MAX_ATTEMPTS = 80
 
 
 class StreamRow(NamedTuple):
@@ -136,7 +136,7 @@ class Procedures:
             if name in found and name in PUBLIC:
                 self._replace(name)
                 continue
-            with self._detour() if name == "write" and found else nullcontext():
+            with self._redirect_to_spare() if name == "write" and found else nullcontext():
                 if name in found:
                     self._execute(f"DROP PROCEDURE {self._name(name)}")
                 try:
@@ -150,10 +150,15 @@ class Procedures:
     def faults(self, stream: str) -> list[Fault] | None:
         """Record an event of ``stream`` and roll it back. Returns why that fails; None if this user may not try."""
         found = self._installed()
-        home = self._home()
+        database_name = self._database_name()
         for each in found.values():
-            if each.named_database and each.named_database.lower() != home.lower():
-                return [Fault(f"the procedures in {home} write to the database {each.named_database}", self._anew)]
+            if each.named_database and each.named_database.lower() != database_name.lower():
+                return [
+                    Fault(
+                        f"the procedures in {database_name} write to the database {each.named_database}",
+                        self._reinstall_steps,
+                    )
+                ]
         calls = {
             "record": "(:channel, 'check', '0')",
             "record_at": "(:channel, 'check', '0', UTC_TIMESTAMP(), @zzol_check)",
@@ -174,7 +179,7 @@ class Procedures:
                         return [fault]
             written = select(counters).where(counters.c.channel == channel)
             if {"record", "record_at"} & {*tried} and not self._connection.execute(written).all():
-                return [Fault(f"the procedures in {home} write to another database", self._anew)]
+                return [Fault(f"the procedures in {database_name} write to another database", self._reinstall_steps)]
         finally:
             self._connection.rollback()
         return [] if tried else None
@@ -203,7 +208,12 @@ class Procedures:
         if self._outdated(found) or ("write" in found and "record_after" not in found):
             return [Fault("the procedures are of an older release, or were installed on an older server")]
         if any(each.named_database for each in found.values()):
-            return [Fault("the procedures name their database, so a restored copy would write to this one", self._anew)]
+            return [
+                Fault(
+                    "the procedures name their database, so a restored copy would write to this one",
+                    self._reinstall_steps,
+                )
+            ]
         return self.position_faults()
 
     def lost_grants(self) -> Fault | None:
@@ -220,7 +230,7 @@ class Procedures:
                 return self._denied_owner("record", error)
         return None
 
-    def doubt(self) -> Fault | None:
+    def restore_warning(self) -> Fault | None:
         """Warn if a restore may have removed the grants. Works also for a user who may not call the procedures."""
         if not is_unused_since_restore(self._connection, self._tables):
             return None
@@ -249,20 +259,20 @@ class Procedures:
     def _grant_again(self) -> str:
         """The steps after a restore. Users that we cannot see have the names that the manual gives them."""
         found = self._installed()
-        home = self._home()
+        database_name = self._database_name()
         prefix = self._tables.prefix
         owner = next((each.definer for each in found.values()), OWNER_IN_MANUAL)
         # An older installation lacks some. A caller sees only those that it may call.
         names = [name for name in (*PUBLIC, *COPIES) if name in found or "write" not in found]
         public = [prefix + name for name in names if name in PUBLIC]
-        of_owner = grant_statements("EXECUTE, ALTER ROUTINE", home, [prefix + name for name in names], owner)
-        of_caller = grant_statements("EXECUTE", home, public, CALLER_IN_MANUAL)
+        of_owner = grant_statements("EXECUTE, ALTER ROUTINE", database_name, [prefix + name for name in names], owner)
+        of_caller = grant_statements("EXECUTE", database_name, public, CALLER_IN_MANUAL)
         return (
             f"let an administrator run these statements, with the names of your users. For the owner: {of_owner} For"
             f" each backend, those that it calls: {of_caller} See 'Back up and restore' in docs/migrations.md"
         )
 
-    def _home(self) -> str:
+    def _database_name(self) -> str:
         return str(self._connection.execute(text("SELECT COALESCE(:schema, DATABASE())"), self._schema).scalar_one())
 
     def _fault(self, name: str, error: DBAPIError, steps: str) -> Fault | None:
@@ -276,7 +286,7 @@ class Procedures:
         return Fault(f"{self._tables.prefix}{name} fails: {reason}", "" if error_code(error) == _MISSING else steps)
 
     @property
-    def _anew(self) -> str:
+    def _reinstall_steps(self) -> str:
         names = ", ".join(self._tables.prefix + name for name in (*PUBLIC, *COPIES))
         return f"drop the procedures {names}, run 'zzol-relay sql-api install', and grant EXECUTE to your callers again"
 
@@ -284,11 +294,13 @@ class Procedures:
         return (
             f"they run as their owner{f' {procedure.definer}' if procedure else ''}. Create that user if it is gone,"
             " and grant it what docs/grants.md lists, and also EXECUTE and ALTER ROUTINE on the database. Or"
-            f" {self._anew}"
+            f" {self._reinstall_steps}"
         )
 
     def _not_ours(self, owner: str) -> ConfigurationError:
-        return ConfigurationError(f"the procedures belong to {owner}; install them as that user. Or {self._anew}")
+        return ConfigurationError(
+            f"the procedures belong to {owner}; install them as that user. Or {self._reinstall_steps}"
+        )
 
     def _outdated(self, found: Mapping[str, _Installed]) -> list[str]:
         """The procedures that an installation replaces. Only MariaDB can replace a public one and keep its grants."""
@@ -306,20 +318,20 @@ class Procedures:
 
     def _replace(self, name: str) -> None:
         """Replace a public procedure. New calls would queue behind a wait, so first look for a moment without calls."""
-        for attempt in range(_TRIES):
-            wait = f"SET STATEMENT lock_wait_timeout = {int(attempt >= _QUIET_TRIES)} FOR"
+        for attempt in range(_MAX_ATTEMPTS):
+            wait = f"SET STATEMENT lock_wait_timeout = {int(attempt >= _NOWAIT_ATTEMPTS)} FOR"
             try:
                 self._execute(f"{wait} CREATE OR REPLACE {self._definition(name)}")
                 return
             except DBAPIError as error:
-                if not is_retryable(error) or attempt == _TRIES - 1:
+                if not is_retryable(error) or attempt == _MAX_ATTEMPTS - 1:
                     raise
             time.sleep(0.1)
 
     @contextmanager
-    def _detour(self) -> Iterator[None]:
+    def _redirect_to_spare(self) -> Iterator[None]:
         """Send new calls to the spare copy."""
-        lock = detour_lock(self._tables, "COALESCE(:schema, DATABASE())")
+        lock = redirect_lock(self._tables, "COALESCE(:schema, DATABASE())")
         schema = self._schema
         self._connection.execute(text(f"DO GET_LOCK({lock}, 10)"), schema)
         # For calls that have just found the lock free.
@@ -374,7 +386,7 @@ def definition(tables: Tables, name: str, *, latest: str, is_mariadb: str) -> st
         latest=latest,
         text="LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
         traits=f"{access} SQL DATA SQL SECURITY DEFINER COMMENT 'zzol-relay {VERSION}'",
-        detour=detour_lock(tables, "DATABASE()"),
+        detour=redirect_lock(tables, "DATABASE()"),
         token=PROCEDURE_TOKEN.decode(),
         mariadb=is_mariadb,
     )
@@ -385,7 +397,7 @@ def full_name(tables: Tables, name: str) -> str:
     return ".".join(f"`{part}`" for part in (tables.metadata.schema, tables.prefix + name) if part)
 
 
-def detour_lock(tables: Tables, database: str) -> str:
+def redirect_lock(tables: Tables, database: str) -> str:
     """The SQL for the name of the lock that sends calls to the spare copy."""
     # All databases of a server share the names of locks. Never change this one.
     return f"CONCAT('zzol-detour-{tables.prefix}', CRC32({database}))"

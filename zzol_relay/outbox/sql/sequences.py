@@ -22,7 +22,7 @@ from zzol_relay.base.errors import SequenceError
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.sql.prepared import Prepared
 
-_BESIDE_A_CHANNEL = 100
+_CHANNEL_OVERHEAD_BYTES = 100
 """An upper bound on a statement's bytes per channel, without its name. This also limits the number of channels."""
 
 
@@ -79,7 +79,7 @@ class Sequences:
 
     def _of_one_on_sqlite(self, connection: Connection, event: Event) -> Numbers:
         last = int(connection.execute(self._lock_on_sqlite, {"channel": event.channel}).scalar_one())
-        numbers = _behind(last, event)
+        numbers = _numbers_after(last, event)
         changed = update(self._counters).where(self._counters.c.channel == event.channel)
         connection.execute(changed.values(last_sequence=numbers.sequence))
         return numbers
@@ -90,7 +90,7 @@ class Sequences:
             next_number = self._next_number(connection, self._next_sequence, key)
         else:
             next_number = self._next_number(connection, self._reserve_sequence, {**key, "given": event.sequence})
-        return _behind(next_number - 1, event)
+        return _numbers_after(next_number - 1, event)
 
     def _next_number(self, connection: Connection, upsert: Prepared, values: dict[str, Any]) -> int:
         """Run an upsert of a channel. Returns the number after the last one that the channel had before."""
@@ -109,19 +109,19 @@ class Sequences:
 
     def _of_several(self, connection: Connection, events: Sequence[Event]) -> list[Numbers]:
         counts = Counter(event.channel for event in events)
-        self._raise_by(connection, counts)
+        self._increment(connection, counts)
         stored = self._read(connection, list(counts))
         last = {channel: stored[channel] - count for channel, count in counts.items()}
         numbers = []
         for event in events:
-            numbers.append(_behind(last[event.channel], event))
+            numbers.append(_numbers_after(last[event.channel], event))
             last[event.channel] = numbers[-1].sequence
         # A sequence that the caller has given may leave out numbers.
         left_out = {channel: last[channel] - stored[channel] for channel in last if last[channel] > stored[channel]}
-        self._raise_by(connection, left_out)
+        self._increment(connection, left_out)
         return numbers
 
-    def _raise_by(self, connection: Connection, steps: Mapping[str, int]) -> None:
+    def _increment(self, connection: Connection, steps: Mapping[str, int]) -> None:
         """Add to the counters of these channels. The server locks them in the given order."""
         table = connection.dialect.identifier_preparer.format_table(self._counters)
         for channels in batched_by_size(list(steps), _bytes_of, self._max_bytes):
@@ -143,7 +143,7 @@ class Sequences:
         table = connection.dialect.identifier_preparer.format_table(self._counters)
         counters: dict[str, int] = {}
         for channels in batched_by_size(locked, _bytes_of, self._max_bytes):
-            wanted = " UNION ALL ".join(f"SELECT {place} AS place, %s AS name" for place in range(len(channels)))
+            wanted = " UNION ALL ".join(f"SELECT {position} AS place, %s AS name" for position in range(len(channels)))
             found = connection.exec_driver_sql(
                 f"{on_latest(connection)}SELECT place, last_sequence FROM ({wanted}) AS wanted"
                 f" STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON channel = CONVERT(name USING utf8mb4)"
@@ -153,11 +153,11 @@ class Sequences:
             )
             if not found.returns_rows:
                 raise OutOfStepError
-            counters.update((channels[place], int(last)) for place, last in found)
+            counters.update((channels[position], int(last)) for position, last in found)
         return counters
 
 
-def _behind(last: int, event: Event) -> Numbers:
+def _numbers_after(last: int, event: Event) -> Numbers:
     sequence = last + 1 if event.sequence is None else event.sequence
     if sequence <= last:
         raise SequenceError(event.channel, sequence, last)
@@ -166,4 +166,4 @@ def _behind(last: int, event: Event) -> Numbers:
 
 def _bytes_of(channel: str) -> int:
     """A statement has the name twice, and the driver may escape each byte."""
-    return 4 * len(channel.encode()) + _BESIDE_A_CHANNEL
+    return 4 * len(channel.encode()) + _CHANNEL_OVERHEAD_BYTES

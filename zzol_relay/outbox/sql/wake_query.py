@@ -14,10 +14,10 @@ from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.outbox.sql.poller.parking import Hold
 
-_RECENT = 2.0
+_LOOKBACK_SECONDS = 2.0
 """How far back the query reads. Older rows are left to the regular poll. During a long transaction, such as a dump, the
 server keeps the index entries of all finished rows, and a search without this limit would read them all."""
-_RECONNECT = 60.0
+_RECONNECT_SECONDS = 60.0
 """The connection's lifetime. After a failover, a connection that only reads would stay with the old primary."""
 
 
@@ -59,12 +59,12 @@ class WakeQuery:
         self._cursor = self._connection.cursor()
         self._cursor.execute("PREPARE zzol_probe FROM %s", (self._compile(holds),))
         self._holds = holds
-        self._until = time.monotonic() + _RECONNECT
+        self._until = time.monotonic() + _RECONNECT_SECONDS
 
     def _compile(self, holds: tuple[Hold, ...]) -> str:
         tables = self._db.tables
         outbox = tables.outbox.c
-        recent = (from_now(-_RECENT), utc_now())
+        recent = (from_now(-_LOOKBACK_SECONDS), utc_now())
         # The server answers MIN from the index, without making a plan.
         rows: Any = select(func.min(outbox.due_at)).where(outbox.status == Status.PENDING.value)
         rows = rows.where(*(~hold.covers(tables.outbox) for hold in holds))

@@ -24,11 +24,11 @@ from zzol_relay.outbox.sql.sequences import Sequences
 
 _MAX_IDS = 500
 """Event ids in one ``IN (...)``. With very many, the server would read the whole table."""
-_LARGEST_STATEMENT = 512 * 1024
+_MAX_STATEMENT_BYTES = 512 * 1024
 """A larger statement would save little, and the server's ``max_allowed_packet`` might refuse it."""
-_BESIDE_VALUES = 500
-_BESIDE_A_ROW = 300
-_BYTES_OF_AN_ID = 36
+_STATEMENT_OVERHEAD_BYTES = 500
+_ROW_OVERHEAD_BYTES = 300
+_BYTES_PER_ID = 36
 """Upper bounds on the parts of a statement: its keywords and names, the numbers and times of a row, and an id."""
 
 
@@ -76,7 +76,7 @@ class OutboxWriter:
         self._lease = round(poller_delay * 1e6)
         self._max_payload_bytes = max_payload_bytes
         # The server takes a statement of this size, because one event may need it when its bytes are escaped.
-        self._max_bytes = min(2 * max_payload_bytes, _LARGEST_STATEMENT) - _BESIDE_VALUES
+        self._max_bytes = min(2 * max_payload_bytes, _MAX_STATEMENT_BYTES) - _STATEMENT_OVERHEAD_BYTES
         self._sequences = Sequences(tables.channel, self._max_bytes)
         self._insert = Prepared(
             tables.outbox.insert().values(
@@ -193,9 +193,9 @@ class OutboxWriter:
         if connection.dialect.name != "sqlite":
             # At SERIALIZABLE each read locks. So a scan would wait for the events of other transactions.
             table += f" FORCE INDEX (uq_{self._tables.outbox.name}_event_id)"
-        at_once = max(1, min(_MAX_IDS, self._max_bytes // _BYTES_OF_AN_ID))
+        batch_size = max(1, min(_MAX_IDS, self._max_bytes // _BYTES_PER_ID))
         found: dict[uuid.UUID, int] = {}
-        for some in batched(event_ids, at_once):
+        for some in batched(event_ids, batch_size):
             wanted = ",".join(f"x'{event_id.hex}'" for event_id in some)
             # With a limit, because the session may have a lower sql_select_limit. With the status, because MariaDB 11
             # scans a small index if that has all the columns.
@@ -210,7 +210,7 @@ def _bytes_of(row: OutgoingEvent) -> int:
     """The maximum size of a row in an INSERT. The driver may escape each byte."""
     event = row.event
     texts = (row.stream_key, event.channel, event.type, event.correlation_id, event.causation_id, event.traceparent)
-    return 2 * (row.size + sum(len(text.encode()) for text in texts if text)) + _BESIDE_A_ROW
+    return 2 * (row.size + sum(len(text.encode()) for text in texts if text)) + _ROW_OVERHEAD_BYTES
 
 
 def to_record(row: Row[Any], *, payload: bool = True) -> OutboxRecord:

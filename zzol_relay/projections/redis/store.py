@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.cluster import cluster_url
 from zzol_relay.base.redis.entry import Entry
@@ -17,11 +18,10 @@ from zzol_relay.base.redis.formats import check_format
 from zzol_relay.base.redis.info import stream_info
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.losses.shard_state import behind
 from zzol_relay.subscriptions.seen_events import SeenEvents
 
-_PAGE = 200
+_ENTRIES_PER_PAGE = 200
 _PROJECTION_LEASE = read_script(__package__, "lease.lua")
 _PROJECTION_SAVE = read_script(__package__, "save.lua")
 
@@ -39,7 +39,7 @@ class Header(msgspec.Struct, frozen=True):
     saved: int = 0
 
 
-class Notes(msgspec.Struct, frozen=True):
+class SnapshotMetadata(msgspec.Struct, frozen=True):
     """The metadata of the snapshot with this ``header``, in the field "notes".
 
     Earlier releases and ``reshard`` omit it.
@@ -93,7 +93,7 @@ class ProjectionStore:
         ((owner, now, header),) = await self._client(shard).execute(("EVAL", _PROJECTION_LEASE, 1, *arguments))
         return Lease(bool(owner), now, _header(header))
 
-    async def read(self, shard: str) -> tuple[Notes, dict[str, bytes]]:
+    async def read(self, shard: str) -> tuple[SnapshotMetadata, dict[str, bytes]]:
         """The snapshot, or an empty one. Its states are JSON, by key."""
         (reply,) = await self._client(shard).execute(
             ("HGETALL", shard + self._suffix), wait=self._settings.redis_timeout
@@ -102,11 +102,15 @@ class ProjectionStore:
         check_format(fields.get("format"), key=shard + self._suffix)
         states = {name.removeprefix("state:"): value for name, value in fields.items() if name.startswith("state:")}
         header = _header(fields.get("snapshot"))
-        notes = msgspec.json.decode(fields["notes"], type=Notes) if "notes" in fields else Notes(header)
-        if notes.header != header:
+        metadata = (
+            msgspec.json.decode(fields["notes"], type=SnapshotMetadata)
+            if "notes" in fields
+            else SnapshotMetadata(header)
+        )
+        if metadata.header != header:
             # The metadata belongs to an earlier snapshot.
-            notes = Notes(header)
-        return notes, states
+            metadata = SnapshotMetadata(header)
+        return metadata, states
 
     async def read_some(self, shard: str, keys: Sequence[str]) -> list[bytes | None]:
         """The saved states with these keys."""
@@ -114,7 +118,7 @@ class ProjectionStore:
         return list(reply)
 
     async def save(
-        self, shard: str, header: Header, notes: bytes, states: dict[str, bytes], *, replaces: Header, whole: bool
+        self, shard: str, header: Header, metadata: bytes, states: dict[str, bytes], *, replaces: Header, whole: bool
     ) -> bool:
         """Save a snapshot, if the one that it ``replaces`` is still there. Returns whether it was saved.
 
@@ -127,7 +131,7 @@ class ProjectionStore:
             old,
             msgspec.json.encode(header),
             int(whole),
-            notes,
+            metadata,
             *itertools.chain(*states.items()),
         )
         (saved,) = await self._client(shard).execute(
@@ -138,7 +142,7 @@ class ProjectionStore:
     async def entries(self, shard: str, after: str) -> Page:
         """The next entries after the id ``after``."""
         found, info, (epoch, *_) = await self._client(shard).execute(
-            ("XRANGE", shard, f"({after}", "+", "COUNT", _PAGE),
+            ("XRANGE", shard, f"({after}", "+", "COUNT", _ENTRIES_PER_PAGE),
             ("XINFO", "STREAM", shard),
             epoch_command(shard, ""),
             wait=self._settings.redis_timeout,
@@ -147,7 +151,7 @@ class ProjectionStore:
         entries = [Entry(id_.decode(), raw or ()) for id_, raw in found]
         return Page(
             entries=entries,
-            last=len(found) < _PAGE,
+            last=len(found) < _ENTRIES_PER_PAGE,
             epoch=epoch.decode(),
             trimmed=(added or length) - length,
             kept_from=first or behind(last),

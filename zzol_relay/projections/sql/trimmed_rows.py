@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import entry_fields
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.losses.shard_state import BEGINNING, Cursor
 from zzol_relay.recovery.losses.sql.republish import RepublishStore
-from zzol_relay.recovery.losses.sql.verification import SLOWEST_MARKING, VerificationStore
+from zzol_relay.recovery.losses.sql.verification import MAX_MARK_COMMIT_LAG, VerificationStore
 
 _CLOCK_STEP = timedelta(minutes=1)
 """A search begins this much earlier than it has to, in case a clock was corrected."""
@@ -34,7 +34,7 @@ class TrimmedRows:
         low = entry_order(after)
         high = entry_order(before)
         since = max(now - timedelta(milliseconds=now_ms - low[0]) - _CLOCK_STEP, BEGINNING)
-        until = min(now, now - timedelta(milliseconds=now_ms - high[0]) + SLOWEST_MARKING)
+        until = min(now, now - timedelta(milliseconds=now_ms - high[0]) + MAX_MARK_COMMIT_LAG)
         for page in VerificationStore(self._db).published(Cursor(since), until):
             ours = (row for row in page if row.stream_key == stream_key and row.entry_id)
             yield {row.entry_id: row.id for row in ours if low < entry_order(row.entry_id) < high}
@@ -49,7 +49,7 @@ class TrimmedRows:
                 fields += ("prevsequence", str(row.prev_sequence))
             if row.former_entry_ids:
                 fields += ("formerids", row.former_entry_ids)
-            if row.replays and self._db.agreement.on_dead_letter(self._settings) == "skip":
+            if row.replays and self._db.effective_settings.on_dead_letter(self._settings) == "skip":
                 fields += ("replay", str(row.replays))
             found[entry_id] = [each.encode() if isinstance(each, str) else each for each in fields]
         return found

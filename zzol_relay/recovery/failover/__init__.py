@@ -77,5 +77,5 @@ without a row waits until the scan has passed it, and is skipped if it is listed
 4. ``timeline`` and ``undone``: the rules for a database and for an entry, as pure functions.
 5. ``sql``: the timeline, and the list of undone events.
 6. ``redis``: the counters, and the steps of a shard. ``base/redis/channel_state.lua`` is the part in ``publish.lua``.
-7. ``consumers/bookmark.py`` and ``consumers/undone.py``: how consumers rewind.
+7. ``consumers/data_loss/bookmark.py`` and ``consumers/data_loss/undone.py``: how consumers rewind.
 """

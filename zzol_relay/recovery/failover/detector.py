@@ -10,6 +10,7 @@ import threading
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.redis.deployments import read_deployments
 from zzol_relay.base.errors import BrokerUnavailableError
@@ -17,7 +18,6 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import logical_stream, stream_keys
-from zzol_relay.base.settings import Settings
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.other_prefixes import prefix_of
@@ -34,8 +34,8 @@ from zzol_relay.recovery.failover.timeline import (
     OriginCounter,
     Step,
     Timeline,
+    classify_databases,
     next_step,
-    sort_databases,
 )
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.recovery.partners import running_partners
@@ -184,7 +184,7 @@ class SetbackDetector:
             return
         round_ = _Round(now=now, counters=counters, state=state, shards=state.shards, refused=refused)
         timeline = round_.timeline
-        known = sort_databases(state.identity, state.timeline.value, counters, used=self._used())
+        known = classify_databases(state.identity, state.timeline.value, counters, used=self._used())
         is_steady = (
             timeline.count == self._saved_count
             and known.highest_count <= timeline.count
@@ -193,7 +193,7 @@ class SetbackDetector:
             and self._step is None
         )
         if is_steady and not scan:
-            self._move_on(round_, known)
+            self._advance_timeline(round_, known)
         else:
             self._investigate(round_, may_continue)
 
@@ -230,7 +230,7 @@ class SetbackDetector:
         evidence = self._evidence(round_, known, scan, shards)
         if not evidence.streams:
             self.stand_by()
-            self._move_on(round_, known)
+            self._advance_timeline(round_, known)
         elif self._must_wait(round_, known):
             return
         elif self._step is Step.SPLIT_OFF:
@@ -238,7 +238,7 @@ class SetbackDetector:
                 "this database is a copy of one that runs, and uses the same Redis; give it another key_prefix"
             )
             self.stand_by()
-            self._move_on(round_, known)
+            self._advance_timeline(round_, known)
         else:
             self._take_over(round_, known, scan, shards, evidence)
             self.stand_by()
@@ -247,17 +247,17 @@ class SetbackDetector:
         """Classify the origins, using all evidence that this database has replaced another one."""
         state = round_.state
         has_moved = round_.timeline.origin != state.identity.origin
-        known = sort_databases(
+        known = classify_databases(
             state.identity,
             state.timeline.value,
             round_.counters,
             used=self._used(),
             replicated=self._store.replicated_servers() if has_moved else (),
-            was_restored=has_moved and self._store.operator_says_restored(),
+            was_restored=has_moved and self._store.restore_was_reported(),
         )
-        return known.with_unrelated(self._partners_in_our_place(round_, known))
+        return known.with_unrelated(self._partners_at_our_location(round_, known))
 
-    def _partners_in_our_place(self, round_: _Round, known: KnownDatabases) -> set[str]:
+    def _partners_at_our_location(self, round_: _Round, known: KnownDatabases) -> set[str]:
         """The ids of live partners that look like our former tables: each may reach its own server at localhost."""
         identity = round_.state.identity
         lease_ms = self._settings.poller_lease * 1000
@@ -326,11 +326,11 @@ class SetbackDetector:
         signs = {shard.key: self._sign(scan, shard) for shard in shards}
         affected = {key for key, sign in signs.items() if sign in (Sign.MISSING_ROW, Sign.LOST_COMMIT)}
         refused = self._refused_since_last_setback(round_)
-        went_back = Sign.LOST_COMMIT in signs.values() or known.highest_count > round_.timeline.count
-        if not went_back:
+        has_lost_commits = Sign.LOST_COMMIT in signs.values() or known.highest_count > round_.timeline.count
+        if not has_lost_commits:
             refused = self._never_sent(refused, scan, shards)
-            went_back = bool(affected) and (bool(refused) or self._may_be_other_database(round_, known))
-        if went_back:
+            has_lost_commits = bool(affected) and (bool(refused) or self._may_be_other_database(round_, known))
+        if has_lost_commits:
             affected |= {key for key, sign in signs.items() if sign is Sign.YOUNGER_ROW}
             affected |= {row.stream_key for row in refused}
             affected |= self._incomplete(round_, shards)
@@ -351,7 +351,7 @@ class SetbackDetector:
         checked_to = round_.timeline.checked_to if round_.state.timeline.value else 0
         recent = {each.identity.origin for each in known.history if each.at >= checked_to}
         has_other_origin = round_.expects_late_sends or bool(recent - {round_.state.identity.origin})
-        return has_other_origin or self._store.operator_says_restored()
+        return has_other_origin or self._store.restore_was_reported()
 
     def _never_sent(
         self, refused: Sequence[OutgoingEvent], scan: EntryScan, shards: Sequence[ShardRange]
@@ -420,11 +420,11 @@ class SetbackDetector:
             return
         opened = {shard.key: at for shard in shards if logical_stream(shard.key) in evidence.streams}
         self._shards.open(opened, origin)
-        told = ",".join(sorted({logical_stream(key) for key in evidence.affected}))
-        _log.warning("the database went back; events go on", extra={"undone_events": undone, "streams_told": told})
+        notified = ",".join(sorted({logical_stream(key) for key in evidence.affected}))
+        _log.warning("the database went back; events go on", extra={"undone_events": undone, "streams_told": notified})
         self._on_setback()
 
-    def _move_on(self, round_: _Round, known: KnownDatabases) -> None:
+    def _advance_timeline(self, round_: _Round, known: KnownDatabases) -> None:
         if self._save(round_, known, {}):
             # Redis may have lost them, and may have the last sequences from before them again.
             setbacks = self._recent_setbacks(round_)

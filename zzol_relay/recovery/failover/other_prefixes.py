@@ -13,9 +13,9 @@ from contextlib import suppress
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
-from zzol_relay.recovery.failover.timeline import ABSENCE_MS, Identity, sort_databases
+from zzol_relay.recovery.failover.timeline import ABSENCE_MS, Identity, classify_databases
 
-_KEPT = 5.0
+_CACHE_TTL_SECONDS = 5.0
 """How long a reply of Redis is cached."""
 
 
@@ -34,12 +34,12 @@ class OtherPrefixes:
     def __init__(self, redis: Servers, own: str, used: Callable[[], Collection[Identity]]) -> None:
         self._redis = redis
         self._used = used
-        self._answers: dict[str, tuple[float, float]] = {}
+        self._cache: dict[str, tuple[float, float]] = {}
         self.own = own
 
     def has_living_owner(self, stream_key: str) -> bool:
         """Whether another database has used this key's prefix recently. Raises ``BrokerUnavailableError``."""
-        return self._silence(prefix_of(stream_key)) < ABSENCE_MS
+        return self._idle_ms(prefix_of(stream_key)) < ABSENCE_MS
 
     def without_owner(self, stream_keys: Iterable[str]) -> set[str]:
         """The keys whose prefix no other database is known to have used, however long ago. Never raises.
@@ -49,23 +49,23 @@ class OtherPrefixes:
         free = set()
         for key in stream_keys:
             with suppress(BrokerUnavailableError):
-                if self._silence(prefix_of(key)) == math.inf:
+                if self._idle_ms(prefix_of(key)) == math.inf:
                     free.add(key)
         return free
 
-    def _silence(self, prefix: str) -> float:
+    def _idle_ms(self, prefix: str) -> float:
         """Milliseconds since another database has used the prefix, unless ours has been there since."""
         if prefix == self.own:
             return math.inf
-        asked_at, silence = self._answers.get(prefix, (-math.inf, math.inf))
-        if time.monotonic() - asked_at > _KEPT:
-            silence = self._ask(prefix)
-            self._answers[prefix] = (time.monotonic(), silence)
-        return silence
+        cached_at, idle_ms = self._cache.get(prefix, (-math.inf, math.inf))
+        if time.monotonic() - cached_at > _CACHE_TTL_SECONDS:
+            idle_ms = self._read_idle_ms(prefix)
+            self._cache[prefix] = (time.monotonic(), idle_ms)
+        return idle_ms
 
-    def _ask(self, prefix: str) -> float:
+    def _read_idle_ms(self, prefix: str) -> float:
         now, counters = OriginCounters(self._redis, prefix).read()
         used = list(self._used())
-        others = sort_databases(used[0], None, counters, used=used).unrelated if used else counters
+        others = classify_databases(used[0], None, counters, used=used).unrelated if used else counters
         last_of_ours = max((each.at for each in counters if each not in others), default=0)
         return min((now - each.at for each in others if each.at > last_of_ours - ABSENCE_MS), default=math.inf)

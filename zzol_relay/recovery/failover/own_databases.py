@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.identity import read_identity
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.sql.store import DatabaseState, TimelineStore
 from zzol_relay.recovery.failover.timeline import Identity, OriginCounter
 
-_USED = 8
+_MAX_IDENTITIES = 8
 
 
 class OwnDatabases:
@@ -42,20 +42,20 @@ class OwnDatabases:
             state = self._store.read(with_shards=with_shards)
         if self.is_member and self.used and self._is_new(state.identity):
             state = state if with_shards else self._store.read()
-            self._tell_redis(state)
+            self._register_origin(state)
         if self._is_new(state.identity):
-            self.used = (state.identity, *self.used)[:_USED]
+            self.used = (state.identity, *self.used)[:_MAX_IDENTITIES]
             self._on_new(state.identity)
         return state
 
     def _is_new(self, identity: Identity) -> bool:
         return bool(identity.deployment) and identity not in self.used[:1]
 
-    def _tell_redis(self, state: DatabaseState) -> None:
+    def _register_origin(self, state: DatabaseState) -> None:
         """Give a new primary its counter before any entry names it, because it may fail again at once.
 
         Without a counter, the worker takes its entries for those of another deployment. If Redis is unavailable, or the
-        process has only just started, ``StandIn`` writes the counter.
+        process has only just started, ``FallbackCounter`` writes the counter.
         """
         timeline = state.timeline.value
         count = timeline.count if timeline else 0

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from zzol_relay.outbox.ordering import OutgoingEvent
 
-_MOST = 2000
+_MAX_EVENTS = 2000
 """The limit for waiting and for final refusals, each. The poller retries the overflow, and reports it again."""
 
 
@@ -30,7 +30,7 @@ class Refusals:
         """Queue rows that were still unsent after Redis had refused them."""
         with self._lock:
             for row in rows:
-                if len(self._waiting) < _MOST:
+                if len(self._waiting) < _MAX_EVENTS:
                     # The detector does not need the payload.
                     row.data = None
                     self._waiting[row.event_id] = row
@@ -46,7 +46,7 @@ class Refusals:
         """Make the next refusal of each event dead-letter it, because another deployment uses its channel."""
         with self._lock:
             self._final.update(dict.fromkeys(row.event_id for row in rows))
-            while len(self._final) > _MOST:
+            while len(self._final) > _MAX_EVENTS:
                 self._final.popitem(last=False)
 
     def is_final(self, row: OutgoingEvent) -> bool:

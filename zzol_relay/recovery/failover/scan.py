@@ -12,11 +12,11 @@ from enum import Enum, auto
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.recovery.failover.redis.shards import SetbackShards, ShardContents
-from zzol_relay.recovery.failover.sql.undone import Judged, UndoneStore
-from zzol_relay.recovery.failover.undone import BrokenChannels, Fate, SentEntry, in_order_of_time
+from zzol_relay.recovery.failover.sql.undone import ClassifiedEntry, UndoneStore
+from zzol_relay.recovery.failover.undone import BrokenChannels, SentEntry, Verdict, in_order_of_time
 
-_SORTED_BYTES = 32 * 2**20
-_LISTED_AT_ONCE = 100
+_SORT_BUFFER_BYTES = 32 * 2**20
+_INSERT_BATCH_ROWS = 100
 
 
 class Sign(Enum):
@@ -76,10 +76,10 @@ class EntryScan:
         """The strongest sign of a lossy failover among the entries that are not listed yet. Changes nothing."""
         sign = Sign.NONE
         for page in self._pages(shard, str(self.until), with_data=False):
-            for each in self.store.judge(page):
+            for each in self.store.classify(page):
                 if each.has_younger_row and sign is Sign.NONE:
                     sign = Sign.YOUNGER_ROW
-                if each.fate is not Fate.UNDONE or each.is_listed:
+                if each.verdict is not Verdict.UNDONE or each.is_listed:
                     continue
                 if not each.only_lacks_row:
                     return Sign.LOST_COMMIT
@@ -92,9 +92,9 @@ class EntryScan:
         An operator repeats the lost transactions in the order of the list.
         """
         as_sent = heapq.merge(*map(self._undone, shards), key=lambda found: entry_order(found[1].event.entry_id))
-        by_time = in_order_of_time(as_sent, lambda found: found[1].event, room=_SORTED_BYTES)
+        by_time = in_order_of_time(as_sent, lambda found: found[1].event, room=_SORT_BUFFER_BYTES)
         count = 0
-        while some := list(itertools.islice(by_time, _LISTED_AT_ONCE)):
+        while some := list(itertools.islice(by_time, _INSERT_BATCH_ROWS)):
             self.store.add(some)
             count += len(some)
         return count
@@ -106,9 +106,11 @@ class EntryScan:
         """
         found = set()
         for page in self._pages(shard, str(self.until), with_data=False):
-            judged = self.store.judge(page)
-            self._remember(shard, [each.event for each in judged if each.fate is Fate.UNMARKED])
-            survivors = {each.event.event_id for each in judged if each.fate in (Fate.UNMARKED, Fate.SURVIVED)}
+            classified = self.store.classify(page)
+            self._remember(shard, [each.event for each in classified if each.verdict is Verdict.UNMARKED])
+            survivors = {
+                each.event.event_id for each in classified if each.verdict in (Verdict.UNMARKED, Verdict.SURVIVED)
+            }
             found |= {event_id for event_id in wanted if event_id in survivors}
         return found
 
@@ -118,28 +120,32 @@ class EntryScan:
         After a move back, the rows may name the entries of another Redis. Their repair must find these instead.
         """
         for page in self._pages(shard, str(self.until), with_data=False):
-            survivors = [each.event for each in self.store.judge(page) if each.fate in (Fate.UNMARKED, Fate.SURVIVED)]
+            survivors = [
+                each.event for each in self.store.classify(page) if each.verdict in (Verdict.UNMARKED, Verdict.SURVIVED)
+            ]
             self._remember(shard, survivors)
 
-    def _undone(self, shard: ShardRange) -> Iterator[tuple[str, Judged]]:
+    def _undone(self, shard: ShardRange) -> Iterator[tuple[str, ClassifiedEntry]]:
         """The entries that are still to be listed, with the shard's key. It lists the replaced ones itself."""
         broken = BrokenChannels(was_interrupted=bool(shard.contents.closed))
         for page in self._pages(shard, "+", with_data=True):
-            judged = self.store.judge(page, broken)
-            self._remember(shard, [each.event for each in judged if each.fate is Fate.UNMARKED])
-            void = [each for each in judged if each.fate in (Fate.UNDONE, Fate.REPLACED) and not each.is_listed]
+            classified = self.store.classify(page, broken)
+            self._remember(shard, [each.event for each in classified if each.verdict is Verdict.UNMARKED])
+            void = [
+                each for each in classified if each.verdict in (Verdict.UNDONE, Verdict.REPLACED) and not each.is_listed
+            ]
             if void:
                 # Redis first: a row that becomes pending again must not count as a duplicate.
                 self.shards.undo(shard.key, [(each.event, each.event.entry_id) for each in void])
-            replaced = [(shard.key, each) for each in void if each.fate is Fate.REPLACED]
+            replaced = [(shard.key, each) for each in void if each.verdict is Verdict.REPLACED]
             if replaced:
                 self.store.add(replaced)
-            for entry, each in zip(page, judged, strict=True):
+            for entry, each in zip(page, classified, strict=True):
                 if each.is_listed:
-                    broken.note_listed(entry)
+                    broken.track_listed(entry)
                 else:
-                    broken.note(entry, each.fate)
-            yield from ((shard.key, each) for each in void if each.fate is Fate.UNDONE)
+                    broken.track(entry, each.verdict)
+            yield from ((shard.key, each) for each in void if each.verdict is Verdict.UNDONE)
 
     def _remember(self, shard: ShardRange, events: list[InboundEvent]) -> None:
         if events:

@@ -44,7 +44,7 @@ class Identity(msgspec.Struct, frozen=True):
         """Whether both are in the same running server."""
         return (self.server, self.started) == (other.server, other.started)
 
-    def has_place_of(self, other: Identity) -> bool:
+    def has_location_of(self, other: Identity) -> bool:
         return self.tables == other.tables and (self.server == other.server or self.address == other.address)
 
 
@@ -128,7 +128,7 @@ class KnownDatabases:
         return dataclasses.replace(self, dropped=dropped, unrelated=[*self.unrelated, *others])
 
 
-def sort_databases(
+def classify_databases(
     own: Identity,
     timeline: Timeline | None,
     counters: Collection[OriginCounter],
@@ -149,12 +149,12 @@ def sort_databases(
     continued = _continuations(timeline, counters)
     for counter in counters:
         other = counter.identity
-        is_in_our_place = own.has_place_of(other) or any(other.origin == each.origin for each in used)
+        is_at_our_location = own.has_location_of(other) or any(other.origin == each.origin for each in used)
         was_our_primary = other.server_id in replicated and other.tables == own.tables
         is_original = counter in continued
         if other.deployment != own.deployment:
-            (dropped if is_in_our_place else unrelated).append(counter)
-        elif is_in_our_place or was_our_primary or (is_original and was_restored):
+            (dropped if is_at_our_location else unrelated).append(counter)
+        elif is_at_our_location or was_our_primary or (is_original and was_restored):
             replaced.append(counter)
         elif is_original:
             originals.append(counter)
@@ -174,7 +174,7 @@ def _continuations(timeline: Timeline | None, counters: Collection[OriginCounter
     return [
         counter
         for counter in counters
-        if counter.identity.has_place_of(first.identity) and counter.count >= first.count
+        if counter.identity.has_location_of(first.identity) and counter.count >= first.count
     ]
 
 

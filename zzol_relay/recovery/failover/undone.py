@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 REUSED = "reusedsequence"
 """The field of an entry whose sequence an undone event may have had. ``publish.lua`` adds it."""
-_CLOCKS_DIFFER_BY = timedelta(milliseconds=100)
+_MAX_CLOCK_SKEW = timedelta(milliseconds=100)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -89,10 +89,10 @@ def seems_recorded_again(entry_id: str, row_created_at: datetime) -> bool:
     The database has lost a scheduled event, and has recorded it again with the same sequence and time. Its entry stays
     valid. But a client that has loaded its state in between lacks the event, and reads on behind that entry.
     """
-    return row_created_at > added_at(entry_id) + _CLOCKS_DIFFER_BY
+    return row_created_at > added_at(entry_id) + _MAX_CLOCK_SKEW
 
 
-class Fate(Enum):
+class Verdict(Enum):
     """What a lossy failover means for an entry."""
 
     SURVIVED = auto()
@@ -103,16 +103,16 @@ class Fate(Enum):
     """Its event has a row, and has to be sent again: the entry stands behind an undone one of its channel."""
 
 
-def fate_of(entry: SentEntry, row: RecordedRow | None, *, was_lost: bool, follows_undone: bool) -> Fate:
+def verdict_of(entry: SentEntry, row: RecordedRow | None, *, was_lost: bool, follows_undone: bool) -> Verdict:
     """Classify an entry. ``was_lost`` is the result of ``is_lost`` for an entry without a row."""
     is_out_of_order = follows_undone and entry.is_in_order
     if row is None:
-        return Fate.UNDONE if was_lost or is_out_of_order else Fate.SURVIVED
+        return Verdict.UNDONE if was_lost or is_out_of_order else Verdict.SURVIVED
     if not row.is_row_of(entry.event):
-        return Fate.UNDONE
+        return Verdict.UNDONE
     if is_out_of_order:
-        return Fate.REPLACED
-    return Fate.UNMARKED if row.status in (Status.PENDING, Status.IN_PROGRESS) else Fate.SURVIVED
+        return Verdict.REPLACED
+    return Verdict.UNMARKED if row.status in (Status.PENDING, Status.IN_PROGRESS) else Verdict.SURVIVED
 
 
 class BrokenChannels:
@@ -153,18 +153,18 @@ class BrokenChannels:
         begins_anew = entry.is_reused and sequence <= reached
         return not begins_anew
 
-    def note_listed(self, entry: SentEntry) -> None:
+    def track_listed(self, entry: SentEntry) -> None:
         if self._was_interrupted:
-            self.note(entry, Fate.UNDONE)
+            self.track(entry, Verdict.UNDONE)
 
-    def note(self, entry: SentEntry, fate: Fate) -> None:
+    def track(self, entry: SentEntry, verdict: Verdict) -> None:
         channel = entry.event.channel
         sequence = entry.event.sequence
         if not entry.is_in_order or sequence is None:
             return
-        if fate is Fate.REPLACED:
+        if verdict is Verdict.REPLACED:
             heapq.heappush(self._owed.setdefault(channel, []), sequence)
-        if fate in (Fate.UNDONE, Fate.REPLACED):
+        if verdict in (Verdict.UNDONE, Verdict.REPLACED):
             self._reached[channel] = sequence
             return
         self._reached.pop(channel, None)

@@ -75,6 +75,6 @@ loss. The previous release may read a stored cause too. So store a new one as "o
 6. ``sql``: the SQL. ``cleanup/sql/store.py`` keeps the rows that consumer groups still need.
 7. ``recovery/losses/redis/verification.py``, with ``verify_entries.lua`` and ``base/redis/epochs.lua``: the
    queries to Redis.
-8. ``subscriptions/seen_events.py`` and ``consumers/repaired.py``: what readers do with an event that comes again.
+8. ``subscriptions/seen_events.py`` and ``consumers/data_loss/repaired.py``: what readers do with a redelivery.
 9. ``operations/republish.py``: the command with which the operator sends the events that were left.
 """

@@ -11,7 +11,7 @@ from datetime import datetime
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.recovery.losses.sql.repair import MissingEvent
 
-ENVELOPE = 250
+ENVELOPE_BYTES = 250
 """The approximate size of an entry without its data."""
 
 
@@ -40,7 +40,7 @@ class LostRows:
             key=rows[0].stream_key,
             since=min(row.cursor.at for row in rows),
             ids=array("Q", (row.id for row in rows)),
-            sizes=array("Q", (event.size + ENVELOPE for event in events)),
+            sizes=array("Q", (event.size + ENVELOPE_BYTES for event in events)),
             entry_ids=" ".join(row.entry_id for row in rows),
         )
 

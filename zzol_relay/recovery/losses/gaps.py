@@ -11,13 +11,13 @@ from collections.abc import Callable, Mapping, Sequence
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import log_failure
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import SchemaError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.settings import Settings
-from zzol_relay.recovery.losses.redis.verification import AT_ONCE, Verifier
+from zzol_relay.recovery.losses.redis.verification import MAX_ENTRIES_PER_CALL, Verifier
 from zzol_relay.recovery.losses.shard_state import PublishedEntry, ShardState
 from zzol_relay.recovery.losses.sql.gap_query import SequenceGap, read_gaps
 
@@ -43,7 +43,7 @@ class Gaps:
     def harmless(self, gaps: Sequence[SequenceGap]) -> list[SequenceGap]:
         """Those of the gaps that their events may skip. None of them if the database fails."""
         try:
-            blocks = self._database.agreement.on_dead_letter(self._settings) == "block"
+            blocks = self._database.effective_settings.on_dead_letter(self._settings) == "block"
             progress = read_gaps(self._database, gaps, replays_keep_order=blocks)
             # Usually the events before a gap are gone or not yet sent, and Redis need not be asked.
             shards = LayoutStore(self._database).shards() if any(gap.published for gap in gaps) else {}
@@ -65,7 +65,7 @@ class Gaps:
 
     def _not_found(self, key: str, rows: Sequence[PublishedEntry], shards: Mapping[str, int]) -> list[PublishedEntry]:
         missing: list[PublishedEntry] = []
-        for some in batched(rows, AT_ONCE):
+        for some in batched(rows, MAX_ENTRIES_PER_CALL):
             found = self._verifier.look_up({key: ("", some)}, shards=shards).get(key)
             if found is None:
                 return list(rows)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from zzol_relay.recovery.losses.shard_state import Cursor, PublishedEntry
 from zzol_relay.recovery.losses.sql.verification import Marking
 
-_ROOM = 50_000
+_MAX_CACHED_ITEMS = 50_000
 """Markings and entries, counted together."""
 
 
@@ -32,7 +32,7 @@ class KnownMarkings:
 
     def add(self, marking: Marking, samples: Sequence[PublishedEntry] = ()) -> None:
         with self._lock:
-            if marking not in self._samples and self._used + 1 + len(samples) <= _ROOM:
+            if marking not in self._samples and self._used + 1 + len(samples) <= _MAX_CACHED_ITEMS:
                 self._samples[marking] = samples
                 self._used += 1 + len(samples)
 

@@ -29,7 +29,7 @@ from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes
 from zzol_relay.recovery.losses import rules
 from zzol_relay.recovery.losses.known_markings import KnownMarkings
-from zzol_relay.recovery.losses.redis.verification import AT_ONCE, Lookup, Verifier
+from zzol_relay.recovery.losses.redis.verification import MAX_ENTRIES_PER_CALL, Lookup, Verifier
 from zzol_relay.recovery.losses.repair import Repair
 from zzol_relay.recovery.losses.shard_state import (
     BEGINNING,
@@ -41,17 +41,17 @@ from zzol_relay.recovery.losses.shard_state import (
     Witness,
 )
 from zzol_relay.recovery.losses.sql.reports import LossStore
-from zzol_relay.recovery.losses.sql.verification import PAGE, SLOWEST_MARKING, Marking, VerificationStore
+from zzol_relay.recovery.losses.sql.verification import MAX_MARK_COMMIT_LAG, PAGE, Marking, VerificationStore
 
 _log = get_logger("zzol_relay.loss_check")
 
-_USUAL_MARKING = timedelta(seconds=1)
+_TYPICAL_MARK_COMMIT_LAG = timedelta(seconds=1)
 """Younger rows wait for the next round, because markings from before them may not have committed yet."""
-_PAGES = 20
+_MAX_PAGES_PER_ROUND = 20
 """A round saves its progress after this many pages of new rows or markings."""
-_SEARCH_PAGE = 4 * PAGE
+_SEARCH_PAGE_ROWS = 4 * PAGE
 """Rows in one step of a search. Each shard with a loss among them takes queries and a commit of its own."""
-_LEAST_SAVING = 20
+_MIN_LOOKUPS_SAVED = 20
 """A batch is cached only if that saves this many lookups, because caching it takes a query."""
 
 _Found = list[tuple[PublishedEntry, EntryState]]
@@ -86,9 +86,9 @@ class LossCheck:
         self.first_entries: Mapping[str, str] = {}
         """The oldest entry of each shard in the last completed round. It changes when Redis trims the shard."""
 
-    def note_batch(self, batch: DeliveryResult) -> None:
+    def cache_batch(self, batch: DeliveryResult) -> None:
         """Cache a batch whose published rows this process has just marked. Thread-safe."""
-        if len(batch.published) - len(batch.samples) < _LEAST_SAVING:
+        if len(batch.published) - len(batch.samples) < _MIN_LOOKUPS_SAVED:
             return
         first = batch.samples[0]
         at = self.store.marked_at(first.id, first.entry_id)
@@ -171,9 +171,9 @@ class _Round:
         self._shard_counts = {name: layout.shards for name, layout in self._layouts.items()}
         self._states = dict(self._progress.shards)
         self._shards: dict[str, _Shard] = {}
-        self._asked: set[str] = set()
+        self._queried: set[str] = set()
         self._repair = check.make_repair()
-        self._is_in_doubt = False
+        self._suspects_loss = False
 
     def run(self, at_once: bool) -> bool:
         """Run the round. Returns whether more rows wait."""
@@ -181,20 +181,20 @@ class _Round:
         prefix = self._check.prefixes.own
         declared = (key for name, layout in self._layouts.items() for key in stream_keys(prefix, name, layout.shards))
         self._begin({*old.shards, *declared, *self._suspects})
-        if self._redis_is_away():
+        if self._redis_is_unavailable():
             return False
         at_once = at_once or any(shard.cause for shard in self._shards.values())
         self._search()
         sent = self._check.sent
         looked_up = self._check.looked_up
         # At 12:03:00 the first pass goes up to the rows marked at 12:02:59, and the second up to those of 12:00:00.
-        first_until = old.now if at_once else old.now - _USUAL_MARKING
+        first_until = old.now if at_once else old.now - _TYPICAL_MARK_COMMIT_LAG
         first = self._follow(old.checked, first_until, sent)
-        second_until = min(first.cursor.at, old.now - SLOWEST_MARKING)
+        second_until = min(first.cursor.at, old.now - MAX_MARK_COMMIT_LAG)
         second = self._follow(old.rechecked, second_until, looked_up)
         more_rows_wait = first.has_more or second.has_more
         self._search()
-        if self._redis_is_away():
+        if self._redis_is_unavailable():
             return False
         for shard in self._shards.values():
             self._end(shard, caught_up=not more_rows_wait)
@@ -205,7 +205,7 @@ class _Round:
         self._check.first_entries = {key: shard.holdings.first for key, shard in self._shards.items()}
         sent.forget(first.cursor)
         looked_up.forget(second.cursor)
-        if not self._is_in_doubt:
+        if not self._suspects_loss:
             for marking in first.markings:
                 looked_up.add(marking)
         return more_rows_wait
@@ -214,13 +214,13 @@ class _Round:
     def _resharded(self) -> dict[str, int]:
         return self._check.layouts.resharded()
 
-    def _redis_is_away(self) -> bool:
-        return bool(self._asked) and all(shard.failed for shard in self._shards.values())
+    def _redis_is_unavailable(self) -> bool:
+        return bool(self._queried) and all(shard.failed for shard in self._shards.values())
 
     def _begin(self, keys: Collection[str]) -> None:
         """Check the epochs and witnesses of these shards. Those of another deployment are skipped."""
         keys = self._check.prefixes.without_owner(keys)
-        self._asked.update(keys)
+        self._queried.update(keys)
         states = {key: self._states.get(key, ShardState()) for key in keys}
         layouts = {key: self._layouts.get(logical_stream(key)) for key in keys}
         epochs = self._verifier.epochs(states, {key: each.trim_ms for key, each in layouts.items() if each})
@@ -259,7 +259,7 @@ class _Round:
             is_known=bool(saved.kept_from or found.holdings.trim_ms),
         )
         self._shards[key] = shard
-        is_outdated = in_new_epoch and self._is_sorted_otherwise(shard)
+        is_outdated = in_new_epoch and self._has_other_shard_count(shard)
         if is_outdated or rules.needs_search(saved, found.states) or key in self._suspects:
             self._plan_search(shard, self._suspects.get(key, datetime.max))
         # The search may have given up entries that have expired meanwhile.
@@ -268,21 +268,21 @@ class _Round:
         shard.may_lack = rules.may_lack(bounded, found.states, expired)
         if in_new_epoch:
             shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
-            self._bring_groups_back(shard)
+            self._recreate_groups(shard)
 
-    def _is_sorted_otherwise(self, shard: _Shard) -> bool:
+    def _has_other_shard_count(self, shard: _Shard) -> bool:
         if shard.layout is None:
             return False
         was_resharded = logical_stream(shard.key) in self._resharded
-        return rules.is_sorted_otherwise(shard.holdings, shard.layout.shards, was_resharded=was_resharded)
+        return rules.has_other_shard_count(shard.holdings, shard.layout.shards, was_resharded=was_resharded)
 
     def _plan_search(self, shard: _Shard, at_least_from: datetime) -> None:
-        self._is_in_doubt = True
+        self._suspects_loss = True
         shard.state = rules.before_search(shard.state, shard.holdings, shard.retention_ms)
         start = rules.search_start(shard.state, shard.holdings, self._progress.now)
         shard.search_from = min(start, self._progress.checked.at, at_least_from)
 
-    def _bring_groups_back(self, shard: _Shard) -> None:
+    def _recreate_groups(self, shard: _Shard) -> None:
         """Recreate lost consumer groups. A missing group would not protect its entries from trimming."""
         for name in sorted(shard.state.groups.difference(shard.holdings.needs or ())):
             error = self._verifier.create_group(shard.key, name)
@@ -300,7 +300,7 @@ class _Round:
                 else:
                     passed.append(marking)
             cursor = passed[-1].cursor
-            if number == _PAGES or not self._may_continue():
+            if number == _MAX_PAGES_PER_ROUND or not self._may_continue():
                 return _Pass(cursor, passed, has_more=True)
         return _Pass(cursor, passed, has_more=False)
 
@@ -326,24 +326,24 @@ class _Round:
             if samples is not None:
                 samples_of[marking] = samples
         rows = [row for samples in samples_of.values() for row in samples]
-        found = {row for row, state in self._entry_states(self._sound_shards(rows), rows) if not state.may_be_lost}
+        found = {row for row, state in self._entry_states(self._healthy_shards(rows), rows) if not state.may_be_lost}
         return {marking for marking, samples in samples_of.items() if found.issuperset(samples)}
 
     def _look_up_rows(self, cursor: Cursor, until: datetime) -> Iterator[list[Marking]]:
         for page in self._check.store.published(cursor, until):
-            sound = self._sound_shards(page)
-            for key, absent in self._absent(sound, page).items():
+            healthy = self._healthy_shards(page)
+            for key, absent in self._absent(healthy, page).items():
                 owed = [row.cursor.at for row, _ in absent if self._owes(row)]
                 if owed:
-                    self._plan_search(sound[key], min(owed))
+                    self._plan_search(healthy[key], min(owed))
             by_time = itertools.groupby(page, lambda row: row.marked_at)
             yield [Marking.of(datetime.fromisoformat(at), [row.id for row in rows]) for at, rows in by_time]
 
-    def _sound_shards(self, rows: Iterable[PublishedEntry]) -> dict[str, _Shard]:
+    def _healthy_shards(self, rows: Iterable[PublishedEntry]) -> dict[str, _Shard]:
         """The shards in which these rows can be looked up. The others are searched, now or in a later round."""
         keys = {row.stream_key for row in rows}
-        if keys - self._asked:
-            self._begin(keys - self._asked)
+        if keys - self._queried:
+            self._begin(keys - self._queried)
         for key in keys - self._shards.keys():
             self._leave_unverified(key)
         return {key: shard for key, shard in self._shards.items() if shard.search_from is None}
@@ -361,7 +361,7 @@ class _Round:
         now = self._progress.now
         surely_fits = functools.cache(lambda stream: self._repair.surely_fits(stream, starts[stream], now))
         may_go_on = True
-        for page in self._check.store.published_in(starts, now, _SEARCH_PAGE):
+        for page in self._check.store.published_in(starts, now, _SEARCH_PAGE_ROWS):
             # What the pages before have found need not wait for the end of the search, if the budget has room for all.
             self._send(filter(surely_fits, self._repair.streams_that_wait()), shards.values())
             self._search_page(shards, page)
@@ -415,12 +415,14 @@ class _Round:
                 waiting.setdefault(row.stream_key, []).append(row)
         found: dict[str, _Found] = {}
         while True:
-            asked = {key: left[:AT_ONCE] for key, left in waiting.items() if left and not shards[key].failed}
+            asked = {
+                key: left[:MAX_ENTRIES_PER_CALL] for key, left in waiting.items() if left and not shards[key].failed
+            }
             if not asked:
                 return [pair for key, pairs in found.items() if not shards[key].failed for pair in pairs]
             for key, states in self._look_up(asked).items():
                 found.setdefault(key, []).extend(zip(asked[key], states, strict=True))
-            waiting = {key: left[AT_ONCE:] for key, left in waiting.items()}
+            waiting = {key: left[MAX_ENTRIES_PER_CALL:] for key, left in waiting.items()}
 
     def _look_up(self, rows: Mapping[str, Sequence[PublishedEntry]]) -> dict[str, list[EntryState]]:
         """Look up rows together with the previous lookup's witness, so that no loss between the two is missed."""
@@ -516,7 +518,7 @@ class _Round:
                 self._states[key] = saved[key]
 
     def _leave_unverified(self, key: str) -> None:
-        self._is_in_doubt = True
+        self._suspects_loss = True
         self._states[key] = rules.unverified(self._states.get(key, ShardState()))
 
 

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import logical_stream
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.sql.store import DatabaseState, TimelineStore
-from zzol_relay.recovery.losses.budget import ENVELOPE, Budget, LostRows
-from zzol_relay.recovery.losses.redis.verification import AT_ONCE, Memory, Verifier
+from zzol_relay.recovery.losses.budget import ENVELOPE_BYTES, Budget, LostRows
+from zzol_relay.recovery.losses.redis.verification import MAX_ENTRIES_PER_CALL, DedupState, Verifier
 from zzol_relay.recovery.losses.shard_state import (
     EntryState,
     Holdings,
@@ -26,7 +26,7 @@ from zzol_relay.recovery.losses.shard_state import (
     later,
 )
 from zzol_relay.recovery.losses.sql.repair import MissingEvent, RepairStore
-from zzol_relay.recovery.losses.sql.verification import SLOWEST_MARKING
+from zzol_relay.recovery.losses.sql.verification import MAX_MARK_COMMIT_LAG
 
 
 @dataclasses.dataclass(slots=True)
@@ -93,13 +93,17 @@ class Repair:
         """
         may_be_trimmed = {row.id for row, found in missing if found is EntryState.TRIMMED_OR_LOST}
         events = self._store.describe([row for row, _ in missing])
-        places = [(event.event_id, event.channel) for event in events]
+        ids_and_channels = [(event.event_id, event.channel) for event in events]
         last_setback = self._setbacks.get(logical_stream(key), 0)
-        memories = self._verifier.remembered(key, places, self._settings.sequence_ttl, last_setback=last_setback)
-        remembered = {event.row.id for event, memory in zip(events, memories, strict=True) if _has_had(memory, event)}
+        dedup_states = self._verifier.remembered(
+            key, ids_and_channels, self._settings.sequence_ttl, last_setback=last_setback
+        )
+        remembered = {
+            event.row.id for event, memory in zip(events, dedup_states, strict=True) if _has_had(memory, event)
+        }
         had_before = self._had_before(key, [event for event in events if event.row.id in remembered])
         may_be_trimmed |= had_before
-        by_id = {event.row.id for event, memory in zip(events, memories, strict=True) if memory.entry_id}
+        by_id = {event.row.id for event, memory in zip(events, dedup_states, strict=True) if memory.entry_id}
         only_by_sequence = remembered - by_id - had_before
         unproven = [(row, found) for row, found in missing if row.id in only_by_sequence]
         remembered -= self._sent_to_another_redis(key, unproven, now)
@@ -128,7 +132,7 @@ class Repair:
         """Whether the budget has room for all rows that the stream has published in this time, lost or not."""
         free = self._budgets[stream].free
         for count, size in self._store.sizes(stream, since, until):
-            free -= size + count * ENVELOPE
+            free -= size + count * ENVELOPE_BYTES
             if free < 0:
                 return False
         return True
@@ -193,7 +197,7 @@ class Repair:
         """The rows whose former entries the shard has, or has trimmed: it is a copy from before their repair."""
         former = [(event.row.id, Witness(entry_id, event.row.mark)) for event in events for entry_id in event.former]
         had = set()
-        for some in batched(former, AT_ONCE):
+        for some in batched(former, MAX_ENTRIES_PER_CALL):
             found = self._verifier.look_up({key: ("", [entry for _, entry in some])}).get(key)
             if found is None:
                 raise BrokerUnavailableError(f"Redis does not say which entries {key} has")
@@ -213,7 +217,7 @@ class Repair:
         if current is None or current.moved_at is None:
             return set()
         # Right after a move, a process can still mark an event that it has sent to the previous Redis.
-        if now > current.moved_at + SLOWEST_MARKING:
+        if now > current.moved_at + MAX_MARK_COMMIT_LAG:
             missing = [(row, found) for row, found in missing if row.cursor.at <= current.moved_at]
         if not missing:
             return set()
@@ -243,7 +247,7 @@ class Repair:
         return next((each.name for each in running if not each.heartbeat.repairs_losses), "")
 
 
-def _has_had(memory: Memory, event: MissingEvent) -> bool:
+def _has_had(memory: DedupState, event: MissingEvent) -> bool:
     """Whether Redis has had this entry or has gone past it. Then it would not take the event in order."""
     if entry_order(event.row.entry_id)[0] <= memory.setback:
         # It was trimmed because the consumers had handled it. The database has lost their work since.

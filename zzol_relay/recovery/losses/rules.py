@@ -22,7 +22,7 @@ from zzol_relay.recovery.losses.shard_state import (
     earlier,
     later,
 )
-from zzol_relay.recovery.losses.sql.verification import SLOWEST_MARKING
+from zzol_relay.recovery.losses.sql.verification import MAX_MARK_COMMIT_LAG
 
 CLOCK_STEP = timedelta(minutes=1)
 """A search begins this much earlier than it has to, in case a clock was corrected."""
@@ -44,7 +44,7 @@ def needs_search(saved: ShardState, witnesses: Sequence[EntryState]) -> bool:
     return saved.witness.mark == UNVERIFIED.mark or any(each.may_be_lost for each in witnesses)
 
 
-def is_sorted_otherwise(holdings: Holdings, shards: int, *, was_resharded: bool) -> bool:
+def has_other_shard_count(holdings: Holdings, shards: int, *, was_resharded: bool) -> bool:
     """Whether Redis or the database may be a copy from before a reshard. The arguments are the database's.
 
     Then the witness proves nothing: the shard may have the newest entry, and lacks all that were moved in between.
@@ -72,8 +72,8 @@ def before_search(state: ShardState, holdings: Holdings, retention_ms: int) -> S
     """The state with the bounds that a search needs."""
     if not state.kept_from:
         # No check has seen the shard. It is assumed to hold the events of its retention.
-        looks_back = timedelta(milliseconds=retention_ms) or SLOWEST_MARKING
-        state = dataclasses.replace(state, kept_from=holdings.id_before(looks_back))
+        lookback = timedelta(milliseconds=retention_ms) or MAX_MARK_COMMIT_LAG
+        state = dataclasses.replace(state, kept_from=holdings.id_before(lookback))
     if not state.groups:
         expired = expired_below(holdings, holdings.trim_ms)
         state = dataclasses.replace(state, given_up_until=later(state.given_up_until, expired))
@@ -122,7 +122,7 @@ def without_deleted_rows(state: ShardState, holdings: Holdings, loss: EntryRange
     old_entries_have_survived = entry_order(oldest_left) <= entry_order(loss.newest)
     if has_all_rows and old_entries_have_survived:
         return state
-    searched = holdings.id_before(SLOWEST_MARKING)
+    searched = holdings.id_before(MAX_MARK_COMMIT_LAG)
     return dataclasses.replace(state, given_up_until=later(state.given_up_until, searched))
 
 
@@ -134,8 +134,8 @@ def after_round(
     if not in_new_epoch and holdings.needs is not None:
         state = dataclasses.replace(state, needs=holdings.needs)
     # A lost row whose marking commits late is found at its second lookup. It has to be owed until then.
-    doubt_is_over = state.doubted_at is not None and caught_up and now - state.doubted_at > SLOWEST_MARKING
-    if doubt_is_over:
+    suspicion_is_over = state.doubted_at is not None and caught_up and now - state.doubted_at > MAX_MARK_COMMIT_LAG
+    if suspicion_is_over:
         # What nobody needed was not sent again. It stays lost if a new group begins further back.
         given_up = later(state.given_up_until, state.kept_from)
         state = dataclasses.replace(state, given_up_until=given_up, doubted_at=None)
@@ -145,7 +145,7 @@ def after_round(
     if caught_up and not in_new_epoch and state.kept_from and holdings.first:
         # ``kept_from`` follows the shard's entries, also while suspect. Otherwise the next loss would seem to reach
         # back to a time from which the shard had no entry. It stays clear of the rows that await their second lookup.
-        looked_up = holdings.id_before(2 * SLOWEST_MARKING)
+        looked_up = holdings.id_before(2 * MAX_MARK_COMMIT_LAG)
         oldest_needed = earlier(later(holdings.first, needed), looked_up)
         state = dataclasses.replace(state, kept_from=later(state.kept_from, oldest_needed))
     return state

@@ -21,9 +21,9 @@ class Cursor(NamedTuple):
 
 BEGINNING = datetime(2000, 1, 1)
 
-_QUIET_MS = 300_000
+_IDLE_STEP_MS = 300_000
 """In an idle shard, ``kept_from`` follows the clock in steps of this size, and lags by as much."""
-_RANGES = 64
+_MAX_LEFT_OUT_RANGES = 64
 
 
 class EntryState(Enum):
@@ -119,8 +119,8 @@ class Holdings(NamedTuple):
             needed = earlier(self.id_before(timedelta(milliseconds=retention_ms)), *self.needs.values(), end)
         if needed != end:
             return needed
-        is_recent = _QUIET_MS <= self.now_ms - entry_order(before)[0] < 2 * _QUIET_MS
-        return later(end, before if is_recent else f"{max(0, self.now_ms - _QUIET_MS)}-0")
+        is_recent = _IDLE_STEP_MS <= self.now_ms - entry_order(before)[0] < 2 * _IDLE_STEP_MS
+        return later(end, before if is_recent else f"{max(0, self.now_ms - _IDLE_STEP_MS)}-0")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -178,7 +178,7 @@ class ShardState:
         """The state after these entries were left to the operator. Those before them are still owed."""
         ranges = [each for each in self.left_out if entry_order(each[1]) >= entry_order(self.given_up_until)]
         ranges = sorted([*ranges, (first, last)], key=lambda each: entry_order(each[0]))
-        if len(ranges) > _RANGES:
+        if len(ranges) > _MAX_LEFT_OUT_RANGES:
             ranges[:2] = [(ranges[0][0], later(ranges[0][1], ranges[1][1]))]
         return dataclasses.replace(self, left_out=tuple(ranges))
 

@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.deployment.sql.heartbeat import Standing
-from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore, longest_silence
+from zzol_relay.base.deployment.sql.heartbeat import RedisRole
+from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore, heartbeat_timeout
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
@@ -19,7 +20,6 @@ from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.fences import Fences
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.reporting.masking import mask_url, mask_value
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.redis.counters import OriginCounters, RedisId
 from zzol_relay.recovery.failover.sql.store import DatabaseState, NamedRedis, TimelineStore
 from zzol_relay.recovery.failover.timeline import short_hash
@@ -27,7 +27,7 @@ from zzol_relay.recovery.moves.redis_choice import Outages, RedisUser, may_take_
 
 _log = get_logger("zzol_relay")
 
-_RETIRED = 16
+_MAX_RETIRED_SERVERS = 16
 """How many former servers are stored."""
 
 
@@ -48,7 +48,7 @@ class CurrentRedis:
         *,
         is_worker: bool,
         beat: Callable[[], None],
-        on_change: Callable[[Standing], None],
+        on_change: Callable[[RedisRole], None],
     ) -> None:
         self._database = database
         self._redis = redis
@@ -58,12 +58,12 @@ class CurrentRedis:
         self._on_change = on_change
         self._store = TimelineStore(database, settings)
         self._address = _address_of(settings)
-        self._silence = longest_silence(settings.heartbeat_interval)
-        self._outages = Outages(self._silence / 3, is_regular=False)
+        self._heartbeat_timeout = heartbeat_timeout(settings.heartbeat_interval)
+        self._outages = Outages(self._heartbeat_timeout / 3, is_regular=False)
         self._not_before = 0.0
         self._lock = threading.Lock()
-        self._announced = Standing.CURRENT
-        self.standing = Standing.CURRENT
+        self._announced = RedisRole.CURRENT
+        self.role = RedisRole.CURRENT
         self.id = ""
         """The id of this process's Redis; '' while it is unknown."""
 
@@ -89,12 +89,12 @@ class CurrentRedis:
             if named is not None and named.address == self._address:
                 self.id = named.id
             if named is None or self.id == named.id:
-                standing = Standing.CURRENT
+                role = RedisRole.CURRENT
             else:
-                standing = Standing.RETIRED if self.id in named.retired else Standing.NEXT
-            if standing is not self.standing:
-                self.standing = standing
-                self._on_change(standing)
+                role = RedisRole.RETIRED if self.id in named.retired else RedisRole.NEXT
+            if role is not self.role:
+                self.role = role
+                self._on_change(role)
 
     def is_current(self, named: NamedRedis | None) -> bool:
         """Whether ``named`` is our Redis. The cached role may be older, and is a guess until the first ``follow``."""
@@ -117,8 +117,8 @@ class CurrentRedis:
         The 30 seconds without a worker begin now. The poller's lease does not show that: a worker gives it up while its
         Redis is down.
         """
-        if self._is_worker and self.id and self.standing is Standing.CURRENT:
-            self._store.note_worker()
+        if self._is_worker and self.id and self.role is RedisRole.CURRENT:
+            self._store.record_worker_activity()
 
     def _identify(self, state: DatabaseState) -> bool:
         key = RedisId(self._redis, self._settings.key_prefix, state.identity.deployment)
@@ -129,12 +129,12 @@ class CurrentRedis:
                 key.write(self.id)
             self._stay_visible()
             if named.address != self._address and self._all_use_our_url():
-                self._name(state, retired=named.retired, moved_at=named.moved_at)
+                self._save_as_current(state, retired=named.retired, moved_at=named.moved_at)
             return False
         self.id = found or key.offer(self.id or secrets.token_hex(8))
         self.follow(named)
         if named is None:
-            self._name(state, retired=(), moved_at=None)
+            self._save_as_current(state, retired=(), moved_at=None)
             return False
         if self.id == named.id or not self._may_take_over(named):
             return False
@@ -168,7 +168,7 @@ class CurrentRedis:
         activity = self._store.activity()
 
         def is_too_long(age: float) -> bool:
-            return min(self._outages.without(age, now), activity.uptime) > self._silence
+            return min(self._outages.without(age, now), activity.uptime) > self._heartbeat_timeout
 
         living = [RedisUser(self.id, self._is_worker)]
         for process in InstanceStore(self._database).all():
@@ -180,12 +180,14 @@ class CurrentRedis:
     def _take_over(self, state: DatabaseState, former: NamedRedis) -> bool:
         self._announce_loss()
         retired = [each for each in (former.id, *former.retired) if each != self.id]
-        has_moved = self._name(state, retired=tuple(retired[:_RETIRED]), moved_at=self._database.now())
+        has_moved = self._save_as_current(
+            state, retired=tuple(retired[:_MAX_RETIRED_SERVERS]), moved_at=self._database.now()
+        )
         if has_moved:
             _log.warning("the deployment has moved to this Redis; its streams are filled from the outbox")
         return has_moved
 
-    def _name(self, state: DatabaseState, *, retired: tuple[str, ...], moved_at: datetime | None) -> bool:
+    def _save_as_current(self, state: DatabaseState, *, retired: tuple[str, ...], moved_at: datetime | None) -> bool:
         """Store this Redis as the current one. Returns False if another process has won the race."""
         named = NamedRedis(id=self.id, address=self._address, retired=retired, moved_at=moved_at)
         is_saved = self._store.save_redis(state, named)
@@ -203,12 +205,12 @@ class CurrentRedis:
                 Fences(self._redis).fence_as_loss(key)
 
     def _announce(self) -> None:
-        if self.standing is self._announced:
+        if self.role is self._announced:
             return
-        self._announced = self.standing
-        if self.standing is Standing.NEXT:
+        self._announced = self.role
+        if self.role is RedisRole.NEXT:
             _log.warning("other processes use another Redis; they publish the recorded events until they have stopped")
-        elif self.standing is Standing.RETIRED:
+        elif self.role is RedisRole.RETIRED:
             _log.error(
                 "the deployment has moved away from this Redis, so this process publishes no recorded events",
                 extra={"fix": "correct redis_url. If it is right, stop the processes that use another Redis"},

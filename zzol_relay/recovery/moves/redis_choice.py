@@ -35,13 +35,13 @@ class Outages:
 
     Probably no other process could, so that time does not count towards their heartbeat timeout.
 
-    A gap of more than ``longest_pause`` between two heartbeats counts too. Times are those of ``time.monotonic()``.
+    A gap of more than ``max_interval`` between two heartbeats counts too. Times are those of ``time.monotonic()``.
     """
 
-    def __init__(self, longest_pause: float, *, is_regular: bool = True) -> None:
+    def __init__(self, max_interval: float, *, is_regular: bool = True) -> None:
         self.is_regular = is_regular
         """Whether a job writes the heartbeat. A relay that only calls ``run_once`` has gaps without any outage."""
-        self._longest_pause = longest_pause
+        self._max_interval = max_interval
         self.last_success: float | None = None
         self._has_failed = False
         self._began = -math.inf
@@ -52,10 +52,10 @@ class Outages:
 
     def succeeded(self, now: float) -> None:
         last = self.last_success
-        has_paused = self.is_regular and last is not None and now - last > self._longest_pause
-        if self._has_failed or has_paused:
+        has_gap = self.is_regular and last is not None and now - last > self._max_interval
+        if self._has_failed or has_gap:
             # Others may not have noticed a brief recovery, so the two outages count as one.
-            if last is not None and last - self._ended > self._longest_pause:
+            if last is not None and last - self._ended > self._max_interval:
                 self._began = last
             self._ended = now
         self._has_failed = False
@@ -67,5 +67,5 @@ class Outages:
         If a heartbeat is 70 s old, and the database was unavailable from 65 to 5 s ago, its process has been silent for
         10 s.
         """
-        away = self._ended - max(self._began, now - age)
-        return age - max(0.0, away)
+        downtime = self._ended - max(self._began, now - age)
+        return age - max(0.0, downtime)

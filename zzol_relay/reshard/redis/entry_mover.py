@@ -22,10 +22,10 @@ from zzol_relay.base.redis.formats import check_format
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.reshard.redis.shards import DRAFT
 
-_ENTRIES = 2000
-_BYTES = 8 << 20
+_MAX_BATCH_ENTRIES = 2000
+_MAX_BATCH_BYTES = 8 << 20
 """A batch ends at one of these sizes. The pages of all old shards together have about the same."""
-_FULL = 0.9
+_MAX_MEMORY_SHARE = 0.9
 """The share of ``maxmemory`` at which copying stops, so that the application can still write."""
 
 
@@ -64,7 +64,7 @@ class EntryMover:
             for found in heapq.merge(*(self._read(key, until) for key in self._read_to)):
                 batch.append(found)
                 size += sum(map(len, found.fields))
-                if len(batch) == _ENTRIES or size >= _BYTES:
+                if len(batch) == _MAX_BATCH_ENTRIES or size >= _MAX_BATCH_BYTES:
                     self._write(batch, now)
                     after_batch()
                     batch = []
@@ -84,7 +84,7 @@ class EntryMover:
             self._read_to[key] = page[-1][0].decode()
             largest = max(sum(map(len, fields)) for _, fields in page)
             # Pages double until they fill their share of a batch. With entries of 100 kB and 4 old shards, that is 20.
-            fit_in_batch = min(_ENTRIES, _BYTES // (largest + 1))
+            fit_in_batch = min(_MAX_BATCH_ENTRIES, _MAX_BATCH_BYTES // (largest + 1))
             share = fit_in_batch // len(self._read_to)
             count = max(1, min(2 * count, share))
             for entry_id, fields in page:
@@ -102,7 +102,7 @@ class EntryMover:
 
     def _write(self, batch: Sequence[_Found], now: int) -> None:
         commands: list[tuple[Any, ...]] = []
-        memories = []
+        dedup_keys = []
         for order, source, fields in batch:
             named = dict(zip(fields[::2], fields[1::2], strict=True))
             check_format(named.get(b"zzolformat"), entry_id="{}-{}".format(*order))
@@ -120,10 +120,10 @@ class EntryMover:
             may_be_remembered = b"prevsequence" not in named and now - order[0] < self._dedup_ms
             if target != source and may_be_remembered:
                 name = event_id.decode(errors="replace")
-                memories.append((ShardKeys(source).seen(name), ShardKeys(target).seen(name), new_id))
+                dedup_keys.append((ShardKeys(source).seen(name), ShardKeys(target).seen(name), new_id))
         # An event that was published with once=True must be recognised in its new shard.
-        left = self._send([("PTTL", old) for old, _, _ in memories])
-        commands += (("SET", new, id_, "PX", ms) for (_, new, id_), ms in zip(memories, left, strict=True) if ms > 0)
+        left = self._send([("PTTL", old) for old, _, _ in dedup_keys])
+        commands += (("SET", new, id_, "PX", ms) for (_, new, id_), ms in zip(dedup_keys, left, strict=True) if ms > 0)
         self._refuse_if_full([command[1] for command in commands])
         self._send(commands)
 
@@ -132,7 +132,7 @@ class EntryMover:
             return
         for client, _ in self._servers.split(keys):
             memory: Any = client.info("memory")
-            if memory.get("maxmemory") and memory["used_memory"] > _FULL * memory["maxmemory"]:
+            if memory.get("maxmemory") and memory["used_memory"] > _MAX_MEMORY_SHARE * memory["maxmemory"]:
                 raise BrokerError("Redis has no room for a second copy of the stream; raise its maxmemory")
 
     def _send(self, commands: Sequence[tuple[Any, ...]]) -> list[Any]:

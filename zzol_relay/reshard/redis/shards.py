@@ -29,7 +29,7 @@ _RESHARD = read_script(__package__, "reshard.lua")
 DRAFT = ":draft"
 """The key suffix of the draft of a shard's stream. The keys of its other drafts begin with that."""
 _PROJECTION = ":projection:"
-_AT_ONCE = 200
+_ITEMS_PER_COMMAND = 200
 
 States = Mapping[str, Mapping[str, str]]
 """Saved states by projection (``name:version``), and then by the key of their channel."""
@@ -79,7 +79,7 @@ class Saved(NamedTuple):
 class ShardMover(Fences):
     """Stages and installs shards. Raises ``BrokerUnavailableError`` in an outage, and ``BrokerError`` if refused."""
 
-    def rehearse(self, key: str) -> None:
+    def check_permissions(self, key: str) -> None:
         """Try the commands of ``install`` on other keys. If Redis refused one there, it would not undo the others."""
         one = f"{key}{DRAFT}:one"
         two = f"{key}{DRAFT}:two"
@@ -96,11 +96,11 @@ class ShardMover(Fences):
         )
         self.ask(key, *commands)
 
-    def look(self, keys: Sequence[str]) -> dict[str, ShardView]:
+    def inspect(self, keys: Sequence[str]) -> dict[str, ShardView]:
         """Read the state of each shard. If Redis was emptied or restarted, this begins a new epoch."""
-        return {key: self._look(key) for key in keys}
+        return {key: self._inspect(key) for key in keys}
 
-    def _look(self, key: str) -> ShardView:
+    def _inspect(self, key: str) -> ShardView:
         kind, drafted, installed, (epoch, last_id, _) = self.ask(
             key,
             ("TYPE", key),
@@ -143,7 +143,7 @@ class ShardMover(Fences):
         """The shard's oldest entry, and the entry of each event (former entry id, event id). '' for none."""
         words = [word for entry_id, event_id in events for word in (entry_id.partition("-")[0], event_id)]
         # Without events, one call still has to ask for the oldest entry.
-        parts = list(batched(words, _AT_ONCE)) or [[]]
+        parts = list(batched(words, _ITEMS_PER_COMMAND)) or [[]]
         replies = self.ask(key, *(("EVAL", _FIND_MOVED, 1, key, *part) for part in parts))
         return replies[0][0], [entry_id for reply in replies for entry_id in reply[1:]]
 
@@ -190,7 +190,7 @@ class ShardMover(Fences):
             if states is not None and name in states:
                 fields = itertools.chain.from_iterable((f"state:{each}", state) for each, state in states[name].items())
                 commands.append(("HSET", draft, "snapshot", msgspec.json.encode(header), "format", "1"))
-                while some := list(itertools.islice(fields, 2 * _AT_ONCE)):
+                while some := list(itertools.islice(fields, 2 * _ITEMS_PER_COMMAND)):
                     commands.append(("HSET", draft, *some))
             self.ask(key, *commands)
         own = plan if states is not None else msgspec.structs.replace(plan, projections=[])

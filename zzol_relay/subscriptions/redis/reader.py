@@ -23,31 +23,31 @@ from redis.exceptions import RedisError
 
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.tasks import TaskSet, end_tasks
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import Command, Connection, Connector, checked
 from zzol_relay.base.redis.connections.cluster import cluster_url
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.formats import REFUSED
 from zzol_relay.base.redis.info import stream_info
-from zzol_relay.base.settings import Settings
 from zzol_relay.subscriptions.shard import LiveShard, SubscriptionState
 
 _log = get_logger("zzol_relay.subscription")
 
-_BLOCK = 2.0
-_BATCH = 500
-_SMALL_BATCH = 100
+_BLOCK_SECONDS = 2.0
+_BATCH_ENTRIES = 500
+_SMALL_BATCH_ENTRIES = 100
 """Entries of each shard in one read, if there are more than a few shards."""
-_FEW = 16
+_MAX_SHARDS_FOR_ONE_TRIP = 16
 """Up to this many shards, a read asks for all their epochs at once. With more, a second round trip costs less: it asks
 only for the shards that had entries."""
-_CHECK_INTERVAL = 5.0
+_CHECK_INTERVAL_SECONDS = 5.0
 """Seconds between two checks of a shard while entries keep coming. An idle reader checks after each read."""
-_CHECKS_AT_ONCE = 16
+_MAX_SHARDS_PER_CHECK = 16
 """Nothing is delivered during a check. So the reader checks this many shards, and then reads again."""
-_MAX_RECONNECT_DELAY = 0.5
+_MAX_RECONNECT_DELAY_SECONDS = 0.5
 """Players are waiting, so a longer backoff would cost more than another attempt does."""
-_RECONNECT_SPREAD = 0.01
+_RECONNECT_JITTER_SECONDS = 0.01
 """Average seconds between the readers of a process when they all reconnect."""
 _ERRORS_OF_ONE_SHARD = ("WRONGTYPE", "NOPERM", REFUSED)
 _WAKE = "redis.call('XADD', KEYS[1], '*', 'wake', '') redis.call('PEXPIRE', KEYS[1], 10000)"
@@ -66,7 +66,7 @@ class LiveReaders:
     @property
     def spread(self) -> float:
         """Over how many seconds the readers spread their reconnects."""
-        return _RECONNECT_SPREAD * (len(self._readers) if self._cluster else 1)
+        return _RECONNECT_JITTER_SECONDS * (len(self._readers) if self._cluster else 1)
 
     def add(self, shard: LiveShard) -> None:
         """Read ``shard`` on the running event loop."""
@@ -131,10 +131,10 @@ class _Reader:
         self._timeout = readers.settings.redis_timeout
         self._connector = Connector(readers.settings.redis_url, timeout=self._timeout, key=key)
         self._connection: Connection | None = None
-        first_pause = readers.settings.reconnect_delay
-        longest_pause = min(readers.settings.reconnect_delay_max, _MAX_RECONNECT_DELAY)
+        initial_delay = readers.settings.reconnect_delay
+        max_delay = min(readers.settings.reconnect_delay_max, _MAX_RECONNECT_DELAY_SECONDS)
         # Each shard reports to observers under a name of its own.
-        self._health = LoopHealth("subscription", _log, lambda event: None, pauses=(first_pause, longest_pause))
+        self._health = LoopHealth("subscription", _log, lambda event: None, retry_delays=(initial_delay, max_delay))
         # Shards that must be checked before the next read, and those whose regular check is due.
         self._unchecked: list[LiveShard] = []
         self._due: list[LiveShard] = []
@@ -170,7 +170,7 @@ class _Reader:
 
     async def ends(self, keys: Sequence[str]) -> dict[str, str]:
         try:
-            infos = await self._ask_aside([("XINFO", "STREAM", key) for key in keys])
+            infos = await self._execute_separately([("XINFO", "STREAM", key) for key in keys])
         except (RedisError, OSError) as error:
             _log.warning("cannot ask for the stream's end", extra={"key": keys[0], "error": describe(error)})
             return {}
@@ -182,7 +182,7 @@ class _Reader:
             try:
                 self._unchecked = list(self.shards)
                 self._due = []
-                self._next_checks = time.monotonic() + _CHECK_INTERVAL
+                self._next_checks = time.monotonic() + _CHECK_INTERVAL_SECONDS
                 connection = await self._connector.open()
                 self._connection = connection
                 while self.shards:
@@ -203,8 +203,8 @@ class _Reader:
         async def ask(command: Command) -> list[Any]:
             return checked(await connection.ask([command], self._timeout))
 
-        checks = {shard: shard.check_commands() for shard in waiting[:_CHECKS_AT_ONCE] if shard in self.shards}
-        del waiting[:_CHECKS_AT_ONCE]
+        checks = {shard: shard.check_commands() for shard in waiting[:_MAX_SHARDS_PER_CHECK] if shard in self.shards}
+        del waiting[:_MAX_SHARDS_PER_CHECK]
         replies = iter(await connection.ask(list(itertools.chain(*checks.values())), self._timeout))
         for shard, commands in checks.items():
             own = list(itertools.islice(replies, len(commands)))
@@ -216,7 +216,7 @@ class _Reader:
                 if shard not in self.refused:
                     _log.error("Redis refuses to read a shard", extra={"key": shard.key, "error": describe(error)})
                 self.refused.add(shard)
-                shard.failed(describe(error), _CHECK_INTERVAL)
+                shard.failed(describe(error), _CHECK_INTERVAL_SECONDS)
 
     async def _read(self, connection: Connection) -> None:
         """Read and deliver until there is something to check, or the shards have changed."""
@@ -225,12 +225,12 @@ class _Reader:
             raise RedisError(next((shard.error for shard in self.shards), "no shard is left"))
         until = 0.0 if self._due else self._next_checks
         reads = _Reads(
-            connection, shards, until=until, sent_at=self._sent_at, answered=self._answered, wakeable=not self._key
+            connection, shards, until=until, sent_at=self._sent_at, on_reply=self._on_reply, wakeable=not self._key
         )
         self._reads = reads
         try:
             # A server that hangs, or a half-open connection, is given up soon after the block ends.
-            await connection.follow(reads.commands(), reads.on_replies, _BLOCK + self._timeout)
+            await connection.follow(reads.commands(), reads.on_replies, _BLOCK_SECONDS + self._timeout)
         finally:
             self._reads = None
             self._sent_at = reads.sent_at
@@ -239,7 +239,7 @@ class _Reader:
         if is_time_to_check and not self._due:
             # If a stream was emptied, its new entries may be below our position. Only a check finds that.
             self._due = list(self.shards)
-            self._next_checks = self.read_at + _CHECK_INTERVAL
+            self._next_checks = self.read_at + _CHECK_INTERVAL_SECONDS
             for shard in shards:
                 shard.succeeded()
 
@@ -252,28 +252,28 @@ class _Reader:
                 return
             woken = reads
             try:
-                await self._ask_aside([("EVAL", _WAKE, 1, reads.wake_key)])
+                await self._execute_separately([("EVAL", _WAKE, 1, reads.wake_key)])
             except (RedisError, OSError) as error:
                 _log.warning("cannot wake the reader; a new shard waits for it", extra={"error": describe(error)})
 
-    async def _ask_aside(self, commands: Sequence[Command]) -> list[Any]:
+    async def _execute_separately(self, commands: Sequence[Command]) -> list[Any]:
         """Send commands over a temporary connection, because the read occupies ours."""
         with contextlib.closing(await self._connector.open()) as connection:
             return checked(await connection.ask(commands, self._timeout))
 
-    def _answered(self) -> None:
+    def _on_reply(self) -> None:
         self.read_at = time.monotonic()
         if self._health.failures:
             self._health.recovered(**self._log_fields())
 
     def _failed(self, error: str) -> float:
         """Report a failure. Returns the seconds until the next attempt."""
-        pause = self._health.pause_after(self._health.failures + 1) + random.random() * self._readers.spread
+        delay = self._health.backoff_after(self._health.failures + 1) + random.random() * self._readers.spread
         if self.shards:
-            self._health.failed(error, retry_in=pause, **self._log_fields())
+            self._health.failed(error, retry_in=delay, **self._log_fields())
         for shard in tuple(self.shards):
-            shard.failed(error, pause)
-        return pause
+            shard.failed(error, delay)
+        return delay
 
     def _log_fields(self) -> dict[str, object]:
         return {"key": next((shard.key for shard in self.shards), ""), "shards": len(self.shards)}
@@ -299,29 +299,29 @@ class _Reads:
         *,
         until: float,
         sent_at: float,
-        answered: Callable[[], None],
+        on_reply: Callable[[], None],
         wakeable: bool,
     ) -> None:
         self.until = until
         self.sent_at = sent_at
         self._sending_at = sent_at
-        self._patience = min(shard.patience for shard in shards)
+        self._gap_check_after = min(shard.gap_check_after for shard in shards)
         self.wake_key = f"{shards[0].key}:wake:{secrets.token_hex(8)}"
         self.idle = False
         self.to_check: list[LiveShard] = []
         self._connection = connection
-        self._answered = answered
+        self._on_reply = on_reply
         self._shards = {shard.key.encode(): shard for shard in shards}
         self._positions = {key: shard.position.encode() for key, shard in self._shards.items()}
         if wakeable:
             self._positions[self.wake_key.encode()] = b"0-0"
-        few = len(shards) <= _FEW
-        block = ("BLOCK", round(_BLOCK * 1000)) if until else ()
-        self._count = _BATCH if few else _SMALL_BATCH
+        few = len(shards) <= _MAX_SHARDS_FOR_ONE_TRIP
+        block = ("BLOCK", round(_BLOCK_SECONDS * 1000)) if until else ()
+        self._count = _BATCH_ENTRIES if few else _SMALL_BATCH_ENTRIES
         self._xread = ("XREAD", "COUNT", self._count, *block, "STREAMS", *self._positions)
-        self._ask_epochs: dict[bytes, Command] = {}
+        self._epoch_queries: dict[bytes, Command] = {}
         if few:
-            self._ask_epochs = {key: shard.ask_epoch for key, shard in self._shards.items()}
+            self._epoch_queries = {key: shard.epoch_query for key, shard in self._shards.items()}
         # What was read and waits for its epochs, by key.
         self._rows: dict[bytes, Any] = {}
         self._behind: list[bytes] = []
@@ -330,7 +330,7 @@ class _Reads:
     def commands(self) -> tuple[Command, ...]:
         self._sending_at = time.monotonic()
         # Redis runs the other commands right after the read, so they return the epochs of the entries just read.
-        return ((*self._xread, *self._positions.values()), *self._ask_epochs.values())
+        return ((*self._xread, *self._positions.values()), *self._epoch_queries.values())
 
     def drop(self, shard: LiveShard) -> None:
         self._shards.pop(shard.key.encode(), None)
@@ -341,7 +341,7 @@ class _Reads:
         checked(replies)
         if self._connection.replaced():
             raise RedisError("another server has become the primary")
-        self._answered()
+        self._on_reply()
         if self._rows:
             # This is the second round trip of a read.
             infos = replies[: len(self._behind)]
@@ -350,25 +350,25 @@ class _Reads:
                 dict(zip(self._rows, epochs, strict=True)), dict(zip(self._behind, infos, strict=True))
             )
         # What we have not read was added after the read before this one was sent.
-        if time.monotonic() - self.sent_at > self._patience:
+        if time.monotonic() - self.sent_at > self._gap_check_after:
             for shard in self._shards.values():
                 shard.behind = True
         self.sent_at = self._sending_at
         self.idle = not replies[0]
         self._rows = {key: rows for key, rows in replies[0] or () if rows and key in self._shards}
-        self._note_full_reads()
+        self._mark_full_reads()
         if not self._rows:
             return False
         self._behind = [
             key for key, rows in self._rows.items() if self._shards[key].may_have_gap(len(rows), self._count)
         ]
-        if self._ask_epochs and not self._behind:
-            return self._deliver(dict(zip(self._ask_epochs, replies[1:], strict=True)), {})
-        ask_infos: list[Command] = [("XINFO", "STREAM", key) for key in self._behind]
-        self._connection.send([*ask_infos, *(self._shards[key].ask_epoch for key in self._rows)])
+        if self._epoch_queries and not self._behind:
+            return self._deliver(dict(zip(self._epoch_queries, replies[1:], strict=True)), {})
+        info_queries: list[Command] = [("XINFO", "STREAM", key) for key in self._behind]
+        self._connection.send([*info_queries, *(self._shards[key].epoch_query for key in self._rows)])
         return True
 
-    def _note_full_reads(self) -> None:
+    def _mark_full_reads(self) -> None:
         for shard in self._full:
             shard.read_was_full = False
         self._full = [self._shards[key] for key, rows in self._rows.items() if len(rows) == self._count]
@@ -385,8 +385,8 @@ class _Reads:
                 # Redis has lost entries. The check reports that; these entries are read again afterwards.
                 self.to_check.append(shard)
                 self.drop(shard)
-        go_on = time.monotonic() < self.until
-        if go_on:
+        keeps_reading = time.monotonic() < self.until
+        if keeps_reading:
             # Sent before the entries are delivered, so that Redis works meanwhile.
             self._connection.send(self.commands())
         for key, rows in read.items():
@@ -397,4 +397,4 @@ class _Reads:
                 if kept and not shard.deliver(kept):
                     self.to_check.append(shard)
                     self.drop(shard)
-        return go_on
+        return keeps_reading

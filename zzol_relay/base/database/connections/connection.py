@@ -25,7 +25,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry, NullPool, PoolResetState
 
-from zzol_relay.base.agreement import Agreement
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.autocommit import TwoModePool, follow_modes, preferring
 from zzol_relay.base.database.connections.errors import (
     StaysLockedError,
@@ -38,17 +38,17 @@ from zzol_relay.base.database.connections.errors import (
 )
 from zzol_relay.base.database.connections.limits import limits_of_relay
 from zzol_relay.base.database.connections.login import with_mysqlclient, with_pymysql
-from zzol_relay.base.database.connections.silence import Silence
+from zzol_relay.base.database.connections.outage_tracker import OutageTracker
 from zzol_relay.base.database.connections.sockets import close_inherited, open_privately
 from zzol_relay.base.database.connections.url import read_url
 from zzol_relay.base.database.dialect import SQLITE_FUNCTIONS, utc_now
 from zzol_relay.base.database.early_tables import CONVERT_FIRST, has_early_tables
 from zzol_relay.base.database.sqlalchemy_versions import connect_arguments
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.effective_settings.rules import EffectiveSettings
 from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_url
-from zzol_relay.base.settings import Settings
 from zzol_relay.base.telemetry import DeadlockRetried, Observer
 from zzol_relay.base.untraced import untraced
 
@@ -56,10 +56,10 @@ _log = get_logger("zzol_relay.database")
 
 T = TypeVar("T")
 
-_TRIES = 5
+_MAX_ATTEMPTS = 5
 _COMMITTED = "zzol_committed"
 """In the ``info`` of a connection that returns to the pool right after a commit."""
-_LOGIN_TIMEOUT = 5.0
+_LOGIN_TIMEOUT_SECONDS = 5.0
 """Seconds for each step of a login, unless the application's engine has a ``connect_timeout``."""
 _DRIVERS = frozenset({"pymysql", "mysqldb", "aiomysql", "asyncmy"})
 """The tested drivers. Others differ in autocommit, timeouts and error numbers."""
@@ -87,8 +87,8 @@ class Database:
         self.source = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._observe = observe
         self._timeout = settings.database_timeout
-        self.silence = Silence()
-        self.agreement = Agreement()
+        self.outage_tracker = OutageTracker()
+        self.effective_settings = EffectiveSettings()
         """The deployment's effective settings, as this process last read them from this database."""
         self._dedicated: set[Any] = set()
         url = read_url(self.source) if isinstance(self.source, str) else self.source.url
@@ -155,7 +155,7 @@ class Database:
         """
         return self._retry(operation, work, autocommit=False)
 
-    def run_singly(self, operation: str, work: Callable[[Connection], T]) -> T:
+    def run_autocommit(self, operation: str, work: Callable[[Connection], T]) -> T:
         """As ``run``, for statements that need no transaction around them: plain reads, or one write.
 
         Each may be committed at once, which saves a round trip.
@@ -163,7 +163,7 @@ class Database:
         return self._retry(operation, work, autocommit=True)
 
     def _retry(self, operation: str, work: Callable[[Connection], T], *, autocommit: bool) -> T:
-        for attempt in range(1, _TRIES + 1):
+        for attempt in range(1, _MAX_ATTEMPTS + 1):
             try:
                 return self._transact(work, autocommit=autocommit)
             except SQLAlchemyError as error:
@@ -171,9 +171,9 @@ class Database:
                     raise SchemaError(CONVERT_FIRST) from error
                 if is_missing_table(error):
                     raise self.not_migrated() from error
-                if attempt == _TRIES and isinstance(error, DBAPIError) and is_lock_timeout(error):
+                if attempt == _MAX_ATTEMPTS and isinstance(error, DBAPIError) and is_lock_timeout(error):
                     raise StaysLockedError.of(error) from error
-                if not is_retryable(error) or attempt == _TRIES:
+                if not is_retryable(error) or attempt == _MAX_ATTEMPTS:
                     raise
                 self._observe(DeadlockRetried(operation))
                 _log.info(
@@ -188,7 +188,7 @@ class Database:
             return self.engine.connect()
 
     def _transact(self, work: Callable[[Connection], T], *, autocommit: bool) -> T:
-        with untraced(), self.silence.asking(), self._connect(autocommit=autocommit) as connection:
+        with untraced(), self.outage_tracker.tracking(), self._connect(autocommit=autocommit) as connection:
             with connection.begin():
                 result = work(connection)
             if not connection.invalidated:
@@ -197,7 +197,7 @@ class Database:
 
     def read(self, operation: str, statement: Executable) -> Sequence[Any]:
         """The rows of one statement. See ``run``."""
-        return self.run_singly(operation, lambda connection: connection.execute(statement).all())
+        return self.run_autocommit(operation, lambda connection: connection.execute(statement).all())
 
     def now(self) -> datetime:
         """The database's present time, in UTC, without time zone."""
@@ -356,7 +356,7 @@ def _own_creator(engine: Engine) -> Callable[..., Any] | None:
 def _with_timeouts(keywords: dict[str, Any], driver: str, timeout: float) -> dict[str, Any]:
     if driver not in ("pymysql", "mysqldb"):
         return keywords
-    login = keywords.get("connect_timeout") or _LOGIN_TIMEOUT
+    login = keywords.get("connect_timeout") or _LOGIN_TIMEOUT_SECONDS
     # PyMySQL's connect_timeout covers the TCP connection alone, so its login needs read and write timeouts. mysqlclient
     # covers the whole login with it, and cannot change the other two later.
     step = login if driver == "pymysql" else math.ceil(timeout)

@@ -23,7 +23,7 @@ def last_command(connection: Connection) -> object | None:
     driver: Any = connection.connection.dbapi_connection
     kind: type = type(driver)
     if _is_mysqlclient(kind):
-        return _tripwire_of(driver)
+        return _send_hook_of(driver)
     if isinstance(driver, AdaptedConnection):
         driver = driver.driver_connection
     # PyMySQL, aiomysql and asyncmy replace this with each command. One that fails or is cancelled leaves None.
@@ -36,19 +36,19 @@ def _is_mysqlclient(kind: type) -> bool:
     return any(base.__module__ == "MySQLdb.connections" for base in kind.__mro__)
 
 
-def _tripwire_of(driver: Any) -> _Tripwire | None:
+def _send_hook_of(driver: Any) -> _SendHook | None:
     # COMMIT, ROLLBACK and a new login bypass the hook. But their reply has no row id.
     follows_an_insert = driver.open and driver.insert_id() != 0
     if not follows_an_insert:
         return None
     attributes = vars(driver)
     if _KEY not in attributes and attributes.keys().isdisjoint(_SENDING):
-        _Tripwire(driver).set()
-    tripwire: _Tripwire | None = attributes.get(_KEY)
-    return tripwire
+        _SendHook(driver).set()
+    hook: _SendHook | None = attributes.get(_KEY)
+    return hook
 
 
-class _Tripwire:
+class _SendHook:
     """Intercepts the methods that send SQL, and removes itself at their first call.
 
     mysqlclient keeps nothing of a command but the numbers in its reply, and those are no proof. Our row may get the id

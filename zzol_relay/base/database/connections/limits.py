@@ -11,12 +11,12 @@ from typing import Any
 
 from sqlalchemy import Engine, event
 
-_LOCK_WAIT = 5
+_MAX_LOCK_WAIT_SECONDS = 5
 _LOCK_WAITS = ("innodb_lock_wait_timeout", "lock_wait_timeout")
 """For rows, and for tables."""
-_IDLE = 70
+_IDLE_TIMEOUT_SECONDS = 70
 """Seconds until the server ends a silent session. The pool does not use connections that are this old."""
-_LONGEST = 30 * 24 * 3600
+_MAX_TIMEOUT_SECONDS = 30 * 24 * 3600
 """MySQL counts the time of a statement in 32 bits of milliseconds."""
 
 
@@ -25,18 +25,18 @@ def limits_of_relay(timeout: float) -> str:
 
     A lock wait times out before the client does, so that the connection stays usable.
     """
-    lock_wait = max(1, min(_LOCK_WAIT, math.floor(timeout / 2)))
+    lock_wait = max(1, min(_MAX_LOCK_WAIT_SECONDS, math.floor(timeout / 2)))
     return (
         f"innodb_lock_wait_timeout = {lock_wait}, lock_wait_timeout = {lock_wait},"
         # A process that freezes in a transaction, or loses its network, would keep its rows locked for hours.
         # Only MariaDB has a separate limit for transactions.
-        f" wait_timeout = {_IDLE} /*M! , idle_transaction_timeout = 10 */ {_statement_limit(timeout)}"
+        f" wait_timeout = {_IDLE_TIMEOUT_SECONDS} /*M! , idle_transaction_timeout = 10 */ {_statement_limit(timeout)}"
     )
 
 
 def limit_handlers(engine: Engine, timeout: float) -> None:
     """Limit lock waits on the engine that the relay makes for handlers. The client-side timeout expires first."""
-    seconds = min(math.ceil(timeout), _LONGEST)
+    seconds = min(math.ceil(timeout), _MAX_TIMEOUT_SECONDS)
     # Without the cast, MySQL takes the result for a decimal, and refuses it.
     lowered = (f"{name} = CAST(LEAST(@@{name}, {seconds}) AS UNSIGNED)" for name in _LOCK_WAITS)
     statement = f"SET SESSION {', '.join(lowered)}"
@@ -53,5 +53,5 @@ def _statement_limit(timeout: float) -> str:
 
     Each server skips the other's comment. MySQL limits only SELECT.
     """
-    seconds = min(math.ceil(timeout) + 1, _LONGEST)
+    seconds = min(math.ceil(timeout) + 1, _MAX_TIMEOUT_SECONDS)
     return f"/*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {seconds * 1000} */"

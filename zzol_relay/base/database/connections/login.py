@@ -13,9 +13,9 @@ from typing import Any
 import pymysql
 from pymysql.constants import CLIENT, CR, ER
 
+from zzol_relay.base.config.parsing.urls import warn
+from zzol_relay.base.config.parsing.values import boolean
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.spellings.urls import warn
-from zzol_relay.base.spellings.values import boolean
 
 MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 """MySQL's values of ``ssl_mode``, from the weakest to the strictest."""
@@ -71,7 +71,7 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
             ) from None
         connect = connect if mode == "PREFERRED" else _EncryptedConnection
     else:
-        _mend(keywords)
+        _normalize_tls_arguments(keywords)
     try:
         return _with_password(connect, keywords)
     except pymysql.OperationalError as error:
@@ -97,7 +97,7 @@ def with_mysqlclient(connect: Callable[..., Any], keywords: dict[str, Any]) -> A
     return connection
 
 
-def _mend(keywords: dict[str, Any]) -> None:
+def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
     """Correct the arguments of an application's engine that PyMySQL would misread."""
     with suppress(ConfigurationError):
         if isinstance(keywords.get("ssl_disabled"), str) and not boolean(keywords["ssl_disabled"] or False):

@@ -18,12 +18,12 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_outage
 
 _POSITIONAL = mysql.dialect(paramstyle="format")
-_SEVERAL_ON = 0
-_SEVERAL_OFF = 1
+_MULTI_STATEMENTS_ON = 0
+_MULTI_STATEMENTS_OFF = 1
 # After an error the server skips the rest, and waits for our rollback. These limit that wait to two seconds.
-_SAVE = "SET @zzol_idle = @@wait_timeout /*M! , @zzol_idle_in = @@idle_transaction_timeout */"
-_IMPATIENT = "SET wait_timeout = 2 /*M! , idle_transaction_timeout = 2 */"
-_RESTORE = "SET wait_timeout = @zzol_idle /*M! , idle_transaction_timeout = @zzol_idle_in */"
+_SAVE_TIMEOUTS = "SET @zzol_idle = @@wait_timeout /*M! , @zzol_idle_in = @@idle_transaction_timeout */"
+_SHORTEN_TIMEOUTS = "SET wait_timeout = 2 /*M! , idle_transaction_timeout = 2 */"
+_RESTORE_TIMEOUTS = "SET wait_timeout = @zzol_idle /*M! , idle_transaction_timeout = @zzol_idle_in */"
 
 
 class Sql(NamedTuple):
@@ -49,12 +49,14 @@ def in_one_trip(connection: Connection, statements: Sequence[Sql]) -> list[tuple
 
     Keep them few and their results small: the server would wait for us if the socket's buffer were full.
     """
-    script = ";\n".join([_SAVE, _IMPATIENT, *(each.text for each in statements), "COMMIT", _RESTORE])
+    script = ";\n".join(
+        [_SAVE_TIMEOUTS, _SHORTEN_TIMEOUTS, *(each.text for each in statements), "COMMIT", _RESTORE_TIMEOUTS]
+    )
     driver: Any = connection.connection.dbapi_connection
     error_type = connection.dialect.loaded_dbapi.Error
     results = []
     try:
-        _set_option(driver, _SEVERAL_ON)
+        _set_option(driver, _MULTI_STATEMENTS_ON)
         cursor = driver.cursor()
         try:
             cursor.execute(script, tuple(value for each in statements for value in each.values))
@@ -63,10 +65,10 @@ def in_one_trip(connection: Connection, statements: Sequence[Sql]) -> list[tuple
         except error_type as error:
             if not is_outage(error):
                 driver.rollback()
-                driver.cursor().execute(_RESTORE)
-                _set_option(driver, _SEVERAL_OFF)
+                driver.cursor().execute(_RESTORE_TIMEOUTS)
+                _set_option(driver, _MULTI_STATEMENTS_OFF)
             raise
-        _set_option(driver, _SEVERAL_OFF)
+        _set_option(driver, _MULTI_STATEMENTS_OFF)
     except error_type as error:
         lost = is_outage(error)
         if lost:

@@ -17,11 +17,11 @@ from sqlalchemy.pool import Pool, QueuePool
 
 S = TypeVar("S")
 
-_has_place: ContextVar[bool] = ContextVar("zzol_relay_has_place", default=False)
+_has_slot: ContextVar[bool] = ContextVar("zzol_relay_has_place", default=False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Places(Generic[S]):
+class _Slots(Generic[S]):
     """The semaphores.
 
     A consumer needs ``of_consumers`` and then ``of_all``. A snapshot needs ``of_all``, or else ``overflow``.
@@ -55,26 +55,26 @@ class PoolShare:
     """
 
     def __init__(self, pool: Pool | None = None) -> None:
-        self.most = sys.maxsize
+        self.max_slots = sys.maxsize
         self._timeout: float | None = None
         if isinstance(pool, QueuePool) and pool._max_overflow >= 0:
             capacity = pool.size() + pool._max_overflow
-            self.most = max(1, capacity - max(1, capacity // 5))
+            self.max_slots = max(1, capacity - max(1, capacity // 5))
             self._timeout = pool.timeout()
-        self._keeps_one = False
+        self._reserves_one = False
         # An engine serves either threads or tasks, so only one of these is in use.
-        self._for_threads = self._places(threading.Semaphore)
-        self._for_tasks = self._places(asyncio.Semaphore)
+        self._for_threads = self._new_slots(threading.Semaphore)
+        self._for_tasks = self._new_slots(asyncio.Semaphore)
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def expect_snapshots(self) -> None:
         """Reserve a slot for snapshots from now on. If consumers hold all slots, it is the next that they release."""
-        self._keeps_one = self.most > 1
+        self._reserves_one = self.max_slots > 1
 
     @contextmanager
-    def place(self, *, for_snapshot: bool = False) -> Iterator[None]:
+    def slot(self, *, for_snapshot: bool = False) -> Iterator[None]:
         """Hold a slot for a connection of an ``Engine``."""
-        if _has_place.get():
+        if _has_slot.get():
             yield
             return
         started = time.monotonic()
@@ -91,54 +91,54 @@ class PoolShare:
                 if self._must_give_up(semaphore, self._for_threads):
                     acquire(semaphore)
                 taken.callback(semaphore.release)
-            token = _has_place.set(True)
+            token = _has_slot.set(True)
             try:
                 yield
             finally:
-                _has_place.reset(token)
+                _has_slot.reset(token)
 
     @asynccontextmanager
-    async def async_place(self, *, for_snapshot: bool = False) -> AsyncIterator[None]:
+    async def async_slot(self, *, for_snapshot: bool = False) -> AsyncIterator[None]:
         """Hold a slot for a connection of an ``AsyncEngine``."""
-        if _has_place.get():
+        if _has_slot.get():
             yield
             return
         with ExitStack() as taken:
             try:
                 async with asyncio.timeout(self._timeout):
-                    places = self._of_running_loop()
-                    for semaphore in self._needed(places, for_snapshot):
+                    slots = self._of_running_loop()
+                    for semaphore in self._needed(slots, for_snapshot):
                         await semaphore.acquire()
-                        places.count(semaphore, taken)
-                        if self._must_give_up(semaphore, places):
+                        slots.count(semaphore, taken)
+                        if self._must_give_up(semaphore, slots):
                             await semaphore.acquire()
                         taken.callback(semaphore.release)
             except TimeoutError:
                 raise self._all_in_use(for_snapshot) from None
-            token = _has_place.set(True)
+            token = _has_slot.set(True)
             try:
                 yield
             finally:
-                _has_place.reset(token)
+                _has_slot.reset(token)
 
-    def _places(self, semaphore: Callable[[int], S]) -> _Places[S]:
-        return _Places(of_consumers=semaphore(self.most), of_all=semaphore(self.most), overflow=semaphore(1))
+    def _new_slots(self, semaphore: Callable[[int], S]) -> _Slots[S]:
+        return _Slots(of_consumers=semaphore(self.max_slots), of_all=semaphore(self.max_slots), overflow=semaphore(1))
 
-    def _needed(self, places: _Places[S], for_snapshot: bool) -> tuple[S, ...]:
+    def _needed(self, slots: _Slots[S], for_snapshot: bool) -> tuple[S, ...]:
         if not for_snapshot:
-            return (places.of_consumers, places.of_all)
-        consumers_hold_all = len(places.consumers) >= self.most and not places.given_up.locked()
-        return (places.overflow,) if self._keeps_one and consumers_hold_all else (places.of_all,)
+            return (slots.of_consumers, slots.of_all)
+        consumers_hold_all = len(slots.consumers) >= self.max_slots and not slots.given_up.locked()
+        return (slots.overflow,) if self._reserves_one and consumers_hold_all else (slots.of_all,)
 
-    def _must_give_up(self, acquired: S, places: _Places[S]) -> bool:
+    def _must_give_up(self, acquired: S, slots: _Slots[S]) -> bool:
         """Whether this permit becomes the one reserved for snapshots.
 
         True only once. A semaphore cannot shrink, so one consumer never releases it, and acquires it again.
         """
-        is_too_large = self._keeps_one and acquired is places.of_consumers
-        return is_too_large and places.given_up.acquire(blocking=False)
+        is_too_large = self._reserves_one and acquired is slots.of_consumers
+        return is_too_large and slots.given_up.acquire(blocking=False)
 
-    def _of_running_loop(self) -> _Places[asyncio.Semaphore]:
+    def _of_running_loop(self) -> _Slots[asyncio.Semaphore]:
         """The semaphores of the running event loop.
 
         After ``dispose()``, an engine may go on with another event loop. A semaphore cannot.
@@ -146,12 +146,12 @@ class PoolShare:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._loop = loop
-            self._for_tasks = self._places(asyncio.Semaphore)
+            self._for_tasks = self._new_slots(asyncio.Semaphore)
         return self._for_tasks
 
     def _all_in_use(self, for_snapshot: bool) -> PoolTimeoutError:
-        most = self.most - 1 if self._keeps_one and not for_snapshot else self.most
+        max_slots = self.max_slots - 1 if self._reserves_one and not for_snapshot else self.max_slots
         return PoolTimeoutError(
-            f"consumers and snapshots have used their {most} connections of your engine's pool for"
+            f"consumers and snapshots have used their {max_slots} connections of your engine's pool for"
             f" {self._timeout} s; look for a slow handler or snapshot, or raise pool_size"
         )

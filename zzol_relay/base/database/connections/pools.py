@@ -37,8 +37,8 @@ def _guard_finalizers(connection: Any, entry: Any, state: object) -> None:
     # A detached connection has no entry.
     finalizers = getattr(entry, "finalize_callback", None)
     if finalizers:
-        for place, finalizer in enumerate(tuple(finalizers)):
-            finalizers[place] = functools.partial(_finalize, entry, finalizer)
+        for index, finalizer in enumerate(tuple(finalizers)):
+            finalizers[index] = functools.partial(_finalize, entry, finalizer)
 
 
 def _finalize(entry: ConnectionPoolEntry, finalizer: Callable[[Any], None], connection: Any) -> None:

@@ -16,7 +16,7 @@ def is_routed(session: Session) -> bool:
     return type(session).get_bind is not Session.get_bind
 
 
-def bind_in_flush(session: Session, **question: Any) -> Bind | None:
+def bind_in_flush(session: Session, **arguments: Any) -> Bind | None:
     """What ``get_bind(**arguments)`` of the session's class returns during a flush. None if it raises.
 
     Sessions tell a write from a read by ``_flushing``, as SQLAlchemy's manual shows it.
@@ -24,7 +24,7 @@ def bind_in_flush(session: Session, **question: Any) -> Bind | None:
     was_flushing = session._flushing
     session._flushing = True
     try:
-        return type(session).get_bind(session, **question)
+        return type(session).get_bind(session, **arguments)
     except Exception as error:
         if is_interruption(error):
             raise

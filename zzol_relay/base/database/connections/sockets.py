@@ -15,7 +15,7 @@ from typing import Any
 
 _CAN_FORK = hasattr(os, "register_at_fork")
 """Windows cannot fork, and its sockets are not file descriptors."""
-_LOGINS = 5
+_MAX_LOGIN_ATTEMPTS = 5
 """How often to log in if the process forks each time. The last connection is used even so."""
 
 
@@ -25,7 +25,7 @@ class _Socket:
     status: os.stat_result
     connection: weakref.ref[Any]
 
-    def still_has(self, number: int) -> bool:
+    def still_has(self, descriptor: int) -> bool:
         """Whether the file descriptor still belongs to this socket.
 
         The driver closes a socket without telling us, and the next file that is opened gets its number.
@@ -35,7 +35,7 @@ class _Socket:
             return False
         # Another thread may have been in the middle of closing it.
         try:
-            return os.path.samestat(os.fstat(number), self.status)
+            return os.path.samestat(os.fstat(descriptor), self.status)
         except OSError:
             return False
 
@@ -70,7 +70,7 @@ def open_privately(log_in: Callable[[], Any]) -> Any:
     """
     if not _CAN_FORK:
         return log_in()
-    for _ in range(_LOGINS - 1):
+    for _ in range(_MAX_LOGIN_ATTEMPTS - 1):
         ended_before = _forks.ended
         connection = log_in()
         _remember(connection)
@@ -86,22 +86,22 @@ def open_privately(log_in: Callable[[], Any]) -> Any:
 
 def close_inherited() -> None:
     """Close this process's copies of its parent's sockets, without telling the server. You may call it again."""
-    inherited = {number: each for number, each in _sockets.copy().items() if each.pid != os.getpid()}
-    for number, each in inherited.items():
-        del _sockets[number]
-        if each.still_has(number):
+    inherited = {descriptor: each for descriptor, each in _sockets.copy().items() if each.pid != os.getpid()}
+    for descriptor, each in inherited.items():
+        del _sockets[descriptor]
+        if each.still_has(descriptor):
             # The descriptor stays in use: when Python collects the connection, the driver sends COM_QUIT to it, and
             # closes it.
             with open(os.devnull) as nowhere:
-                os.dup2(nowhere.fileno(), number, inheritable=False)
+                os.dup2(nowhere.fileno(), descriptor, inheritable=False)
 
 
 def _remember(connection: Any) -> None:
     # PyMySQL keeps its socket in _sock. Ask now: mysqlclient does not answer while the connection is busy.
-    number = getattr(connection, "_sock", connection).fileno()
+    descriptor = getattr(connection, "_sock", connection).fileno()
     # Unlike Python's own sockets, those of mysqlclient would stay open in a program that the child executes.
-    os.set_inheritable(number, False)
-    _sockets[number] = _Socket(pid=os.getpid(), status=os.fstat(number), connection=weakref.ref(connection))
+    os.set_inheritable(descriptor, False)
+    _sockets[descriptor] = _Socket(pid=os.getpid(), status=os.fstat(descriptor), connection=weakref.ref(connection))
 
 
 def _after_fork_in_child() -> None:

@@ -25,7 +25,7 @@ _Options = Mapping[tuple[int, int], int]
 
 _BEFORE = "zzol_relay.tcp_options"
 """In the ``info`` of a connection that we hold: the application's own options."""
-_MOST_SECONDS = 32_000
+_MAX_TIMEOUT_SECONDS = 32_000
 """Linux refuses longer intervals between probes."""
 
 _timeout: ContextVar[float | None] = ContextVar("zzol_relay_checkout", default=None)
@@ -52,7 +52,7 @@ def checking_out(timeout: float) -> Iterator[None]:
         _timeout.reset(token)
 
 
-def limit_for_good(connection: Any, timeout: float) -> None:
+def limit_permanently(connection: Any, timeout: float) -> None:
     """Apply the timeouts permanently to a driver connection that only one of our threads uses."""
     _tighten(connection, timeout)
 
@@ -108,7 +108,7 @@ def _limits(timeout: float) -> _Options:
 
     With 30 seconds: a probe after 10 seconds of silence, and three more at intervals of 5.
     """
-    seconds = min(timeout, _MOST_SECONDS)
+    seconds = min(timeout, _MAX_TIMEOUT_SECONDS)
     idle = max(1, round(seconds / 3))
     wanted = {
         "TCP_KEEPIDLE": idle,
@@ -136,14 +136,14 @@ def _socket_of(connection: Any) -> Iterator[Any]:
         yield found
     # On Windows, Python 3.11 has no get_blocking, and that of later versions refuses sockets.
     elif hasattr(driver, "fileno") and driver.open and hasattr(os, "get_blocking"):
-        with _around(driver.fileno()) as found:
+        with _wrap_descriptor(driver.fileno()) as found:
             yield found
     else:
         raise OSError("the connection has no socket")
 
 
 @contextmanager
-def _around(number: int) -> Iterator[socket.SocketType]:
+def _wrap_descriptor(number: int) -> Iterator[socket.SocketType]:
     """Wrap a file descriptor in a socket object. mysqlclient exposes only the descriptor."""
     was_blocking = os.get_blocking(number)
     found = socket.SocketType(fileno=number)

@@ -13,11 +13,11 @@ from pymysql.charset import charset_by_name
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
+from zzol_relay.base.config.parsing.key_forms import unwrapped
+from zzol_relay.base.config.parsing.urls import check_file, options_in, plain_name, unescaped, warn
+from zzol_relay.base.config.parsing.values import boolean, choice, duration, integer, suggestion
 from zzol_relay.base.database.connections.login import MODES, tls_context
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.spellings.key_forms import unwrapped
-from zzol_relay.base.spellings.urls import check_file, options_in, plain_name, unescaped, warn
-from zzol_relay.base.spellings.values import boolean, choice, duration, integer, suggestion
 
 _SETTING = "database_url"
 _FORM = "write mysql://user:password@host:3306/database"

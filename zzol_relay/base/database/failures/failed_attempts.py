@@ -25,10 +25,10 @@ RETRYING = "RETRYING"
 ENDED = "ENDED"
 WAITS_FOR_RELEASE = 'with unknown="leave", it waits for a release'
 """The reason begins with this if a consumer leaves an event to a newer release."""
-_TIMES = 20
+_MAX_ATTEMPT_TIMES = 20
 """How many of the latest attempts keep their timestamps."""
-_BATCH = 1000
-_ABANDONED = 300.0
+_BATCH_ROWS = 1000
+_ABANDONED_AFTER_SECONDS = 300.0
 """A retry that is overdue by this much counts as abandoned."""
 
 
@@ -69,7 +69,7 @@ class FailedAttempt:
     retry_in: float | None
 
 
-def note_attempts(connection: Connection, tables: Tables, consumer: str, attempts: Sequence[FailedAttempt]) -> None:
+def record_attempts(connection: Connection, tables: Tables, consumer: str, attempts: Sequence[FailedAttempt]) -> None:
     """Record attempts on different events, in the caller's transaction. ``consumer`` is '' for the outbox."""
     if not attempts:
         return
@@ -86,7 +86,7 @@ def note_attempts(connection: Connection, tables: Tables, consumer: str, attempt
         values = {
             "status": ENDED if attempt.retry_in is None else RETRYING,
             "attempts": before.attempts + 1 if before else 1,
-            "attempt_times": " ".join(times[-_TIMES:]),
+            "attempt_times": " ".join(times[-_MAX_ATTEMPT_TIMES:]),
             "last_error": attempt.error.text[:MAX_ERROR],
             "location": attempt.error.location,
             "traceback": attempt.error.traceback,
@@ -145,7 +145,7 @@ def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[Wai
     overdue = seconds_since(c.next_at).label("overdue")
     has_word = or_(*(c.last_error.startswith(why.before("")) for why in Wait))
     chosen = select(c.consumer, c.event_id, c.channel, c.last_error, c.attempts, age, overdue)
-    chosen = chosen.where(is_retrying(tables), has_word, c.next_at > from_now(-_ABANDONED)).limit(limit)
+    chosen = chosen.where(is_retrying(tables), has_word, c.next_at > from_now(-_ABANDONED_AFTER_SECONDS)).limit(limit)
     found = []
     for row in connection.execute(chosen):
         word, _, reason = row.last_error.partition(": ")
@@ -172,7 +172,7 @@ class FailedAttempts:
         self._db = database
         self._t = database.tables.failure
 
-    def note(self, consumer: str, attempt: FailedAttempt) -> bool:
+    def record(self, consumer: str, attempt: FailedAttempt) -> bool:
         """Record an attempt of a consumer. Returns False instead if an operator has discarded the event."""
         inbox = self._db.tables.inbox.c
         outcome = select(inbox.outcome).where(inbox.consumer == consumer, inbox.event_id == attempt.event_id)
@@ -180,7 +180,7 @@ class FailedAttempts:
         def work(connection: Connection) -> bool:
             if connection.execute(outcome).scalar() == "discarded":
                 return False
-            note_attempts(connection, self._db.tables, consumer, [attempt])
+            record_attempts(connection, self._db.tables, consumer, [attempt])
             return True
 
         return self._db.run("failures", work)
@@ -204,10 +204,10 @@ class FailedAttempts:
 
         def work(connection: Connection) -> int:
             now = connection.execute(select(utc_now())).scalar_one()
-            ids = connection.execute(select(c.id).where(*finished).limit(_BATCH)).scalars().all()
+            ids = connection.execute(select(c.id).where(*finished).limit(_BATCH_ROWS)).scalars().all()
             # An event may have been replayed, and have failed again meanwhile.
             ended = update(self._t).where(c.id.in_(ids), c.last_at <= now).values(status=ENDED)
             return connection.execute(ended).rowcount if ids else 0
 
-        while self._db.run_singly("failures", work) == _BATCH:
+        while self._db.run_autocommit("failures", work) == _BATCH_ROWS:
             pass

@@ -15,6 +15,7 @@ from typing import Any, Generic, Literal, TypeVar
 from sqlalchemy import ColumnElement, Connection, Row, Select, and_, func, literal, or_, select, update
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
@@ -24,7 +25,6 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 from zzol_relay.base.events.event import validate_channel
-from zzol_relay.base.settings import Settings
 
 BATCH = 500
 """Rows moved per transaction."""

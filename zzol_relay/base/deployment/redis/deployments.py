@@ -11,9 +11,9 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe
 
-_KEPT = 3600
+_TTL_SECONDS = 3600
 """Seconds for which an entry stays after the last process of its deployment."""
-_MOST = 32
+_MAX_DEPLOYMENTS = 32
 
 
 class Deployment(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ def read_deployments(servers: Servers, prefix: str) -> tuple[int, list[Deploymen
         found = msgspec.json.decode(stored or "[]", type=list[Deployment])
     except msgspec.DecodeError:
         found = []
-    return time[0], [each for each in found if abs(time[0] - each.at) < _KEPT]
+    return time[0], [each for each in found if abs(time[0] - each.at) < _TTL_SECONDS]
 
 
 def announce(servers: Servers, prefix: str, own: Deployment) -> None:
@@ -54,9 +54,9 @@ def announce(servers: Servers, prefix: str, own: Deployment) -> None:
     now, found = read_deployments(servers, prefix)
     same = [each for each in found if (each.id, each.database, each.source) == (own.id, own.database, own.source)]
     own = msgspec.structs.replace(own, at=now, streams=own.streams.union(*(each.streams for each in same)))
-    entries = [own, *(each for each in found if each not in same)][:_MOST]
+    entries = [own, *(each for each in found if each not in same)][:_MAX_DEPLOYMENTS]
     try:
-        servers.of(_key(prefix)).set(_key(prefix), msgspec.json.encode(entries), ex=_KEPT)
+        servers.of(_key(prefix)).set(_key(prefix), msgspec.json.encode(entries), ex=_TTL_SECONDS)
     except RedisError as error:
         raise BrokerUnavailableError(describe(error)) from error
 

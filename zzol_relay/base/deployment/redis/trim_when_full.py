@@ -19,7 +19,7 @@ from zzol_relay.base.redis.keys import ShardKeys
 
 _log = get_logger("zzol_relay.streams")
 
-_FULL = 0.9
+_FULL_MEMORY_RATIO = 0.9
 """A server is almost full above this share of its ``maxmemory``."""
 
 
@@ -46,7 +46,7 @@ def trim_when_full(servers: Servers, stream_keys: Callable[[], Iterable[str]]) -
 
 def _is_full(client: redis.Redis) -> bool:
     memory: Any = client.info("memory")
-    return bool(0 < _FULL * memory.get("maxmemory", 0) <= memory["used_memory"])
+    return bool(0 < _FULL_MEMORY_RATIO * memory.get("maxmemory", 0) <= memory["used_memory"])
 
 
 def _trim(client: redis.Redis, keys: list[str]) -> int:

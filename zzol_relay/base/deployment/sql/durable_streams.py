@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 from sqlalchemy import Connection, select, update
 
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.base.settings import Stream
 
 
 class DurableStore:

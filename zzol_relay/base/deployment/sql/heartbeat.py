@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 
-class Standing(StrEnum):
+class RedisRole(StrEnum):
     """The role of a process's Redis in the deployment. Stored and public names call it "standing"."""
 
     CURRENT = "current"
@@ -88,7 +88,7 @@ class Declared(msgspec.Struct, frozen=True):
     consumers: Mapping[str, DeclaredConsumer] = {}
 
 
-class ReportedMisfits(msgspec.Struct, frozen=True):
+class ReportedValidationErrors(msgspec.Struct, frozen=True):
     """The validation errors of a projection's state. The stored name for them is "misfits"."""
 
     set_aside: int = 0
@@ -130,7 +130,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """By consumer."""
     activity: Mapping[str, Activity] | None = None
     """By consumer, without idle ones. None for a release that does not measure its handlers."""
-    misfits: Mapping[str, ReportedMisfits] = {}
+    misfits: Mapping[str, ReportedValidationErrors] = {}
     """By projection."""
     suspicions: Sequence[Suspicion] = ()
     overloaded: bool = False
@@ -145,7 +145,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """For each stream whose shards are being changed, how far the subscriptions have read each shard."""
     redis: str | None = None
     """The id of the process's Redis. '' while it has none."""
-    redis_standing: Standing = Standing.CURRENT
+    redis_standing: RedisRole = RedisRole.CURRENT
     setback_waits: str = ""
     """Why the worker cannot handle a lossy failover of the database (a "setback") yet."""
     redis_url: str = ""

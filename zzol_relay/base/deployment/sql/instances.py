@@ -18,14 +18,14 @@ from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Failing, Heartbeat
 
-_FORGET_AFTER = 24 * 3600.0
-_FORGET_EVERY = 600.0
+_HEARTBEAT_TTL_SECONDS = 24 * 3600.0
+_PRUNE_INTERVAL_SECONDS = 600.0
 
 MAX_INSTANCES = 1000
 """The processes with the newest heartbeats are read, up to this many."""
 
 
-def longest_silence(heartbeat_interval: float) -> float:
+def heartbeat_timeout(heartbeat_interval: float) -> float:
     """Seconds without a heartbeat after which a process has probably died."""
     return max(30.0, 6 * heartbeat_interval)
 
@@ -48,7 +48,7 @@ class Instance:
         ``heartbeat_interval`` counts only for a process that does not report its own.
         """
         own = self.counters.get("interval")
-        return self.beat_age > longest_silence(own if isinstance(own, int | float) and own else heartbeat_interval)
+        return self.beat_age > heartbeat_timeout(own if isinstance(own, int | float) and own else heartbeat_interval)
 
     @property
     def heartbeat(self) -> Heartbeat:
@@ -92,7 +92,7 @@ class InstanceStore:
             "instance_id": instance, "name": name[:64], "version": version, "role": role, "circuit": circuit,
             "counters": orjson.dumps(counters), "beat_at": utc_now(),
         }  # fmt: skip
-        silent = t.c.beat_at <= from_now(-_FORGET_AFTER)
+        silent = t.c.beat_at <= from_now(-_HEARTBEAT_TTL_SECONDS)
         forgets = time.monotonic() >= self._forget_at
 
         def work(connection: Connection) -> None:
@@ -106,9 +106,9 @@ class InstanceStore:
             for gone in connection.execute(select(t.c.instance_id).where(silent)).scalars().all():
                 connection.execute(delete(t).where(t.c.instance_id == gone, silent))
 
-        self._db.run_singly("beat", work)
+        self._db.run_autocommit("beat", work)
         if forgets:
-            self._forget_at = time.monotonic() + _FORGET_EVERY
+            self._forget_at = time.monotonic() + _PRUNE_INTERVAL_SECONDS
 
     def leave(self, instance: bytes) -> None:
         """Delete this process's heartbeat when it stops."""

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from sqlalchemy import Connection, and_, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.base.settings import Stream
 
 _NEWEST_ROWS = 10_000
 """No index finds the rows of a shard, so only these are searched."""
@@ -41,7 +41,7 @@ class LayoutStore:
 
     def all(self) -> dict[str, StreamLayout]:
         """The layout of each stream, by its name."""
-        return self._db.run_singly("layouts", self._read)
+        return self._db.run_autocommit("layouts", self._read)
 
     def declare(self, streams: Iterable[Stream], in_use: Mapping[str, int] | None = None) -> None:
         """Store those of these streams that are new. They get the shards ``in_use``, or else their own."""
@@ -64,7 +64,7 @@ class LayoutStore:
         has_them = and_(c.retention_ms == new.retention_ms, c.has_groups == int(new.has_groups))
         change = update(self._t).where(c.name == name, is_unchanged | has_them)
         change = change.values(retention_ms=new.retention_ms, has_groups=int(new.has_groups))
-        return self._db.run_singly("layouts", lambda connection: bool(connection.execute(change).rowcount))
+        return self._db.run_autocommit("layouts", lambda connection: bool(connection.execute(change).rowcount))
 
     def shards(self) -> dict[str, int]:
         """The number of shards of each stream."""

@@ -18,7 +18,7 @@ from hiredis import Reader, pack_command
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.connections.cluster import ClusterNodes
@@ -32,7 +32,7 @@ from zzol_relay.base.redis.formats import REFUSED, UnknownFormatError
 
 Command = tuple[Any, ...]
 """The name and arguments of a Redis command: str, bytes or int."""
-LAST_CHANCE = 0.01
+TIMEOUT_GRACE_SECONDS = 0.01
 """Seconds between a timeout and giving up. If the event loop was blocked, the reply may be waiting in the socket, and
 uvloop runs timers before it reads."""
 
@@ -48,7 +48,7 @@ class Connector:
         self._url = url
         self._timeout = timeout
         self._locate: Callable[[], Address] | None = None
-        self._thread = OwnThreads("locate")
+        self._thread = ThreadPool("locate")
         self._primary: Primary | None = None
         parts = read_url(url)
         if parts.kind == "sentinel":
@@ -164,7 +164,7 @@ class Connection(asyncio.Protocol):
 
         def overdue() -> None:
             nonlocal timer
-            timer = loop.call_later(LAST_CHANCE, self._finish, TimeoutError())
+            timer = loop.call_later(TIMEOUT_GRACE_SECONDS, self._finish, TimeoutError())
 
         # asyncio.timeout() would cost more.
         loop = asyncio.get_running_loop()
@@ -203,7 +203,7 @@ class Connection(asyncio.Protocol):
             nonlocal timer
             left = last_reply + silence - loop.time()
             if left <= 0:
-                timer = loop.call_later(LAST_CHANCE, give_up_if_silent)
+                timer = loop.call_later(TIMEOUT_GRACE_SECONDS, give_up_if_silent)
             else:
                 timer = loop.call_later(left, check_silence)
 

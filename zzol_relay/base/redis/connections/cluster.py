@@ -56,7 +56,7 @@ class _State(enum.Enum):
 
     UP = enum.auto()
     DOWN = enum.auto()
-    UNTOLD = enum.auto()
+    UNKNOWN = enum.auto()
     """Our user may not call CLUSTER INFO."""
 
 
@@ -76,7 +76,7 @@ class ClusterNodes:
         """Every primary. Raises ``RedisError`` if no node answers."""
         with self._lock:
             if self._stale:
-                self.slots = self._ask()
+                self.slots = self._query_slots()
                 self._stale = False
             return self.slots.primaries
 
@@ -93,32 +93,32 @@ class ClusterNodes:
         """Reload the slot map before the next lookup."""
         self._stale = True
 
-    def _ask(self) -> SlotMap:
+    def _query_slots(self) -> SlotMap:
         """The map of the first node that reports the cluster as up. If none does, the first map.
 
         A node that is cut off from the others still answers, with the map from before their failover. But it knows
         that it is alone, and says that the cluster is down. So does a node that was taken out and reset.
         """
         nodes = list(self._known)
-        doubtful: list[SlotMap] = []
+        unconfirmed: list[SlotMap] = []
         reason: Exception | None = None
         for address in nodes:
             try:
-                found, state = self._ask_node(address, timeout_share(self._timeout, nodes))
+                found, state = self._query_node(address, timeout_share(self._timeout, nodes))
             except RedisError as error:
                 reason = error
                 continue
             if state is not _State.DOWN:
-                self._note_answer(address, found, state)
+                self._reorder_nodes(address, found, state)
                 return found
-            doubtful.append(found)
+            unconfirmed.append(found)
             # The loop asks these too. The URL may name no other node.
             nodes += [each for each in found.primaries if each not in nodes]
-        if not doubtful:
+        if not unconfirmed:
             raise RedisConnectionError(f"no node of the cluster answers: {reason}")
-        return next((each for each in doubtful if each.ranges), SlotMap())
+        return next((each for each in unconfirmed if each.ranges), SlotMap())
 
-    def _ask_node(self, address: Address, timeout: float) -> tuple[SlotMap, _State]:
+    def _query_node(self, address: Address, timeout: float) -> tuple[SlotMap, _State]:
         with connect(self._url.node(address), timeout=timeout) as client:
             slots, info = exchange(client, [("CLUSTER", "SLOTS"), ("CLUSTER", "INFO")])
         if isinstance(slots, Exception):
@@ -127,18 +127,18 @@ class ClusterNodes:
         if not found.ranges:
             return found, _State.DOWN
         if isinstance(info, Exception):
-            return found, _State.UNTOLD
+            return found, _State.UNKNOWN
         return found, _State.UP if "cluster_state:ok" in info else _State.DOWN
 
-    def _note_answer(self, address: Address, found: SlotMap, state: _State) -> None:
+    def _reorder_nodes(self, address: Address, found: SlotMap, state: _State) -> None:
         """Order the nodes for the next query."""
         if state is _State.UP:
             self._known = tuple(dict.fromkeys((address, *found.primaries, *self._url.seeds)))
             return
         # This node may be cut off. So query the nodes round-robin, and a wrong map lasts only until a command fails.
         current = (*found.primaries, *self._url.seeds)
-        in_turn = dict.fromkeys((*self._known, *current))
-        others = [each for each in in_turn if each in current and each != address]
+        rotation = dict.fromkeys((*self._known, *current))
+        others = [each for each in rotation if each in current and each != address]
         self._known = (*others, address)
 
 

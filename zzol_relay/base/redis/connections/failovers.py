@@ -48,7 +48,7 @@ class FailoverWatch:
         """Whether the connection may lead to a former primary."""
         return self._failovers.count != self._known
 
-    def note(self, error: object) -> None:
+    def record_error(self, error: object) -> None:
         """Record an error reply of the connection."""
         # The refusal of a retired connection says nothing about those that were opened since.
         if is_from_replica(error) and not self.replaced():
@@ -57,7 +57,7 @@ class FailoverWatch:
     def error_reply(self, message: str) -> ResponseError:
         """For hiredis's ``replyError``: makes the error, and records it."""
         error = ResponseError(message)
-        self.note(error)
+        self.record_error(error)
         return error
 
 
@@ -105,7 +105,7 @@ def _following(base: Any) -> type:
             try:
                 return super().read_response(*arguments, **options)
             except RedisError as error:
-                self._watch.note(error)
+                self._watch.record_error(error)
                 if is_moved(error) or not error_code(error):
                     self._on_lost()
                 if isinstance(error, ResponseError) and is_client_limit(error):

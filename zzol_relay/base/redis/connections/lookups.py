@@ -9,11 +9,11 @@ import ssl
 from collections.abc import Callable
 from typing import TypeVar
 
-from zzol_relay.base.background.own_threads import OwnThreads
+from zzol_relay.base.background.thread_pool import ThreadPool
 
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
-_threads = OwnThreads("lookup", 8)
+_threads = ThreadPool("lookup", 8)
 
 
 async def connect_to(

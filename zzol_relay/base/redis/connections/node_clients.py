@@ -8,14 +8,14 @@ from typing import Any, Generic, TypeVar
 
 from redis.exceptions import RedisError
 
-from zzol_relay.base.background.own_threads import OwnThreads
 from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command
 from zzol_relay.base.redis.connections.cluster import ClusterNodes, cluster_url, slot_of
 from zzol_relay.base.redis.connections.errors import describe
 from zzol_relay.base.redis.connections.url import Address
-from zzol_relay.base.settings import Settings
 
 T = TypeVar("T")
 
@@ -31,10 +31,10 @@ class NodeClients:
         self._url = cluster_url(settings.redis_url)
         self._nodes = None if self._url is None else ClusterNodes(self._url, settings.redis_timeout)
         self.cluster = self._nodes is not None
-        self._thread = OwnThreads("cluster")
+        self._thread = ThreadPool("cluster")
         self._clients: dict[Address | None, AsyncClient] = {}
         self._stale = True
-        self._asking = asyncio.Lock()
+        self._refresh_lock = asyncio.Lock()
 
     async def split(self, keys: Iterable[str]) -> dict[Address | None, list[str]]:
         """The keys by server, in their order."""
@@ -42,11 +42,11 @@ class NodeClients:
         if self._nodes is None:
             return {None: keys} if keys else {}
         # While one caller waits for a node that hangs, the others go on with the slots that are known.
-        can_go_on = self._asking.locked() and bool(self._nodes.slots.ranges)
+        can_go_on = self._refresh_lock.locked() and bool(self._nodes.slots.ranges)
         if self._stale and not can_go_on:
-            async with self._asking:
+            async with self._refresh_lock:
                 if self._stale:
-                    await self._ask_for_slots(self._nodes)
+                    await self._refresh_slots(self._nodes)
         found: dict[Address | None, list[str]] = {}
         for key in keys:
             found.setdefault(self._nodes.slots.primary(slot_of(key)), []).append(key)
@@ -69,7 +69,7 @@ class NodeClients:
         while self._clients:
             self._clients.popitem()[1].close()
 
-    async def _ask_for_slots(self, nodes: ClusterNodes) -> None:
+    async def _refresh_slots(self, nodes: ClusterNodes) -> None:
         nodes.refresh()
         try:
             primaries = await self._thread.run(nodes.primaries)

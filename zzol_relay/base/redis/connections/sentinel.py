@@ -31,7 +31,7 @@ from zzol_relay.base.redis.untraced_client import UntracedRedis
 _log = get_logger("zzol_relay.streams")
 
 _Address = tuple[str, int]
-_ASK_INTERVAL = 0.5
+_POLL_INTERVAL_SECONDS = 0.5
 
 
 class Primary:
@@ -48,8 +48,8 @@ class Primary:
         # If one Sentinel is silent, there must be time left to ask the others and to connect to the primary.
         self._timeout = timeout / (len(url.seeds) + 1)
         self._address: _Address | None = None
-        self._ask_at = 0.0
-        self._asking: threading.Thread | None = None
+        self._next_poll_at = 0.0
+        self._poll_thread: threading.Thread | None = None
         self._failing = False
 
     def ask(self) -> _Address:
@@ -57,14 +57,14 @@ class Primary:
         reasons = []
         for sentinel in self._sentinels:
             try:
-                address = self._ask_one(*sentinel)
+                address = self._query_sentinel(*sentinel)
             except RedisError as error:
                 reasons.append(f"{sentinel[0]}:{sentinel[1]}: {error}")
                 continue
             self._address = address
             # Next time, ask the one that has just answered first.
             self._sentinels = tuple(dict.fromkeys((sentinel, *self._sentinels)))
-            self._ask_at = time.monotonic() + _ASK_INTERVAL
+            self._next_poll_at = time.monotonic() + _POLL_INTERVAL_SECONDS
             self._failing = False
             return address
         raise RedisConnectionError(f"no Sentinel knows a primary of {self._service!r} ({'; '.join(reasons)})")
@@ -72,10 +72,10 @@ class Primary:
     def has_left(self, address: _Address) -> bool:
         """Whether the Sentinels have named another server. Never waits: if their answer is old, a thread asks again."""
         now = time.monotonic()
-        if now >= self._ask_at and not (self._asking and self._asking.is_alive()):
-            self._ask_at = now + _ASK_INTERVAL
-            thread = threading.Thread(target=self._ask_again, name="zzol-relay-sentinel", daemon=True)
-            self._asking = thread
+        if now >= self._next_poll_at and not (self._poll_thread and self._poll_thread.is_alive()):
+            self._next_poll_at = now + _POLL_INTERVAL_SECONDS
+            thread = threading.Thread(target=self._poll, name="zzol-relay-sentinel", daemon=True)
+            self._poll_thread = thread
             try:
                 thread.start()
             except RuntimeError as error:
@@ -83,7 +83,7 @@ class Primary:
                 self._report(error)
         return address != self._address
 
-    def _ask_again(self) -> None:
+    def _poll(self) -> None:
         try:
             self.ask()
         except RedisError as error:
@@ -94,17 +94,17 @@ class Primary:
             _log.warning("cannot ask for the primary; open connections stay in use", extra={"error": str(error)})
         self._failing = True
 
-    def _ask_one(self, host: str, port: int) -> _Address:
+    def _query_sentinel(self, host: str, port: int) -> _Address:
         for login in self._logins:
             with suppress(AuthenticationError):
-                address = self._ask_as(login, (host, port))
+                address = self._query_with_login(login, (host, port))
                 self._logins = list(dict.fromkeys((login, *self._logins)))
                 return address
         raise RedisConnectionError(
             "it refuses the login; add ?sentinel_password=... and perhaps &sentinel_username=..."
         )
 
-    def _ask_as(self, login: Login, sentinel: _Address) -> _Address:
+    def _query_with_login(self, login: Login, sentinel: _Address) -> _Address:
         limits: dict[str, Any] = {"socket_timeout": self._timeout, "socket_connect_timeout": self._timeout}
         with UntracedRedis.from_url(
             login.url(sentinel), retry=Retry(NoBackoff(), 0), protocol=2, decode_responses=True, **limits

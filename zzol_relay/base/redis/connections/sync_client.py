@@ -82,7 +82,7 @@ def exchange(client: redis.Redis, commands: Iterable[tuple[Any, ...]]) -> list[A
         failure = NotConnectedError(describe(error))
         return [failure for _ in commands]
     try:
-        return _talk(connection, commands)
+        return _run_pipeline(connection, commands)
     finally:
         pool.release(connection)
 
@@ -112,7 +112,7 @@ class OpenConnections:
             return None
         usable = False
         try:
-            replies = _talk_until(connection._sock, commands, time.monotonic() + seconds)
+            replies = _run_pipeline_until(connection._sock, commands, time.monotonic() + seconds)
             usable = not any(map(is_moved, replies))
             return replies
         except (RedisError, OSError) as error:
@@ -150,7 +150,7 @@ class OpenConnections:
         self._closed.append(connection)
 
 
-def _talk(connection: Any, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
+def _run_pipeline(connection: Any, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
     """Send commands and read their replies."""
     rest = iter(commands)
     replies: list[Any] = []
@@ -178,7 +178,7 @@ def _talk(connection: Any, commands: Iterable[tuple[Any, ...]]) -> list[Any]:
     return replies
 
 
-def _talk_until(sock: Any, commands: Sequence[tuple[Any, ...]], deadline: float) -> list[Any]:
+def _run_pipeline_until(sock: Any, commands: Sequence[tuple[Any, ...]], deadline: float) -> list[Any]:
     """Send commands, and read their replies before the deadline.
 
     Use the socket itself, because the timeout of redis-py begins again with each part of a reply.

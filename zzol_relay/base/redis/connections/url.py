@@ -11,11 +11,11 @@ from urllib.parse import quote, unquote, urlencode
 
 from redis.connection import parse_url
 
+from zzol_relay.base.config.parsing.key_forms import unwrapped
+from zzol_relay.base.config.parsing.urls import check_file, options_in, plain_name, unescaped, warn
+from zzol_relay.base.config.parsing.values import boolean, choice, duration, integer, suggestion
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.redis.connections.redis_py_versions import version_needed_for
-from zzol_relay.base.spellings.key_forms import unwrapped
-from zzol_relay.base.spellings.urls import check_file, options_in, plain_name, unescaped, warn
-from zzol_relay.base.spellings.values import boolean, choice, duration, integer, suggestion
 
 Address = tuple[str, int]
 Kind = Literal["server", "unix", "sentinel", "cluster"]
@@ -47,14 +47,19 @@ _TLS: dict[str, Callable[[str], Any]] = {
     "ssl_check_hostname": boolean,
     "ssl_min_version": lambda value: _tls_version(value),
 }
-_PARTLY: dict[str, Callable[[str], Any]] = {
+_SYNC_ONLY_OPTIONS: dict[str, Callable[[str], Any]] = {
     **dict.fromkeys(("socket_timeout", "socket_connect_timeout"), duration),
     **dict.fromkeys(("max_connections", "health_check_interval", "socket_read_size"), integer),
     **dict.fromkeys(("lib_name", "lib_version"), str),
 }
 """Only redis-py's own connections have these options."""
-_PASSED: dict[str, Callable[[str], Any]] = {**_TLS, **_PARTLY, "client_name": str, "socket_keepalive": boolean}
-_NOT_OF_SECURITY = frozenset(("db", "client_name", "socket_keepalive", *_PARTLY))
+_PASSED: dict[str, Callable[[str], Any]] = {
+    **_TLS,
+    **_SYNC_ONLY_OPTIONS,
+    "client_name": str,
+    "socket_keepalive": boolean,
+}
+_NON_SECURITY_OPTIONS = frozenset(("db", "client_name", "socket_keepalive", *_SYNC_ONLY_OPTIONS))
 _NO_EFFECT = frozenset(map(plain_name, (
     "protocol", "decode_responses", "legacy_responses", "encoding", "encoding_errors", "retry_on_timeout",
     "retry_on_error", "timeout", "family", "pool_size", "pool_timeout", "dial_timeout", "read_timeout", "write_timeout",
@@ -120,20 +125,20 @@ def read_url(text: str) -> RedisUrl:
     """
     scheme, _, rest = unwrapped(text).partition("://")
     if scheme.lower() not in _SCHEMES:
-        raise _wrong(f"use {', '.join(_FORMS.values())}, or rediss:// for TLS")
+        raise _url_error(f"use {', '.join(_FORMS.values())}, or rediss:// for TLS")
     kind, tls = _SCHEMES[scheme.lower()]
     rest, _, query = rest.partition("?")
     authority, _, path = rest.partition("/")
     userinfo, _, hosts = authority.rpartition("@")
     if (kind != "unix" and "@" in path) or re.search(r"(^|&)[^=&]*@", query):
-        raise _wrong(_ENCODE)
+        raise _url_error(_ENCODE)
     if "#" in hosts + path + query:
         warn(_SETTING, "what follows # has no effect; write # as %23")
         rest, _, query = f"{hosts}/{path}?{query}".partition("#")[0].partition("?")
         hosts, _, path = rest.partition("/")
     seeds = () if kind == "unix" else _addresses(hosts, kind)
     options = options_in(
-        _SETTING, query, lambda name: _NAMES.get(plain_name(name), name), first_counts=_NOT_OF_SECURITY
+        _SETTING, query, lambda name: _NAMES.get(plain_name(name), name), first_counts=_NON_SECURITY_OPTIONS
     )
     if kind == "server" and not hosts:
         seeds = ((options.pop("host", "localhost"), _take(options, "port", integer, 6379)),)
@@ -142,15 +147,15 @@ def read_url(text: str) -> RedisUrl:
         name = unquote(f"/{path}")
         path = ""
         if hosts not in ("", "localhost") or name == "/":
-            raise _wrong(f"use {_FORMS[kind]}, with three slashes")
+            raise _url_error(f"use {_FORMS[kind]}, with three slashes")
     elif kind == "sentinel":
         name, _, path = path.partition("/")
         if not name:
-            raise _wrong(f"use {_FORMS[kind]}")
+            raise _url_error(f"use {_FORMS[kind]}")
     db = _database(path, options, kind)
     if _take(options, "ssl", boolean, tls) != tls:
         if tls or kind == "unix":
-            raise _wrong(f"the option ssl contradicts {scheme}://; remove it")
+            raise _url_error(f"the option ssl contradicts {scheme}://; remove it")
         tls = True
     username, _, password = map(unescaped, userinfo.partition(":"))
     username = _either("username", username, options)
@@ -176,7 +181,7 @@ def read_url(text: str) -> RedisUrl:
     try:
         parse_url(url.node())
     except ValueError:
-        raise _wrong(f"the host or an option is not valid; use {_FORMS[kind]}") from None
+        raise _url_error(f"the host or an option is not valid; use {_FORMS[kind]}") from None
     return url
 
 
@@ -185,17 +190,17 @@ def _addresses(hosts: str, kind: Kind) -> tuple[Address, ...]:
     for part in hosts.split(","):
         match = re.fullmatch(r"(?:\[([^\]]+)\]|([^:\s;=]*))(?::(\d{0,5}))?", part.strip(), re.ASCII)
         if match is None or int(match[3] or 0) > 65535:
-            raise _wrong(f"a host or port is not valid; use {_FORMS[kind]}, and {_ENCODE}")
+            raise _url_error(f"a host or port is not valid; use {_FORMS[kind]}, and {_ENCODE}")
         host = match[1] or match[2]
         if not host and kind == "server":
             host = "localhost"
         if not host:
-            raise _wrong(f"use {_FORMS[kind]}")
+            raise _url_error(f"use {_FORMS[kind]}")
         default_port = 26379 if kind == "sentinel" else 6379
         port = int(match[3] or 0) or default_port
         found.append((host, port))
     if kind == "server" and len(found) > 1:
-        raise _wrong(f"for several hosts, use {_FORMS['sentinel']} or {_FORMS['cluster']}")
+        raise _url_error(f"for several hosts, use {_FORMS['sentinel']} or {_FORMS['cluster']}")
     return tuple(found)
 
 
@@ -203,7 +208,7 @@ def _database(path: str, options: dict[str, str], kind: Kind) -> int:
     written, _, more = path.strip("/").partition("/")
     if not re.fullmatch("[0-9]{0,9}", written) or (more and written != "0"):
         if kind != "server":
-            raise _wrong("the database must be a number, such as /0; to keep keys apart, set key_prefix")
+            raise _url_error("the database must be a number, such as /0; to keep keys apart, set key_prefix")
         written = _as_redis_py_reads(path, is_overridden="db" in options)
     elif more:
         warn(_SETTING, "what follows the database has no effect; to keep keys apart, set key_prefix")
@@ -213,9 +218,9 @@ def _database(path: str, options: dict[str, str], kind: Kind) -> int:
             db = int(written)
         warn(_SETTING, f"it names two databases; {db} is used")
     if db < 0:
-        raise _wrong("db must be at least 0")
+        raise _url_error("db must be at least 0")
     if db and kind == "cluster":
-        raise _wrong("a cluster has only database 0")
+        raise _url_error("a cluster has only database 0")
     return db
 
 
@@ -247,14 +252,16 @@ def _passed(options: dict[str, str], kind: Kind, *, has_tls: bool, named: bool) 
     passed = {}
     for name in tuple(options):
         if name in _TLS and not has_tls:
-            raise _wrong(f"{name} needs TLS; add ssl=true")
+            raise _url_error(f"{name} needs TLS; add ssl=true")
         if needed := version_needed_for(name):
-            raise _wrong(f"{name} needs redis-py {needed} or later; upgrade the package redis, or remove the option")
+            raise _url_error(
+                f"{name} needs redis-py {needed} or later; upgrade the package redis, or remove the option"
+            )
         if name in _PASSED and (name, kind) != ("socket_keepalive", "unix"):
             passed[name] = str(_take(options, name, _PASSED[name], ""))
             if name in _FILES:
                 check_file(_SETTING, name, passed[name])
-            if name in _PARTLY:
+            if name in _SYNC_ONLY_OPTIONS:
                 advice = "; set redis_timeout" if name.endswith("timeout") else ""
                 warn(_SETTING, f"the option {name} has no effect on the connections for asyncio{advice}")
             continue
@@ -262,13 +269,13 @@ def _passed(options: dict[str, str], kind: Kind, *, has_tls: bool, named: bool) 
         harmless = kind == "sentinel" and named and not re.search("ssl|tls|pass|user|cert", (name + hint).lower())
         if not (harmless or plain_name(name) in _NO_EFFECT or name in ("host", "port", "socket_keepalive")):
             if not named:
-                raise _wrong(_ENCODE)
-            raise _wrong(f"the option {name!r} is unknown here{hint or '; remove it'}")
+                raise _url_error(_ENCODE)
+            raise _url_error(f"the option {name!r} is unknown here{hint or '; remove it'}")
         warn(_SETTING, f"the option {name} has no effect")
     if "ssl_keyfile" in passed and "ssl_certfile" not in passed:
-        raise _wrong("ssl_keyfile needs ssl_certfile")
+        raise _url_error("ssl_keyfile needs ssl_certfile")
     if " " in passed.get("client_name", ""):
-        raise _wrong("client_name must have no spaces")
+        raise _url_error("client_name must have no spaces")
     return tuple(passed.items())
 
 
@@ -283,8 +290,8 @@ def _take(options: dict[str, str], name: str, reader: Callable[[str], Any], defa
     try:
         return reader(options.pop(name)) if name in options else default
     except ConfigurationError as error:
-        raise _wrong(f"{name}: {error}") from None
+        raise _url_error(f"{name}: {error}") from None
 
 
-def _wrong(problem: str) -> ConfigurationError:
+def _url_error(problem: str) -> ConfigurationError:
     return ConfigurationError(f"{_SETTING}: {problem}")

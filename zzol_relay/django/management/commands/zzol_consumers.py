@@ -9,7 +9,7 @@ from typing import Any
 from django.utils.module_loading import autodiscover_modules
 
 from zzol_relay.app import Relay
-from zzol_relay.app.entrance import process_of
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.django.consumers import declared
 from zzol_relay.django.management.running import RunningCommand

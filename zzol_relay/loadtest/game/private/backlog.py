@@ -11,23 +11,23 @@ from collections.abc import Sequence
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore
 from zzol_relay.base.errors import BrokerUnavailableError, RelayError
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.settings import Settings
 from zzol_relay.loadtest.sql.dead_letters import last_dead_letters
 from zzol_relay.loadtest.sql.inbox import has_handled_an_event
 from zzol_relay.loadtest.sql.timers import seconds_since_last_timer
 from zzol_relay.operations.redis.diagnostics import Inspector
 from zzol_relay.operations.sql.statistics import StatisticsStore
 
-_PATIENCE = 15.0
+_WORKER_START_TIMEOUT_SECONDS = 15.0
 """Seconds for workers to begin with a backlog. After a restart, they first wait for ``consumer_lease``."""
-_LEFT_AT_THE_KILL = 0.75
-_POLL = 0.005
-_INTO_NEXT_TRANSACTION = 0.05
+_BACKLOG_FRACTION_AT_KILL = 0.75
+_POLL_INTERVAL_SECONDS = 0.005
+_MAX_KILL_DELAY_SECONDS = 0.05
 """The max delay before the kill. A small backlog must not have drained by then."""
 
 
@@ -42,7 +42,7 @@ class Leftovers:
     unhandled: Counter[str]
     dead_letters: int
     errors: list[str]
-    longest_wait: float
+    oldest_age: float
     """Seconds that the oldest unpublished or unhandled event has waited."""
     since_last_timer: float
     """Seconds since a scheduled event has fired or was cancelled."""
@@ -53,7 +53,7 @@ class Leftovers:
 
     def is_only_from_timers(self, within: float) -> bool:
         """Timers still fire, and the game keeps up with them: all that waits has come in the last seconds."""
-        return self.since_last_timer < within and self.longest_wait < within
+        return self.since_last_timer < within and self.oldest_age < within
 
 
 class GameBacklog:
@@ -97,20 +97,20 @@ class GameBacklog:
             unhandled=unhandled,
             dead_letters=backlog.by_status.get(Status.DEAD_LETTER, 0) + sum(backlog.consumer_dead_letters.values()),
             errors=list(dict.fromkeys([*last_dead_letters(self._database), *retried])),
-            longest_wait=max(behind, backlog.oldest_unpublished_age or 0.0),
+            oldest_age=max(behind, backlog.oldest_unpublished_age or 0.0),
             since_last_timer=seconds_since_last_timer(self._database),
         )
 
     def wait_until_midway(self, before: int) -> int:
         """Return when the consumers have handled a quarter of ``before`` events. Returns how many are left then."""
         began = time.monotonic()
-        deadline = began + _PATIENCE
-        most = before
-        while (left := self.count()) > _LEFT_AT_THE_KILL * most and time.monotonic() < deadline:
-            most = max(most, left)
-            time.sleep(_POLL)
+        deadline = began + _WORKER_START_TIMEOUT_SECONDS
+        peak = before
+        while (left := self.count()) > _BACKLOG_FRACTION_AT_KILL * peak and time.monotonic() < deadline:
+            peak = max(peak, left)
+            time.sleep(_POLL_INTERVAL_SECONDS)
         # The count falls when transactions end. A kill at that moment would often find no handler with open work.
-        time.sleep(min((time.monotonic() - began) / 3, _INTO_NEXT_TRANSACTION))
+        time.sleep(min((time.monotonic() - began) / 3, _MAX_KILL_DELAY_SECONDS))
         return self.count()
 
     def count(self) -> int:
@@ -133,7 +133,7 @@ class GameBacklog:
         """The number of unhandled events by consumer, and the seconds that the oldest has waited."""
         shards_of = self._shards_of
         keys: Sequence[str] = sorted({key for keys in shards_of.values() for key in keys})
-        shards = {shard.key: shard for shard in self._redis.look(keys).streams}
+        shards = {shard.key: shard for shard in self._redis.read_state(keys).streams}
         unhandled: Counter[str] = Counter()
         behind = 0.0
         for name, its_keys in shards_of.items():

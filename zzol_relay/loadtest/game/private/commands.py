@@ -21,8 +21,8 @@ HEALTH = "/health"
 """A backend is ready when it answers a request for this path, with any status."""
 
 _SHELL = ("/bin/sh", "-c")
-_TIME_TO_SET_UP = 600.0
-_TIME_FOR_HEALTH = 5.0
+_SETUP_TIMEOUT_SECONDS = 600.0
+_HEALTH_TIMEOUT_SECONDS = 5.0
 """The request may load a framework, and connect to the database."""
 
 
@@ -31,10 +31,10 @@ def run_setup(text: str, environment: Mapping[str, str]) -> None:
     with tempfile.NamedTemporaryFile(prefix="zzol-setup-") as log, deleted_after_a_kill(Path(log.name)):
         child = ProcessGroup([*_SHELL, text], env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
-            code = child.process.wait(_TIME_TO_SET_UP)
+            code = child.process.wait(_SETUP_TIMEOUT_SECONDS)
             problem = f"ended with exit code {code}" if code else ""
         except subprocess.TimeoutExpired:
-            problem = f"was not over after {_TIME_TO_SET_UP:g} s"
+            problem = f"was not over after {_SETUP_TIMEOUT_SECONDS:g} s"
         finally:
             child.end()
         if problem:
@@ -42,7 +42,7 @@ def run_setup(text: str, environment: Mapping[str, str]) -> None:
 
 
 def answers_as_backend(port: int) -> bool:
-    return _answers_request(port, HEALTH, timeout=_TIME_FOR_HEALTH)
+    return _answers_request(port, HEALTH, timeout=_HEALTH_TIMEOUT_SECONDS)
 
 
 def _answers_request(port: int, path: str, *, timeout: float) -> bool:

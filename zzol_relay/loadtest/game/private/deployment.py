@@ -11,9 +11,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from sqlalchemy import URL, inspect, make_url
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.url import backend_of
-from zzol_relay.base.settings import Settings
 from zzol_relay.embedded import RedisServer, StartedDatabase
 from zzol_relay.embedded.process import HOST, free_port
 from zzol_relay.loadtest.deployment import Deployment
@@ -30,7 +30,7 @@ from zzol_relay.loadtest.sql.logins import add_user
 from zzol_relay.loadtest.temporary import temporary_database
 from zzol_relay.migrations import migrate
 
-_TIMES_PATIENCE = 3
+_TIMEOUT_FACTOR = 3
 """The multiple of the player timeout to wait for a command's first heartbeat, and for a consumer to get work."""
 
 
@@ -60,7 +60,7 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
         exits.callback(database.engine.dispose)
         backlog = GameBacklog(database, settings)
         exits.callback(backlog.close)
-        seconds = _TIMES_PATIENCE * plan.patience
+        seconds = _TIMEOUT_FACTOR * plan.patience
         guard = Guard(database, backlog, redis_port=redis.port, backend_port=addresses.backend_port, seconds=seconds)
 
         def start(command: Command, user: str | None = None) -> Command:
@@ -166,7 +166,7 @@ def _with_standard_faults(
         has_database_server=database.server is not None,
         has_backend=has_backend,
         # A worker that only polls the outbox will never handle an event.
-        wait_for_work=_TIMES_PATIENCE * plan.patience if has_consumers else 0.0,
+        wait_for_work=_TIMEOUT_FACTOR * plan.patience if has_consumers else 0.0,
     )
     return dataclasses.replace(plan, private=dataclasses.replace(private, faults=(*standard, *private.faults)))
 

@@ -20,7 +20,7 @@ from zzol_relay.loadtest.game.private.commands import HEALTH, Command, answers_a
 from zzol_relay.loadtest.game.private.variables import BACKEND_PORT, PREFIX, USE_THE_VARIABLES
 from zzol_relay.loadtest.sql.logins import logins_of
 
-_POLL = 0.1
+_POLL_INTERVAL_SECONDS = 0.1
 
 
 class Guard:
@@ -60,7 +60,7 @@ class Guard:
             if time.monotonic() > deadline:
                 problem = self._on_backend() if listens else self._on_silence(may_be_backend=may_be_backend)
                 raise PlanError(f"the {command.name} {problem} Its output ends:\n{tail(command.log)}")
-            time.sleep(_POLL)
+            time.sleep(_POLL_INTERVAL_SECONDS)
 
     def check_relays_of(self, backend: Command) -> None:
         """Check the Redis URL of late heartbeats.

@@ -15,11 +15,11 @@ from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.result import Disturbance, counted
 
-_AFTERMATH = 5.0
+_RECOVERY_SECONDS = 5.0
 """Seconds after a fault that still belong to it. Relays and clients have a reconnect backoff of up to 2 s."""
-_SEVERAL = 3
+_MIN_BROKEN_TURNS = 3
 """This many broken turns are no accident. A finished game may have one late timeout among its refusals."""
-_SIGNS_OF_TROUBLE = ("internal errors", "uncertain", "cut off", "away after a cut", "back after a cut")
+_FAILURE_COUNTERS = ("internal errors", "uncertain", "cut off", "away after a cut", "back after a cut")
 _TURN = f"{STEP}play"
 _SLOW_MS = 1000.0
 """A turn is slow if it takes longer than this, and than twice the slowest one before the first fault."""
@@ -53,7 +53,7 @@ class PrivateGameResult(GameResult):
 
     @property
     def calm_turns(self) -> Counter[Turn]:
-        return Counter({turn: count for turn, count in self.turns.items() if not self._is_touched(turn)})
+        return Counter({turn: count for turn, count in self.turns.items() if not self._overlaps_fault(turn)})
 
     @property
     def breakdown(self) -> str:
@@ -62,15 +62,15 @@ class PrivateGameResult(GameResult):
         text = super().breakdown
         return f"outside the faults, {text}" if text and self.faults else text
 
-    def _is_touched(self, turn: Turn) -> bool:
+    def _overlaps_fault(self, turn: Turn) -> bool:
         # The seconds of a turn are rounded down.
         ended_by = turn.ended + 1
-        return any(at < ended_by and turn.began < over + _AFTERMATH for _, at, over in self.faults)
+        return any(at < ended_by and turn.began < over + _RECOVERY_SECONDS for _, at, over in self.faults)
 
     @property
     def calm_from(self) -> float:
         """The second from which no fault explains a broken turn."""
-        return self._faults_over + _AFTERMATH
+        return self._faults_over + _RECOVERY_SECONDS
 
     @property
     def _faults_over(self) -> float:
@@ -105,7 +105,7 @@ class PrivateGameResult(GameResult):
         # Players who only poll must not hide that most moves break.
         moves = _moves_among(turns)
         broken_moves = sum(count for turn, count in moves.items() if turn.broken)
-        if broken_moves >= _SEVERAL and (text := mostly_broken(moves)):
+        if broken_moves >= _MIN_BROKEN_TURNS and (text := mostly_broken(moves)):
             return text
         # Neither must the refusals of players who move out of turn, nor the rooms that work.
         rooms = self._broken_rooms()
@@ -126,7 +126,7 @@ class PrivateGameResult(GameResult):
             has_room_worked = self.last_successes.get(turn.room, -math.inf) >= calm_from
             if turn.broken and not has_room_worked:
                 broken[turn.room] += count
-        return {room: count for room, count in broken.items() if count >= _SEVERAL}
+        return {room: count for room, count in broken.items() if count >= _MIN_BROKEN_TURNS}
 
     def _on_survival(self) -> str:
         """Describe the recovery.
@@ -220,7 +220,7 @@ class PrivateGameResult(GameResult):
         next_firsts = [*firsts[1:], self.whole_seconds]
         for (kind, at, over), first, next_first in zip(faults, firsts, next_firsts, strict=False):
             seconds = range(first, max(math.ceil(over) + 1, next_first))
-            last = max((second for second in seconds if self._is_troubled(second, slow_ms)), default=None)
+            last = max((second for second in seconds if self._is_degraded(second, slow_ms)), default=None)
             held_up = self._held_up(first, next_first, slow_ms) if next_first in firsts else 0
             if held_up:
                 last = seconds[-1]
@@ -245,10 +245,10 @@ class PrivateGameResult(GameResult):
             count for turn, count in self.turns.items() if turn.began <= last_begin and turn.ended >= next_first > first
         )
 
-    def _is_troubled(self, second: int, slow_ms: float) -> bool:
+    def _is_degraded(self, second: int, slow_ms: float) -> bool:
         meter = self.timeline.get(second, Meter())
         is_slow = (meter.percentile(_TURN, 1.0) or 0.0) > slow_ms
-        return is_slow or any(meter.counts[sign] for sign in _SIGNS_OF_TROUBLE)
+        return is_slow or any(meter.counts[sign] for sign in _FAILURE_COUNTERS)
 
     def _sum(self, seconds: range) -> Meter:
         total = Meter()

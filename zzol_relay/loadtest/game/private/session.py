@@ -11,9 +11,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
-from zzol_relay.loadtest.crowd import FINISH, LONGEST_WAIT
 from zzol_relay.loadtest.game.check import Checked
-from zzol_relay.loadtest.game.crowd import Progress
+from zzol_relay.loadtest.game.player_group import Progress
 from zzol_relay.loadtest.game.private.backlog import GameBacklog
 from zzol_relay.loadtest.game.private.deployment import private_game
 from zzol_relay.loadtest.game.private.result import PrivateGameResult
@@ -21,6 +20,7 @@ from zzol_relay.loadtest.game.private.variables import USE_THE_VARIABLES
 from zzol_relay.loadtest.game.script import require_file
 from zzol_relay.loadtest.game.session import Game, gather_players
 from zzol_relay.loadtest.plan import LoadPlan
+from zzol_relay.loadtest.player_group import FINISH, MAX_WAIT_FACTOR
 from zzol_relay.loadtest.runner import Load, Watcher, check_open_files
 from zzol_relay.loadtest.sql.recorded import RecordedEvents
 
@@ -29,13 +29,13 @@ _WARNING = (
     " on your own data."
 )
 _PLAYING_ON = "The players play on, until they have shown that the game works after the last fault."
-_TIMES_PATIENCE = 3
+_TIMEOUT_FACTOR = 3
 """The multiple of the player timeout to wait for recovery.
 
 A turn that a fault has delayed, and the next one, may each take one timeout.
 """
-_PAUSE = 0.25
-_RECENT = 0.1
+_POLL_INTERVAL_SECONDS = 0.25
+_RECENT_FRACTION = 0.1
 """The last part of the wait for the backlog to drain. It equals one player timeout."""
 
 
@@ -55,12 +55,12 @@ def run(plan: LoadPlan, watcher: Watcher) -> PrivateGameResult:
         outbox = RecordedEvents(database)
         result = PrivateGameResult(deployment.plan, deployment.description)
         watcher.say(result.description)
-        crowds = exits.enter_context(gather_players(deployment.plan, watcher))
+        groups = exits.enter_context(gather_players(deployment.plan, watcher))
         outbox.begin_load()
-        Load(result, crowds, watcher, _GameWithFaults(result, outbox, backlog), deployment).run()
+        Load(result, groups, watcher, _GameWithFaults(result, outbox, backlog), deployment).run()
         if not result.exact:
             # The logs are deleted with the deployment.
-            result.notes += deployment.last_words()
+            result.notes += deployment.log_tails()
         return result
 
 
@@ -73,7 +73,7 @@ class _GameWithFaults(Game):
         super().__init__(result, outbox)
         self._backlog = backlog
         # check() has as much time as a turn.
-        self._overtime += LONGEST_WAIT * result.plan.patience
+        self._overtime += MAX_WAIT_FACTOR * result.plan.patience
         self._complete_until = dict.fromkeys(range(result.plan.processes), 0.0)
         """``Progress.complete_until`` of each process."""
         self._is_playing_on = result.plan.plays_on
@@ -82,20 +82,20 @@ class _GameWithFaults(Game):
         if self._is_playing_on:
             self._play_on(load)
             self._is_playing_on = False
-            load.tell_players(FINISH)
+            load.send_command(FINISH)
         super().play(load)
 
-    def judge(self, load: Load) -> None:
+    def verify(self, load: Load) -> None:
         result = self._result
-        self._wait_for_rest(load)
-        super().judge(load)
+        self._wait_until_drained(load)
+        super().verify(load)
         if result.leftovers:
             result.verdict["stuck"] = result.leftovers.unpublished
             result.verdict["unhandled"] = result.leftovers.unhandled.total()
             result.verdict["dead_letters"] = result.leftovers.dead_letters
 
     def on_poll(self, load: Load) -> None:
-        is_overtime = load.elapsed > self._plan.duration + _PAUSE
+        is_overtime = load.elapsed > self._plan.duration + _POLL_INTERVAL_SECONDS
         if self._is_playing_on and is_overtime and not load.is_stopped:
             self._result.seconds = load.elapsed
 
@@ -114,7 +114,7 @@ class _GameWithFaults(Game):
         result = self._result
         load.wait_for_faults()
         load.wait_until(lambda: load.is_stopped or load.elapsed >= self._plan.duration)
-        limit = result.calm_from + _TIMES_PATIENCE * self._plan.patience
+        limit = result.calm_from + _TIMEOUT_FACTOR * self._plan.patience
 
         def is_over() -> bool:
             # A server that has not started again will not let anybody play.
@@ -126,18 +126,18 @@ class _GameWithFaults(Game):
             load.wait_until(is_over)
 
     def _wait_for_outbox(self, load: Load, outbox: RecordedEvents, channels: set[str]) -> None:
-        """``_wait_for_rest`` has done that."""
+        """``_wait_until_drained`` has done that."""
 
-    def _wait_for_rest(self, load: Load) -> None:
+    def _wait_until_drained(self, load: Load) -> None:
         """Poll until the backlog has drained.
 
         An event may pass from the outbox to a consumer during a poll, so two consecutive polls must find no work.
         """
-        seconds = LONGEST_WAIT * self._plan.patience
+        seconds = MAX_WAIT_FACTOR * self._plan.patience
         deadline = time.monotonic() + seconds
         was_idle = False
         while True:
-            problem = self._look()
+            problem = self._sample_backlog()
             is_idle = not problem and not (self._result.leftovers and self._result.leftovers.has_work)
             if is_idle and was_idle:
                 return
@@ -145,12 +145,12 @@ class _GameWithFaults(Game):
                 if problem:
                     self._result.problems.append(problem)
                 else:
-                    self._excuse_timers(within=_RECENT * seconds)
+                    self._ignore_timer_backlog(within=_RECENT_FRACTION * seconds)
                 return
             was_idle = is_idle
-            load.pause(_PAUSE)
+            load.pause(_POLL_INTERVAL_SECONDS)
 
-    def _excuse_timers(self, within: float) -> None:
+    def _ignore_timer_backlog(self, within: float) -> None:
         """Ignore a backlog of recent timer events.
 
         A game that ticks several times per second always has one in flight.
@@ -161,7 +161,7 @@ class _GameWithFaults(Game):
             result.leftovers = dataclasses.replace(leftovers, unpublished=0, unhandled=Counter())
             result.never_rested = True
 
-    def _look(self) -> str:
+    def _sample_backlog(self) -> str:
         """Sample the backlog. Returns an error text on failure, because the faults cut our own connections too."""
         try:
             self._result.leftovers = self._backlog.leftovers()

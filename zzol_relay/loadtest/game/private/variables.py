@@ -7,7 +7,7 @@ import os
 
 from sqlalchemy import URL
 
-from zzol_relay.base.settings import ENV_PREFIX
+from zzol_relay.base.config.settings import ENV_PREFIX
 from zzol_relay.embedded.process import HOST
 
 PREFIX = "ZZOLTEST_"
@@ -15,7 +15,7 @@ PREFIX = "ZZOLTEST_"
 BACKEND_PORT = f"{PREFIX}BACKEND_PORT"
 USE_THE_VARIABLES = f"must take their addresses from {ENV_PREFIX}DATABASE_URL and {ENV_PREFIX}REDIS_URL"
 
-_LEAD_ELSEWHERE = {
+_REMOVED_VARIABLES = {
     f"{ENV_PREFIX}{name}{ending}" for name in ("DATABASE_URL", "REDIS_URL", "SCHEMA") for ending in ("", "_FILE")
 }
 
@@ -36,7 +36,7 @@ class Addresses:
 
     def environment(self) -> dict[str, str]:
         """The environment of a command. The user's other settings stay, so that the test is about them."""
-        kept = {name: value for name, value in os.environ.items() if name.upper() not in _LEAD_ELSEWHERE}
+        kept = {name: value for name, value in os.environ.items() if name.upper() not in _REMOVED_VARIABLES}
         ours = {
             # A command that is killed must have flushed its output.
             "PYTHONUNBUFFERED": "1",

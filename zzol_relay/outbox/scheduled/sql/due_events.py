@@ -28,7 +28,7 @@ _COPIED = (
     "event_id", "channel", "event_type", "schema_version", "payload", "correlation_id", "causation_id", "traceparent",
     "occurred_at",
 )  # fmt: skip
-_WAITED_TOO_LONG = (1205, 1969, 3024)
+_TIMEOUT_ERROR_CODES = (1205, 1969, 3024)
 
 
 class ScheduledEventError(RelayError):
@@ -89,22 +89,22 @@ class DueEvents:
             left = self._record(left)
         return len(due) - len(left), {each.channel for each in left}
 
-    def record_when_free(self, channel: str, patience: float) -> int | None:
+    def record_when_free(self, channel: str, timeout: float) -> int | None:
         """Queue for one channel, and record a batch of its due events. It holds no lock while it waits.
 
-        Returns how many, or None if the channel or an event was not free within ``patience`` seconds.
+        Returns how many, or None if the channel or an event was not free within ``timeout`` seconds.
         """
         due = self._read(self._due.where(self._t.c.channel == channel))
         wait = Sql(
-            f"/*M! SET STATEMENT max_statement_time = {patience:.3f} FOR */"
-            f" SELECT /*+ MAX_EXECUTION_TIME({round(patience * 1000)}) */ last_sequence"
+            f"/*M! SET STATEMENT max_statement_time = {timeout:.3f} FOR */"
+            f" SELECT /*+ MAX_EXECUTION_TIME({round(timeout * 1000)}) */ last_sequence"
             f" FROM {self._name(self._channels)} WHERE channel = %s FOR UPDATE",
             [channel],
         )
         try:
             return None if self._record(due, wait) else len(due)
         except DBAPIError as error:
-            if error_code(error) not in _WAITED_TOO_LONG:
+            if error_code(error) not in _TIMEOUT_ERROR_CODES:
                 raise
             return None
 
@@ -184,12 +184,12 @@ class DueEvents:
         )
         yield Sql(f"SET {', '.join(locks)}", [events[0].channel for events in ordered.values()])
 
-        places = [(variable, n, each) for variable, events in lanes.items() for n, each in enumerate(events, 1)]
-        ids = [f"IF({variable} IS NULL, 0, {each.id})" for variable, _, each in places]
+        positions = [(variable, n, each) for variable, events in lanes.items() for n, each in enumerate(events, 1)]
+        ids = [f"IF({variable} IS NULL, 0, {each.id})" for variable, _, each in positions]
         plan = " UNION ALL ".join(
-            f"SELECT {place} AS place, {ids[place]} AS id, %s AS stream_key,"
+            f"SELECT {position} AS place, {ids[position]} AS id, %s AS stream_key,"
             f" {f'CAST({variable} AS SIGNED) + {n}' if each.ordered else 'NULL'} AS sequence"
-            for place, (variable, n, each) in enumerate(places)
+            for position, (variable, n, each) in enumerate(positions)
         )
         yield Sql(
             # While this statement waits, MariaDB lets nobody else insert.
@@ -199,7 +199,7 @@ class DueEvents:
             f" SELECT {', '.join(_COPIED)}, plan.stream_key, plan.sequence, plan.sequence - 1, 'PENDING', 0, 0,"
             f" x'{UNCLAIMED.hex()}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6)"
             f" FROM ({plan}) AS plan STRAIGHT_JOIN {by_id} ON {scheduled}.id = plan.id ORDER BY plan.place",
-            [each.stream_key for _, _, each in places],
+            [each.stream_key for _, _, each in positions],
         )
         if ordered:
             added = " ".join(f"WHEN %s THEN {len(events)}" for events in ordered.values())

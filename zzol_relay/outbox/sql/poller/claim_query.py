@@ -23,18 +23,18 @@ from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import Event
-from zzol_relay.base.retry_policy import rest_after
+from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.sql.poller.parking import PARKED_UNTIL, Hold
 from zzol_relay.outbox.sql.prepared import IDS, Prepared
 
-_OVERLAP = 2.0
+_OVERLAP_SECONDS = 2.0
 """Seconds by which searches overlap, to find rows of transactions that commit late."""
-_FOREVER = 10 * 365 * 86400.0
+_FULL_LOOKBACK_SECONDS = 10 * 365 * 86400.0
 _FULL_SEARCH_SHARE = 0.02
-"""The share of time that full searches may take. They find the rows of transactions longer than ``_OVERLAP``."""
-_FULL_SEARCH_PAUSE_MAX = 60.0
-_PARKED_PAUSE = 2.0
+"""The share of time that full searches may take. They find rows of transactions longer than ``_OVERLAP_SECONDS``."""
+_MAX_FULL_SEARCH_INTERVAL_SECONDS = 60.0
+_PARKED_CHECK_INTERVAL_SECONDS = 2.0
 """Seconds between two checks for parked rows while other rows are waiting to be sent. It is only a fallback: when a
 hold ends, ``search_from_start`` is called."""
 
@@ -64,8 +64,8 @@ class DueRows:
         self._next_full_search = 0.0
         self.has_released = False
         """Whether rows were found that are parked and no longer held."""
-        self._turn_of_released = False
-        self._next_look_for_parked = 0.0
+        self._released_go_first = False
+        self._next_parked_check = 0.0
         self._expects_rows = False
 
     def expect_rows(self) -> None:
@@ -83,29 +83,33 @@ class DueRows:
         """
         free = [~hold.covers(self._t) for hold in holds]
         released = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]
-        self._turn_of_released = self.has_released and not self._turn_of_released
-        if self._turn_of_released:
+        self._released_go_first = self.has_released and not self._released_go_first
+        if self._released_go_first:
             rows = self._lock(connection, self._parked, released, {})
             if rows:
                 return rows
-            self.has_released = self._turn_of_released = False
+            self.has_released = self._released_go_first = False
         started = time.monotonic()
         was_asked_for = self._search_all
         full = was_asked_for or started >= self._next_full_search
         self._search_all = False
-        reach = {"from": -round(1e6 * (_FOREVER if full else started - self._none_due_before + _OVERLAP))}
-        rows = self._lock(connection, self._due, free, reach)
+        lookback = {
+            "from": -round(
+                1e6 * (_FULL_LOOKBACK_SECONDS if full else started - self._none_due_before + _OVERLAP_SECONDS)
+            )
+        }
+        rows = self._lock(connection, self._due, free, lookback)
         # No row is due before it was created.
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:
-            if was_asked_for or not rows or started >= self._next_look_for_parked:
+            if was_asked_for or not rows or started >= self._next_parked_check:
                 self.has_released = connection.execute(self._parked[0].statement.where(*released)).first() is not None
-                self._next_look_for_parked = started + _PARKED_PAUSE
+                self._next_parked_check = started + _PARKED_CHECK_INTERVAL_SECONDS
             ended = time.monotonic()
-            pause = rest_after(ended - started, _FULL_SEARCH_SHARE, longest=_FULL_SEARCH_PAUSE_MAX)
-            self._next_full_search = ended + pause
+            delay = throttle_delay(ended - started, _FULL_SEARCH_SHARE, max_delay=_MAX_FULL_SEARCH_INTERVAL_SECONDS)
+            self._next_full_search = ended + delay
         if not rows and self.has_released:
-            self._turn_of_released = True
+            self._released_go_first = True
             rows = self._lock(connection, self._parked, released, {})
             self.has_released = bool(rows)
         return rows
@@ -125,8 +129,8 @@ class DueRows:
         if not ids:
             return []
         rows = connection.execute(self._lock_by_id, {"ids": ids}).all() or connection.execute(lock, values).all()
-        places = {id_: place for place, id_ in enumerate(ids)}
-        return sorted(itertools.starmap(to_outgoing, rows), key=lambda row: places.get(row.id, len(ids)))
+        positions = {id_: position for position, id_ in enumerate(ids)}
+        return sorted(itertools.starmap(to_outgoing, rows), key=lambda row: positions.get(row.id, len(ids)))
 
     def _lock_any(
         self, connection: Connection, any_row: Prepared, lock: Prepared, values: dict[str, int]

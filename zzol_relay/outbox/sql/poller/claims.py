@@ -18,16 +18,16 @@ from typing import Any, Literal
 
 from sqlalchemy import Connection, bindparam, case, func, select, update
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, note_attempts
+from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport
 from zzol_relay.base.retry_policy import batch_limit, is_last_attempt
-from zzol_relay.base.settings import Settings
-from zzol_relay.outbox.ordering import OutgoingEvent, Place, plan_batch
+from zzol_relay.outbox.ordering import ChannelPosition, OutgoingEvent, plan_batch
 from zzol_relay.outbox.sql.poller.claim_query import DueRows
 from zzol_relay.outbox.sql.poller.clock import rewind
 from zzol_relay.outbox.sql.poller.parking import Hold
@@ -41,7 +41,7 @@ from zzol_relay.outbox.sql.poller.predecessor_query import (
 from zzol_relay.outbox.sql.prepared import IDS, Prepared
 
 _POLLER_DIED = "its poller died or hung"
-_PREFIX = 8
+_TOKEN_PREFIX_BYTES = 8
 """This many bytes of a claim's token come from the process. The others are random."""
 _BY_ID = "FORCE INDEX (PRIMARY)"
 """Otherwise MySQL may find the rows of an UPDATE by their status, and read those of other claims too."""
@@ -62,7 +62,7 @@ class Claim:
     rows: Sequence[OutgoingEvent]
     waiting: tuple[uuid.UUID, ...]
     more: bool
-    probably_sent: Mapping[Place, uuid.UUID] = dataclasses.field(default_factory=dict)
+    probably_sent: Mapping[ChannelPosition, uuid.UUID] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -120,22 +120,26 @@ class ClaimStore:
         """The wake query has found rows, so the next claim can skip its non-locking read."""
         self._due_rows.expect_rows()
 
-    def claim(self, in_delivery: Collection[Place] = (), holds: Collection[Hold] = ()) -> Claim:
+    def claim(self, in_delivery: Collection[ChannelPosition] = (), holds: Collection[Hold] = ()) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
         ``in_delivery`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
         ``holds`` cover stay where they are.
         """
-        token = self._process[:_PREFIX] + os.urandom(_PREFIX)
+        token = self._process[:_TOKEN_PREFIX_BYTES] + os.urandom(_TOKEN_PREFIX_BYTES)
         return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery, holds))
 
     @property
     def on_dead_letter(self) -> Literal["skip", "block"]:
         """The dead-letter policy in effect in this process."""
-        return self._db.agreement.on_dead_letter(self._settings)
+        return self._db.effective_settings.on_dead_letter(self._settings)
 
     def _claim(
-        self, connection: Connection, token: bytes, in_delivery: Collection[Place], holds: Collection[Hold] = ()
+        self,
+        connection: Connection,
+        token: bytes,
+        in_delivery: Collection[ChannelPosition],
+        holds: Collection[Hold] = (),
     ) -> Claim:
         rows = self._due_rows.lock(connection, holds)
         if not rows:
@@ -285,9 +289,9 @@ class ClaimStore:
                 ours = self._owned(token, [row.id]).where(self._t.c.retry_count == row.retry_count)
                 values = _failed(row.retry_count + 1, failure.error, None if delay is None else from_now(delay))
                 if connection.execute(ours.values(values)).rowcount == 1:
-                    event = (row.event_id.bytes, row.stream_key, *row.place, row.event.type)
+                    event = (row.event_id.bytes, row.stream_key, *row.position, row.event.type)
                     attempts[row.id] = FailedAttempt(*event, ErrorReport(failure.error), delay)
-            note_attempts(connection, self._db.tables, "", list(attempts.values()))
+            record_attempts(connection, self._db.tables, "", list(attempts.values()))
             return frozenset(attempts)
 
         return self._db.run("fail", write) if failures else frozenset()
@@ -326,7 +330,7 @@ class ClaimStore:
                 events = select(t.c.event_id, t.c.stream_key, t.c.channel, t.c.sequence, t.c.event_type)
                 for event in connection.execute(events.where(these, t.c.retry_count == attempts)):
                     failed.append(FailedAttempt(*event, ErrorReport(_POLLER_DIED), None if is_dead else 0.0))
-            note_attempts(connection, self._db.tables, "", failed)
+            record_attempts(connection, self._db.tables, "", failed)
             return failed
 
         failed = self._db.run("recover", work)
@@ -341,7 +345,7 @@ class ClaimStore:
             yield count
 
     def _of(self, process: bytes) -> Any:
-        return func.substr(self._t.c.claim_token, 1, _PREFIX) == process[:_PREFIX]
+        return func.substr(self._t.c.claim_token, 1, _TOKEN_PREFIX_BYTES) == process[:_TOKEN_PREFIX_BYTES]
 
     def _owned(self, token: bytes, ids: Sequence[int], source: Status = Status.IN_PROGRESS) -> Any:
         t = self._t

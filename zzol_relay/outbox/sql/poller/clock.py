@@ -13,8 +13,8 @@ from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.outbox.sql.poller.parking import update_by_id
 
-_BATCH = 500
-_SAMPLE = 8
+_BATCH_ROWS = 500
+_SAMPLE_ROWS = 8
 
 
 def rewind(database: Database, claim_lease: float, *, clock_went_back: bool) -> Iterator[int]:
@@ -28,7 +28,7 @@ def rewind(database: Database, claim_lease: float, *, clock_went_back: bool) -> 
     for status, latest in ((Status.PENDING, utc_now()), (Status.IN_PROGRESS, from_now(claim_lease))):
         late = (t.c.status == status.value, t.c.due_at > latest)
         # Such rows stand at the end of the index.
-        last: Any = select(t.c.due_at, func.coalesce(and_(*late, *which), False)).where(*late).limit(_SAMPLE)
+        last: Any = select(t.c.due_at, func.coalesce(and_(*late, *which), False)).where(*late).limit(_SAMPLE_ROWS)
         last = database.tables.by_due(last).order_by(None).order_by(t.c.due_at.desc(), t.c.id.desc())
         sample = database.read("clock", last)
         if any(is_wrong for _, is_wrong in sample):
@@ -40,7 +40,7 @@ def _set_due(database: Database, which: list[Any], due: Any) -> Iterator[int]:
     # The poller may postpone a row again meanwhile. The search never goes back, so that it ends.
     begin = datetime(2000, 1, 1)
     while True:
-        batch = select(t.c.id, t.c.due_at).where(*which, t.c.due_at >= begin).limit(_BATCH)
+        batch = select(t.c.id, t.c.due_at).where(*which, t.c.due_at >= begin).limit(_BATCH_ROWS)
         rows = database.read("clock", database.tables.by_due(batch))
         if not rows:
             return

@@ -24,8 +24,8 @@ from zzol_relay.outbox.ordering import OutgoingEvent
 
 PARKED_FROM = datetime(2024, 1, 1)
 PARKED_UNTIL = datetime(2024, 1, 2)
-_DEAD_LETTERS = 1000
-_BLOCKED_CHANNELS = 32
+_MAX_DEAD_LETTERS_SCANNED = 1000
+_MAX_BLOCKED_CHANNELS = 32
 """Each of them adds a condition to every claim."""
 
 
@@ -84,10 +84,10 @@ class ParkingStore:
         t = self._db.tables.outbox
         channel = self._db.tables.channel
         chosen = select(t.c.channel, t.c.sequence).where(t.c.status == Status.DEAD_LETTER.value)
-        dead = self._db.tables.by_due(chosen.limit(_DEAD_LETTERS)).subquery()
+        dead = self._db.tables.by_due(chosen.limit(_MAX_DEAD_LETTERS_SCANNED)).subquery()
         behind = channel.c.last_sequence - dead.c.sequence
         longest = select(dead).join(channel, channel.c.channel == dead.c.channel).where(behind >= at_least)
-        rows = self._db.read("parking", longest.order_by(behind.desc()).limit(_BLOCKED_CHANNELS))
+        rows = self._db.read("parking", longest.order_by(behind.desc()).limit(_MAX_BLOCKED_CHANNELS))
         return frozenset(Hold("order", channel=name, after=sequence) for name, sequence in rows)
 
     def park(self, hold: Hold, holds: Collection[Hold]) -> Iterator[int]:

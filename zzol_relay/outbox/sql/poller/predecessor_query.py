@@ -17,22 +17,22 @@ import orjson
 from sqlalchemy import ColumnElement, Connection, FromClause, Table, func, select, update
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.row_status import SETTLED, Status
 from zzol_relay.base.database.tables import UNCLAIMED
-from zzol_relay.base.settings import Settings
-from zzol_relay.outbox.mark_pace import MARK_EVERY
-from zzol_relay.outbox.ordering import OutgoingEvent, Place
+from zzol_relay.outbox.mark_throttle import MARK_INTERVAL_SECONDS
+from zzol_relay.outbox.ordering import ChannelPosition, OutgoingEvent
 from zzol_relay.outbox.sql.prepared import IDS, Prepared
 
-_RELEASED = 5000
+_MAX_RELEASED_ROWS = 5000
 """The maximum number of waiting rows that one transaction makes due."""
-_IDS = 500
-_DELAY_STEP = 0.05
+_MAX_IDS_PER_UPDATE = 500
+_DELAY_STEP_SECONDS = 0.05
 """Delays are rounded up to steps of 50 ms, so that a few statements postpone many rows."""
-_SHORT_STEP = 0.005
+_SHORT_STEP_SECONDS = 0.005
 """The same for delays below 50 ms."""
-_NEW = MARK_EVERY + 0.25
+_MAX_MARK_LAG_SECONDS = MARK_INTERVAL_SECONDS + 0.25
 """If the event before an older row is still not marked, it is unlikely to have been sent."""
 
 
@@ -120,16 +120,16 @@ def _select_predecessors(outbox: Table) -> Prepared:
 
 
 def predecessors_of_locked(
-    connection: Connection, outbox: Table, rows: Sequence[OutgoingEvent], in_delivery: Collection[Place]
+    connection: Connection, outbox: Table, rows: Sequence[OutgoingEvent], in_delivery: Collection[ChannelPosition]
 ) -> dict[int, Predecessor]:
     """Like ``read_predecessors``, for rows that this transaction has locked, except those behind ``in_delivery``."""
-    locked = {row.place for row in rows}
+    locked = {row.position for row in rows}
     found: dict[int, Predecessor] = {}
     others = []
     for row in rows:
-        if not row.prev_sequence or row.place_before in in_delivery:
+        if not row.prev_sequence or row.previous_position in in_delivery:
             continue
-        if row.place_before in locked:
+        if row.previous_position in locked:
             # We hold its lock too, so it is still what the claim has read.
             found[row.id] = _LOCKED
         else:
@@ -137,7 +137,9 @@ def predecessors_of_locked(
     return found | read_predecessors(connection, outbox, others)
 
 
-def probably_sent(rows: Sequence[OutgoingEvent], predecessors: Mapping[int, Predecessor]) -> dict[Place, uuid.UUID]:
+def probably_sent(
+    rows: Sequence[OutgoingEvent], predecessors: Mapping[int, Predecessor]
+) -> dict[ChannelPosition, uuid.UUID]:
     """By position, the ids of the events before new ``rows`` that still belong to the process that recorded them.
 
     That process sends an event right after its commit, but marks it up to half a second later.
@@ -146,14 +148,14 @@ def probably_sent(rows: Sequence[OutgoingEvent], predecessors: Mapping[int, Pred
     for row in rows:
         before = predecessors.get(row.id)
         is_with_its_recorder = before is not None and before.status is Status.PENDING and before.held
-        if is_with_its_recorder and row.age < _NEW:
-            found[row.place_before] = predecessors[row.id].event_id
+        if is_with_its_recorder and row.age < _MAX_MARK_LAG_SECONDS:
+            found[row.previous_position] = predecessors[row.id].event_id
     return found
 
 
 def short_wait(row: OutgoingEvent, settings: Settings) -> float:
     """Seconds to wait behind a pending event, which may be published at any moment. The newer the row, the shorter."""
-    return min(settings.predecessor_wait, max(_SHORT_STEP, row.age / 4))
+    return min(settings.predecessor_wait, max(_SHORT_STEP_SECONDS, row.age / 4))
 
 
 def postpone(
@@ -168,40 +170,42 @@ def postpone(
     ``rows`` are in sequence order within each channel. A row waits at least as long as its predecessor. With a fixed
     short delay, rows behind a dead letter would be claimed and postponed five times per second.
     """
-    delays: dict[Place, float] = {}
+    delays: dict[ChannelPosition, float] = {}
     by_delay: dict[float, list[int]] = {}
     for row in rows:
         before = predecessors.get(row.id, _LOCKED)
         wait = short_wait(row, settings) if before.status is Status.PENDING else settings.predecessor_wait
-        delay = max(wait, delays.get(row.place_before, 0.0))
+        delay = max(wait, delays.get(row.previous_position, 0.0))
         if before.status is Status.DEAD_LETTER:
             delay = max(delay, settings.retry_delay_max)
         elif before.status is Status.PENDING and not before.owned:
             delay = max(delay, before.due_in)
-        delays[row.place] = delay
-        step = _SHORT_STEP if delay < _DELAY_STEP else _DELAY_STEP
+        delays[row.position] = delay
+        step = _SHORT_STEP_SECONDS if delay < _DELAY_STEP_SECONDS else _DELAY_STEP_SECONDS
         by_delay.setdefault(math.ceil(delay / step) * step, []).append(row.id)
     for delay, ids in by_delay.items():
         waiting = update(outbox).where(outbox.c.id.in_(ids), outbox.c.status == Status.PENDING.value)
         connection.execute(waiting.values(due_at=from_now(delay)))
 
 
-def release_followers(connection: Connection, outbox: Table, places: Collection[Place]) -> None:
+def release_followers(connection: Connection, outbox: Table, positions: Collection[ChannelPosition]) -> None:
     """Make the successors of these dead letters due, after an operator has replayed or discarded them.
 
     They were postponed for up to a minute, because nobody knew when that would be.
     """
     c = outbox.c
     first: dict[str, int] = {}
-    for channel, sequence in places:
+    for channel, sequence in positions:
         if sequence is not None:
             first[channel] = min(sequence, first.get(channel, sequence))
     pending = c.status == Status.PENDING.value
     ids: list[int] = []
     for channel, sequence in first.items():
         waiting = select(c.id).where(c.channel == channel, c.sequence > sequence, pending)
-        ids += connection.execute(waiting.order_by(c.sequence).limit(max(1, _RELEASED // len(first)))).scalars()
+        ids += connection.execute(
+            waiting.order_by(c.sequence).limit(max(1, _MAX_RELEASED_ROWS // len(first)))
+        ).scalars()
     ids.sort()
-    for some in batched(ids, _IDS):
+    for some in batched(ids, _MAX_IDS_PER_UPDATE):
         still_waiting = (c.id.in_(some), pending, c.due_at > utc_now())
         connection.execute(update(outbox).where(*still_waiting).values(due_at=utc_now()))

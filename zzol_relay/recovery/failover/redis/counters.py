@@ -16,8 +16,8 @@ from zzol_relay.base.redis.connections.sync_client import exchange
 from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.recovery.failover.timeline import OriginCounter
 
-_MOST = 32
-_KEPT_MS = 30 * 24 * 3600 * 1000
+_MAX_COUNTERS = 32
+_TTL_MS = 30 * 24 * 3600 * 1000
 _ORIGIN_COUNTERS = read_script(__package__, "counters.lua")
 
 
@@ -58,7 +58,7 @@ class OriginCounters:
         return now, counters
 
     def write(self, counter: OriginCounter, *, if_missing: bool = False) -> None:
-        arguments = (counter.identity.origin, msgspec.json.encode(counter), str(_MOST), str(_KEPT_MS))
+        arguments = (counter.identity.origin, msgspec.json.encode(counter), str(_MAX_COUNTERS), str(_TTL_MS))
         flag = "1" if if_missing else ""
         ask(self._servers, self._key, [("EVAL", _ORIGIN_COUNTERS, "1", self._key, *arguments, flag)])
 

@@ -19,7 +19,7 @@ from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.recovery.failover.redis.counters import ask
 from zzol_relay.recovery.failover.undone import REUSED, SentEntry
 
-_PAGE = 100
+_PAGE_ENTRIES = 100
 """Entries in one call of the script. Redis blocks other clients while it runs."""
 _SETBACK = read_script(__package__, "setback.lua")
 
@@ -48,7 +48,7 @@ class SetbackShards:
         try:
             closed, first, last_id, was_trimmed = self._run(key, "describe")
         except BrokerUnavailableError as error:
-            if _is_of_shard(error):
+            if _is_shard_error(error):
                 return None
             raise
         return ShardContents(closed=closed, first=first, last_id=last_id, was_trimmed=bool(was_trimmed))
@@ -58,7 +58,7 @@ class SetbackShards:
     ) -> Iterator[list[SentEntry]]:
         """The entries of these origins from one id to another. A page may be empty."""
         while True:
-            end, *entries = self._run(key, "read", first, last, str(_PAGE), "1" if with_data else "", *origins)
+            end, *entries = self._run(key, "read", first, last, str(_PAGE_ENTRIES), "1" if with_data else "", *origins)
             yield list(_decode(key, entries))
             if not end:
                 return
@@ -88,7 +88,7 @@ class SetbackShards:
             try:
                 self._run(key, "open", str(setback), origin)
             except BrokerUnavailableError as error:
-                if not _is_of_shard(error):
+                if not _is_shard_error(error):
                     raise
 
     def _run(self, key: str, *arguments: str, keys: Sequence[str] = ()) -> Any:
@@ -96,7 +96,7 @@ class SetbackShards:
         return ask(self._servers, key, [("EVAL", _SETBACK, str(len(names)), *names, *arguments)])[0]
 
 
-def _is_of_shard(error: BrokerUnavailableError) -> bool:
+def _is_shard_error(error: BrokerUnavailableError) -> bool:
     return isinstance(error.__cause__, ResponseError) and not is_outage(error.__cause__)
 
 

@@ -14,12 +14,12 @@ import msgspec
 from sqlalchemy import Connection, and_, literal, literal_column, select, text, true, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.identity import DEPLOYMENT
 from zzol_relay.base.deployment.sql.durable_streams import durable_epochs, new_epoch
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.timeline import Identity, Timeline, short_hash
 
 T = TypeVar("T")
@@ -153,10 +153,10 @@ class TimelineStore:
             has_poller=any(is_held for _, _, is_held in rows),
         )
 
-    def note_worker(self) -> None:
+    def record_worker_activity(self) -> None:
         """Record that the current Redis has had a worker until now."""
         touch = update(self._t).where(self._t.c.name == _REDIS).values(last_run_at=utc_now())
-        self._db.run_singly("timeline", lambda connection: connection.execute(touch))
+        self._db.run_autocommit("timeline", lambda connection: connection.execute(touch))
 
     def check_writable(self) -> None:
         """Write something. Raises on a server that refuses writes, such as a replica that lags."""
@@ -187,7 +187,7 @@ class TimelineStore:
 
         return self._db.run("timeline", read)
 
-    def operator_says_restored(self) -> bool:
+    def restore_was_reported(self) -> bool:
         """Whether ``database-restored`` has run since a worker last saved the timeline."""
         audit = self._db.tables.audit
         saved_at = select(self._t.c.last_run_at).where(self._t.c.name == TIMELINE).scalar_subquery()
@@ -214,7 +214,7 @@ class TimelineStore:
         if timeline is None:
             return False
         new = msgspec.structs.replace(timeline, count=timeline.count + 1)
-        # ``operator_says_restored`` needs the time of the worker's last round.
+        # ``restore_was_reported`` needs the time of the worker's last round.
         return self._save(TIMELINE, old.identity, old.timeline.version, new, at=self._t.c.last_run_at)
 
     def save_redis(self, old: DatabaseState, new: NamedRedis) -> bool:
@@ -266,7 +266,7 @@ class TimelineStore:
                 also(connection)
             return True
 
-        run = self._db.run_singly if also is None else self._db.run
+        run = self._db.run_autocommit if also is None else self._db.run
         try:
             return run("timeline", work)
         except IntegrityError:

@@ -12,28 +12,28 @@ from typing import Any
 from sqlalchemy import Connection, case, func, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED, Tables
 from zzol_relay.base.events.entry_ids import added_at
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.base.settings import Settings
 from zzol_relay.recovery.failover.undone import (
     BrokenChannels,
     ChannelFacts,
-    Fate,
     RecordedRow,
     SentEntry,
-    fate_of,
+    Verdict,
     is_listed,
     is_lost,
     seems_recorded_again,
+    verdict_of,
 )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Judged:
+class ClassifiedEntry:
     """An entry with its verdict. ``is_listed``: an earlier scan has listed it.
 
     ``only_lacks_row``: it counts as undone, but all would look the same if somebody had deleted its row.
@@ -41,7 +41,7 @@ class Judged:
     """
 
     event: InboundEvent
-    fate: Fate
+    verdict: Verdict
     is_listed: bool = False
     only_lacks_row: bool = False
     has_younger_row: bool = False
@@ -65,17 +65,17 @@ class UndoneStore:
         self._tables = database.tables
         self._retention = timedelta(seconds=settings.retention)
 
-    def judge(self, entries: Sequence[SentEntry], broken: BrokenChannels | None = None) -> list[Judged]:
+    def classify(self, entries: Sequence[SentEntry], broken: BrokenChannels | None = None) -> list[ClassifiedEntry]:
         """Classify each entry. ``broken`` has tracked the entries before these, and is not modified."""
         before = broken or BrokenChannels()
-        return self._db.run("timeline", lambda connection: self._judge(connection, entries, before.copy()))
+        return self._db.run("timeline", lambda connection: self._classify(connection, entries, before.copy()))
 
     def listed(self, event_ids: Sequence[uuid.UUID]) -> defaultdict[bytes, set[str]]:
         """See ``listed_entries``."""
         ids = [event_id.bytes for event_id in event_ids]
-        return self._db.run_singly("timeline", lambda connection: listed_entries(connection, self._tables, ids))
+        return self._db.run_autocommit("timeline", lambda connection: listed_entries(connection, self._tables, ids))
 
-    def add(self, entries: Sequence[tuple[str, Judged]]) -> None:
+    def add(self, entries: Sequence[tuple[str, ClassifiedEntry]]) -> None:
         """List entries that are undone or replaced, in this order. Each comes with the key of its shard.
 
         A row that has been given such an entry becomes pending again.
@@ -101,7 +101,9 @@ class UndoneStore:
             # The other worker has listed some of them since our read. Now we see those.
             self._db.run("timeline", work)
 
-    def _judge(self, connection: Connection, entries: Sequence[SentEntry], broken: BrokenChannels) -> list[Judged]:
+    def _classify(
+        self, connection: Connection, entries: Sequence[SentEntry], broken: BrokenChannels
+    ) -> list[ClassifiedEntry]:
         events = [entry.event for entry in entries]
         rows = self._rows(connection, events)
         listed = listed_entries(connection, self._tables, [_id(event) for event in events])
@@ -113,23 +115,25 @@ class UndoneStore:
             channel = ChannelFacts(counters.get(event.channel), self._next_follows(connection, event, counters))
             return is_lost(event.sequence, channel, may_be_cleaned_up=added_at(event.entry_id) < cleaned_before)
 
-        judged = []
+        classified = []
         for entry in entries:
             event = entry.event
             row = rows.get(_id(event))
             has_row = row is not None and row.is_row_of(event)
             if is_listed(event.entry_id, listed[_id(event)], has_row=has_row):
-                judged.append(Judged(event, Fate.UNDONE, is_listed=True))
-                broken.note_listed(entry)
+                classified.append(ClassifiedEntry(event, Verdict.UNDONE, is_listed=True))
+                broken.track_listed(entry)
                 continue
             lost = row is None and was_lost(event)
-            fate = fate_of(entry, row, was_lost=lost, follows_undone=broken.follows_undone(entry))
+            verdict = verdict_of(entry, row, was_lost=lost, follows_undone=broken.follows_undone(entry))
             has_counter = event.sequence is not None and event.channel in counters
             only_lacks_row = row is None and not has_counter
             has_younger_row = row is not None and seems_recorded_again(event.entry_id, row.created_at)
-            judged.append(Judged(event, fate, only_lacks_row=only_lacks_row, has_younger_row=has_younger_row))
-            broken.note(entry, fate)
-        return judged
+            classified.append(
+                ClassifiedEntry(event, verdict, only_lacks_row=only_lacks_row, has_younger_row=has_younger_row)
+            )
+            broken.track(entry, verdict)
+        return classified
 
     def _rows(self, connection: Connection, events: Sequence[InboundEvent]) -> dict[bytes, RecordedRow]:
         c = self._tables.outbox.c
@@ -191,8 +195,8 @@ def _id(event: InboundEvent) -> bytes:
     return event.event_id.bytes
 
 
-def _columns(judged: Judged) -> dict[str, Any]:
-    event = judged.event
+def _columns(classified: ClassifiedEntry) -> dict[str, Any]:
+    event = classified.event
     assert event.occurred_at is not None
     return {
         "event_id": _id(event),
@@ -205,5 +209,5 @@ def _columns(judged: Judged) -> dict[str, Any]:
         "correlation_id": event.correlation_id,
         "causation_id": event.causation_id,
         "occurred_at": event.occurred_at.replace(tzinfo=None),
-        "status": judged.fate.name,
+        "status": classified.verdict.name,
     }

@@ -22,7 +22,7 @@ from zzol_relay.recovery.losses.shard_state import EntryState, Holdings, Publish
 _REMEMBERED = read_script(__package__, "remembered.lua")
 _VERIFY_ENTRIES = read_script(__package__, "verify_entries.lua")
 
-AT_ONCE = 250
+MAX_ENTRIES_PER_CALL = 250
 """Entries in one call of a script. Redis blocks other clients while it runs."""
 # XRANGE alone would send the entry, which need not be text.
 _HAS_ANY = "return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[2], 'COUNT', 1)"
@@ -44,7 +44,7 @@ class Lookup(NamedTuple):
     holdings: Holdings | None
 
 
-class Memory(NamedTuple):
+class DedupState(NamedTuple):
     """The entry id that Redis remembers for an event ('' if none), and the last sequence of its channel (0 if none).
 
     ``setback`` is the time of the database's last lossy failover, in Redis's milliseconds; 0 unless it is recent.
@@ -73,14 +73,14 @@ class Verifier:
             key: epoch_command(key, state.witness.entry_id, seen_in=state.epoch, usual_retention_ms=retentions.get(key))
             for key, state in shards.items()
         }
-        return {key: (epoch, cause) for key, (epoch, _, cause) in self._ask(commands).items()}
+        return {key: (epoch, cause) for key, (epoch, _, cause) in self._execute(commands).items()}
 
     def announce_loss(self, stream_key: str, entry_id: str) -> tuple[str, str] | None:
         """Begin a new epoch, so that readers learn of the loss, unless one has begun since this entry was added.
 
         Returns the epoch and its cause.
         """
-        reply = self._ask({stream_key: epoch_command(stream_key, entry_id)}).get(stream_key)
+        reply = self._execute({stream_key: epoch_command(stream_key, entry_id)}).get(stream_key)
         return None if reply is None else (reply[0], reply[2])
 
     def look_up(
@@ -90,7 +90,9 @@ class Verifier:
         describe: bool = False,
         shards: Mapping[str, int] | None = None,
     ) -> dict[str, Lookup]:
-        """Look for up to ``AT_ONCE`` entries in each shard. ``wanted`` has its epoch ('': any), and the entries.
+        """Look for up to ``MAX_ENTRIES_PER_CALL`` entries in each shard.
+
+        ``wanted`` has each shard's epoch ('' for any), and its entries.
 
         A shard that is in another epoch is left out. With ``describe``, the results have ``holdings``. ``shards`` has
         the database's number of shards, by stream. Without it, an entry that was moved and trimmed may be lost.
@@ -101,7 +103,7 @@ class Verifier:
             key: _verify_command(key, epoch, option, entries, shards=counts.get(logical_stream(key), 0))
             for key, (epoch, entries) in wanted.items()
         }
-        return {key: _lookup(reply) for key, reply in self._ask(commands).items() if reply is not None}
+        return {key: _lookup(reply) for key, reply in self._execute(commands).items() if reply is not None}
 
     def states_by_age(self, stream_key: str, entries: Sequence[Witness]) -> list[EntryState]:
         """Look up entries for operators: a missing entry is ``TRIMMED`` if it has expired, and else ``ABSENT``.
@@ -111,7 +113,7 @@ class Verifier:
         states: list[EntryState] = []
         try:
             client = self._servers.of(stream_key)
-            for some in batched(entries, AT_ONCE):
+            for some in batched(entries, MAX_ENTRIES_PER_CALL):
                 command = _verify_command(stream_key, "", _Option.BY_AGE, some)
                 (reply,) = exchange(client, [command])
                 if isinstance(reply, Exception):
@@ -124,23 +126,23 @@ class Verifier:
 
     def has_any(self, stream_key: str, first: str, last: str) -> bool:
         """Whether the shard has an entry from one id to another. False if Redis does not respond."""
-        return bool(self._ask({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
+        return bool(self._execute({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
 
     def without_entries(self, ranges: Mapping[str, tuple[str, str]]) -> list[str]:
         """The shards that have no entry from the first id of their range to the last."""
         commands = {key: ("EVAL", _HAS_ANY, "1", key, first, last) for key, (first, last) in ranges.items()}
-        return [key for key, count in self._ask(commands).items() if not count]
+        return [key for key, count in self._execute(commands).items() if not count]
 
     def remembered(
         self, stream_key: str, events: Sequence[tuple[str, str]], sequence_ttl: float, *, last_setback: int
-    ) -> list[Memory]:
+    ) -> list[DedupState]:
         """What Redis remembers of events, given as (event id, channel). Raises ``BrokerUnavailableError``.
 
         Last sequences from before the stream's ``last_setback`` do not count, whether or not Redis knows of it.
         """
         keys = ShardKeys(stream_key)
-        found: list[Memory] = []
-        for some in batched(events, AT_ONCE):
+        found: list[DedupState] = []
+        for some in batched(events, MAX_ENTRIES_PER_CALL):
             names = [
                 name
                 for event_id, channel in some
@@ -148,12 +150,12 @@ class Verifier:
             ]
             script = ("EVAL", _REMEMBERED, str(1 + len(names)), keys.shard, *names)
             arguments = (str(round(sequence_ttl * 1000)), str(last_setback))
-            values = self._ask({stream_key: (*script, *arguments)}).get(stream_key)
+            values = self._execute({stream_key: (*script, *arguments)}).get(stream_key)
             if values is None:
                 raise BrokerUnavailableError(f"Redis does not say what it remembers of {stream_key}")
             setback = int(values[0] or 0)
             for seen, last in zip(values[1::2], values[2::2], strict=True):
-                found.append(Memory(entry_id=seen, last_sequence=int(last or 0), setback=setback))
+                found.append(DedupState(entry_id=seen, last_sequence=int(last or 0), setback=setback))
         return found
 
     def create_group(self, stream_key: str, name: str) -> str:
@@ -166,7 +168,7 @@ class Verifier:
             return describe(reply)
         return ""
 
-    def _ask(self, commands: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
+    def _execute(self, commands: Mapping[str, tuple[Any, ...]]) -> dict[str, Any]:
         try:
             answers = dict(zip(commands, self._servers.ask(list(commands.items())), strict=True))
         except RedisError:

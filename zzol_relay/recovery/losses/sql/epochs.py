@@ -13,7 +13,7 @@ from zzol_relay.base.log import get_logger
 _log = get_logger("zzol_relay.database")
 
 
-def noted_epoch(database: Database, stream_key: str) -> str | None:
+def stored_epoch(database: Database, stream_key: str) -> str | None:
     """The stored epoch. '' if no worker has seen the shard; None if the database fails."""
     c = database.tables.shard.c
     try:

@@ -17,9 +17,9 @@ from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.recovery.losses.shard_state import PublishedEntry
 from zzol_relay.recovery.losses.sql.verification import CheckProgress, mark_of, read_progress
 
-_WINDOW = 200
+_LOOKBACK_ROWS = 200
 """How many preceding rows are read, because an event can be marked as published later than its successors."""
-_AT_ONCE = 200
+_MAX_GAPS_PER_QUERY = 200
 _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
 
 
@@ -42,7 +42,7 @@ def read_gaps(database: Database, gaps: Sequence[SequenceGap], *, replays_keep_o
 
     def work(connection: Connection) -> CheckProgress:
         progress = read_progress(connection, database, {gap.row.stream_key for gap in gaps})
-        for some in batched(gaps, _AT_ONCE):
+        for some in batched(gaps, _MAX_GAPS_PER_QUERY):
             _fill(connection, database, some, progress.checked.at, replays_keep_order)
         return progress
 
@@ -65,14 +65,14 @@ def _fill(
     for number, gap in enumerate(gaps):
         before = gap.row.prev_sequence or 0
         ranges.append(
-            f"(channel = :c{number} AND sequence BETWEEN {max(gap.last, before - _WINDOW) + 1} AND {before}"
+            f"(channel = :c{number} AND sequence BETWEEN {max(gap.last, before - _LOOKBACK_ROWS) + 1} AND {before}"
             f" AND (sequence = {before} OR status <> 'PUBLISHED' OR due_at >= :checked))"
         )
     values: dict[str, Any] = {f"c{number}": gap.row.event.channel for number, gap in enumerate(gaps)}
     near = chosen.where(text(f"({' OR '.join(ranges)})").bindparams(checked=str(checked), **values))
     by_channel = {gap.row.event.channel: gap for gap in gaps}
 
-    def note(fields: str) -> SequenceGap | None:
+    def add_row(fields: str) -> SequenceGap | None:
         """Returns the gap if this row is the last in it, and says nothing about those before it."""
         channel, sequence, status, replays, *entry = orjson.loads(fields)
         gap = by_channel[channel]
@@ -84,9 +84,9 @@ def _fill(
             gap.published.append(PublishedEntry(*entry))
         return None
 
-    for gap in filter(None, map(note, connection.execute(near).scalars().all())):
+    for gap in filter(None, map(add_row, connection.execute(near).scalars().all())):
         between = (c.channel == gap.row.event.channel, c.sequence > gap.last, c.sequence < gap.row.prev_sequence)
         newest = chosen.where(*between, in_order).order_by(c.sequence.desc()).limit(1)
         fields = connection.execute(newest).scalar()
         if fields is not None:
-            note(fields)
+            add_row(fields)

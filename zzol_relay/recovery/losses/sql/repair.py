@@ -18,7 +18,7 @@ from zzol_relay.outbox.sql.poller.parking import update_by_id
 from zzol_relay.recovery.losses.shard_state import PublishedEntry
 from zzol_relay.recovery.losses.sql.stream_rows import StreamRows
 
-_SAME_REPAIR = 60.0
+_MERGE_WINDOW_SECONDS = 60.0
 """Repairs of a shard that follow each other within this many seconds are reported as one."""
 _SIZES_BY_ID = 500
 _SIZES_BY_TIME = 5000
@@ -92,7 +92,7 @@ class RepairStore:
 
     def kept_for(self, stream: str, own_retention: float) -> float:
         """The stream's ``keep`` in seconds, or the effective ``retention`` if that is longer."""
-        retention: float = self._db.agreement.value("retention", own_retention)
+        retention: float = self._db.effective_settings.value("retention", own_retention)
         return max(retention, DurableStore(self._db).keeps().get(stream, 0.0))
 
     def send_again(self, stream_key: str, entries: Mapping[int, str]) -> int:
@@ -119,7 +119,7 @@ class RepairStore:
         def work(connection: Connection) -> int:
             count = connection.execute(change.values(values)).rowcount
             if count:
-                before = case((shard.c.repaired_at > from_now(-_SAME_REPAIR), shard.c.repaired), else_=0)
+                before = case((shard.c.repaired_at > from_now(-_MERGE_WINDOW_SECONDS), shard.c.repaired), else_=0)
                 # In this order: MySQL gives a later assignment the new value of an earlier one.
                 counted = update(shard).where(shard.c.stream_key == stream_key)
                 connection.execute(counted.ordered_values(("repaired", before + count), ("repaired_at", utc_now())))

@@ -9,14 +9,14 @@ from datetime import datetime
 from sqlalchemy import ColumnElement, Connection, case, select, update
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.tables import Tables, in_stream
 from zzol_relay.base.reporting.error_report import MAX_ERROR
-from zzol_relay.base.settings import Settings
 
-_REPORTED_FOR = 3600.0
+_REPORT_REPAIR_SECONDS = 3600.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ def read_repaired(connection: Connection, tables: Tables) -> Repaired | None:
     """The last repair of each shard, as one; None if there was none in the last hour."""
     c = tables.shard.c
     recent = select(c.stream_key, c.repaired, seconds_since(c.repaired_at)).order_by(c.stream_key)
-    rows = connection.execute(recent.where(c.repaired_at > from_now(-_REPORTED_FOR))).all()
+    rows = connection.execute(recent.where(c.repaired_at > from_now(-_REPORT_REPAIR_SECONDS))).all()
     if not rows:
         return None
     keys, counts, ages = zip(*rows, strict=True)

@@ -11,12 +11,12 @@ from typing import Any
 
 from sqlalchemy import bindparam, func, select, update
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
-from zzol_relay.base.settings import Settings
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.sql.poller.claim_query import select_outgoing, to_outgoing
 

@@ -21,13 +21,13 @@ from zzol_relay.recovery.losses.sql.stream_rows import StreamRows
 
 PAGE = 1000
 """Rows per query."""
-SLOWEST_MARKING = timedelta(minutes=3)
+MAX_MARK_COMMIT_LAG = timedelta(minutes=3)
 """A row gets the time of the statement that marks it. The server ends the transaction within this time, even if its
 process is frozen: ``connection`` limits how long a session may wait for locks, and how long it may be idle."""
 
-_MARKINGS = 200
+_MAX_MARKINGS_PER_QUERY = 200
 """Markings per query."""
-_ROW = 1
+_ROW_ID = 1
 """The id of the only row of ``relay_check``."""
 
 
@@ -82,11 +82,11 @@ def read_progress(connection: Connection, database: Database, keys: Collection[s
     if not rows:
         # No check has been saved yet.
         now: datetime = connection.execute(select(utc_now())).scalar_one()
-        start = Cursor(now - SLOWEST_MARKING)
+        start = Cursor(now - MAX_MARK_COMMIT_LAG)
         return CheckProgress(now, 0, start, start, _states(connection.execute(select(shard).where(is_chosen))))
     row = rows[0]
     now = row.now
-    start = Cursor(now - SLOWEST_MARKING)
+    start = Cursor(now - MAX_MARK_COMMIT_LAG)
     shards = _states(rows)
     checked = Cursor(row.checked_at, row.checked_id)
     rechecked = Cursor(row.rechecked_at, row.rechecked_id)
@@ -119,7 +119,7 @@ class VerificationStore:
         self._rows = database.tables.by_due(select(fields).where(*between))
         tally = func.json_array(t.c.due_at, func.count(), func.sum(t.c.id), func.max(t.c.id))
         by_time = database.tables.by_due(select(tally).where(*between)).group_by(t.c.due_at)
-        self._markings = by_time.order_by(None).order_by(t.c.due_at).limit(_MARKINGS)
+        self._markings = by_time.order_by(None).order_by(t.c.due_at).limit(_MAX_MARKINGS_PER_QUERY)
         self._stream_rows = StreamRows(database)
         in_ids = t.c.id.in_(bindparam("ids", expanding=True))
         self._rows_by_id = database.tables.by_id(select(fields).where(in_ids, *between))
@@ -130,7 +130,7 @@ class VerificationStore:
         )
 
     def read(self) -> CheckProgress:
-        return self._db.run_singly("loss_check", lambda connection: read_progress(connection, self._db))
+        return self._db.run_autocommit("loss_check", lambda connection: read_progress(connection, self._db))
 
     def published(self, after: Cursor, until: datetime, size: int = PAGE) -> Iterator[list[PublishedEntry]]:
         """The rows that were marked behind ``after`` and up to ``until``, in pages that are not empty."""
@@ -167,14 +167,14 @@ class VerificationStore:
             page = [Marking(datetime.fromisoformat(at), *tally) for at, *tally in found]
             if page:
                 yield page
-            if len(page) < _MARKINGS:
+            if len(page) < _MAX_MARKINGS_PER_QUERY:
                 return
             after = page[-1].cursor
 
     def marked_at(self, row_id: int, entry_id: str) -> datetime | None:
         """When this row was marked as published with this entry; None if it is not."""
         values = {"row_id": row_id, "entry_id": entry_id}
-        return self._db.run_singly("loss_check", lambda each: each.execute(self._marked_at, values).scalar())
+        return self._db.run_autocommit("loss_check", lambda each: each.execute(self._marked_at, values).scalar())
 
     def _read_between(self, query: Select[Any], after: Cursor, until: datetime) -> Any:
         rows = self._db.read("loss_check", query.params(at=after.at, row_id=after.id, until=until))
@@ -197,11 +197,11 @@ class VerificationStore:
             "rechecked_at": new.rechecked.at,
             "rechecked_id": new.rechecked.id,
         }
-        unchanged = update(check).where(check.c.id == _ROW, check.c.version == old.version)
+        unchanged = update(check).where(check.c.id == _ROW_ID, check.c.version == old.version)
 
         def work(connection: Connection) -> bool:
             if not old.version:
-                connection.execute(check.insert().values(id=_ROW, **values))
+                connection.execute(check.insert().values(id=_ROW_ID, **values))
             elif not connection.execute(unchanged.values(values)).rowcount:
                 return False
             for key in sorted(changed.keys() - old.shards.keys()):

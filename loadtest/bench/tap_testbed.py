@@ -1,0 +1,255 @@
+"""A server on a core of its own with players who tap, and what can be measured with them."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import math
+import os
+import signal
+import socket
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from subprocess import STDOUT
+from typing import NamedTuple, Self, TypeVar
+
+import psutil
+import redis
+
+from loadtest.bench.tap_players import API_KEY, CENTRIFUGE, ROOM, Dialect, Taps, players
+from loadtest.harness.measuring import interleave, percentile
+from loadtest.harness.servers import Services
+from zzol_relay.embedded import free_port
+from zzol_relay.embedded.process import ChildProcess, tail
+from zzol_relay.loadtest.processes import Processes
+
+__all__ = [
+    "ASGI", "BEARABLE_MS", "FLOOR", "FULL", "QUICK", "QUICK_MS", "SERVE", "Curve", "Figures", "Plan", "Program",
+    "Testbed", "highest_rate", "interleaved", "median_curve", "medians", "ms_at", "ratio",
+]  # fmt: skip
+
+QUICK_MS, BEARABLE_MS = 25.0, 250.0
+_T = TypeVar("_T")
+_TIMEOUT_SECONDS = 120.0
+_CONFIG = 'limits = {connections = 20000}\nstreams = {room = {subscribe = "anyone", publish = "anyone"}}\n'
+
+
+class Latency(NamedTuple):
+    p50_ms: float
+    p99_ms: float
+
+
+Curve = dict[int, Latency]
+"""Latency by rate, in taps per second."""
+Figures = dict[str, float]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Plan:
+    """The benchmark's parameters.
+
+    ``rate`` is the taps per second at which CPU is measured, for ``seconds`` in each round. Latency is measured for
+    half as long at each of the ``rates``. ``lead`` are the seconds before each measurement, and ``warm_up`` those
+    before the first: Node.js compiles its code meanwhile. ``storm`` clients connect at once, and try for
+    ``storm_seconds``. Half as many leave at once.
+    """
+
+    rate: int
+    rates: tuple[int, ...]
+    seconds: float
+    lead: float
+    warm_up: float
+    most_players: int
+    storm: int
+    storm_seconds: float
+
+
+FULL = Plan(1000, (*range(1000, 6000, 500), *range(6000, 30_000, 1000)), 2.0, 0.25, 5.0, 5000, 10_000, 20.0)
+QUICK = Plan(100, (100,), 0.3, 0.05, 0.05, 50, 20, 1.0)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Program:
+    """A server to measure.
+
+    ``command`` takes a port, the URL of Redis, and a file with the configuration of ``zzol-relay serve``.
+    """
+
+    command: Callable[[str, str, str], Sequence[str]]
+    dialect: Dialect = CENTRIFUGE
+    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+
+def _baseline(name: str) -> Program:
+    path = str(Path(__file__).with_name("tap_baselines.py"))
+    return Program(lambda port, redis_url, config: (sys.executable, "-P", path, name, port, redis_url))
+
+
+_MAIN = (sys.executable, "-c", "from zzol_relay.cli import main; main()")
+SERVE = Program(lambda port, redis_url, config: (*_MAIN, "serve", "--migrate", "--port", port, "--config", config))
+FLOOR, ASGI = _baseline("floor"), _baseline("asgi")
+
+
+def ms_at(share: float, latencies: Iterable[tuple[float, float]], since: float = 0.0, until: float = math.inf) -> float:
+    """A percentile of what was due in this time; 0 if nothing was."""
+    return 1000 * percentile([took for due, took in latencies if since <= due < until] or [0.0], share)
+
+
+class Testbed(contextlib.ExitStack):
+    """Starts the server and the process of its players. Leaving the ``with`` block ends them."""
+
+    def __init__(self, services: Services, program: Program, plan: Plan) -> None:
+        super().__init__()
+        self.services, self.plan, self.port = services, plan, free_port()
+        self._program = program
+
+    def start(self) -> Self:
+        """The server is frozen afterwards; see ``interleaved``."""
+        home = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        (home / "relay.toml").write_text(_CONFIG)
+        with redis.Redis.from_url(self.services.redis_url) as admin:
+            _pin(admin.info("server")["process_id"], alone=False)
+        environment = {
+            **{name: value for name, value in os.environ.items() if not name.startswith("ZZOL_")},
+            "ZZOL_DATABASE_URL": self.services.database_url, "ZZOL_REDIS_URL": self.services.redis_url,
+            "ZZOL_API_KEY": API_KEY, "ZZOL_TOKEN_KEY": 2 * API_KEY, **self._program.environment,
+        }  # fmt: skip
+        command = self._program.command(str(self.port), self.services.redis_url, str(home / "relay.toml"))
+        log = self.enter_context((home / "log").open("wb"))
+        child = ChildProcess(command, env=environment, stdout=log, stderr=STDOUT)
+        self.callback(child.end, 15.0)
+        self.server = psutil.Process(child.pid)
+        self.callback(child.process.send_signal, signal.SIGCONT)
+        _pin(child.pid, alone=True)
+        self.player_process = self.start_player_process("R")
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        while not _listens(self.port):
+            if child.process.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"the server did not start:\n{tail(home / 'log')}")
+            time.sleep(0.05)
+        self.server.suspend()
+        return self
+
+    def start_player_process(self, name: str) -> Processes:
+        player_process = self.enter_context(Processes())
+        player_process.start(1, players, self.port, self._program.dialect, name)
+        _pin(player_process.pids[0], alone=False)
+        return player_process
+
+    def cpu(self) -> float:
+        """The seconds that the server has used."""
+        return sum(self.server.cpu_times()[:2])
+
+    def begin(self, *phases: tuple[float, float]) -> float:
+        """Let players tap at these rates, each for its seconds. Returns when they begin. ``end`` has the result."""
+        max_rate = max(rate for rate, _ in phases)
+        count = ROOM * math.ceil(min(max_rate, self.plan.most_players) / ROOM)
+        self.player_process.ask(("join", count), _TIMEOUT_SECONDS)
+        began = time.monotonic() + 0.01
+        self.player_process.send(("tap", count, began, phases, 30.0))
+        return began
+
+    def end(self) -> Taps:
+        taps: Taps = self.player_process.receive(_TIMEOUT_SECONDS)[0]
+        return taps
+
+    def warm_up(self) -> None:
+        self.begin((self.plan.rate, self.plan.warm_up))
+        self.end()
+
+    def cost(self, rate: int = 0) -> Figures:
+        """CPU and latency at this rate, or else at that of the plan."""
+        plan = self.plan
+        _sleep_until(self.begin((rate or plan.rate, plan.lead + plan.seconds)) + plan.lead)
+        since, before = time.monotonic(), self.cpu()
+        _sleep_until(since + plan.seconds)
+        cpu, taps = self.cpu() - before, self.end()
+        return {
+            "cpu_us_per_tap": 1e6 * cpu / max(1, sum(due >= since for due in taps.sent)),
+            "p50_ms": ms_at(0.5, taps.seen, since),
+            "p99_ms": ms_at(0.99, taps.seen, since),
+            "missing": taps.missing + taps.surplus,
+        }
+
+    def ladder(self) -> Curve:
+        """The latencies at one rate after the other, until the server refuses taps or is far behind."""
+        plan, found = self.plan, {}
+        for rate in plan.rates:
+            since = self.begin((rate, plan.lead + plan.seconds / 2)) + plan.lead
+            taps = self.end()
+            if taps.refused or taps.uncertain or taps.missing:
+                break
+            found[rate] = Latency(ms_at(0.5, taps.seen, since), ms_at(0.99, taps.seen, since))
+            if found[rate].p99_ms > BEARABLE_MS:
+                break
+        return found
+
+    def calls(self) -> Figures:
+        """Calls of ``/api/publish``, as fast as they are answered."""
+        self.player_process.ask(("call", self.plan.lead), _TIMEOUT_SECONDS)
+        before = self.cpu()
+        calls, seconds = self.player_process.ask(("call", self.plan.seconds / 2), _TIMEOUT_SECONDS)[0]
+        return {"calls_per_s": calls / seconds, "cpu_us_per_call": 1e6 * (self.cpu() - before) / calls}
+
+
+def interleaved(
+    testbeds: Mapping[str, Testbed], measure: Callable[[Testbed], _T], rounds: int = 1
+) -> dict[str, list[_T]]:
+    """Run the servers round-robin. They share a core, so each is frozen while another runs."""
+
+    def run_round(testbed: Testbed) -> _T:
+        testbed.server.resume()
+        try:
+            # It first runs the timers that expired while it was frozen.
+            time.sleep(2 * testbed.plan.lead)
+            return measure(testbed)
+        finally:
+            testbed.server.suspend()
+
+    return interleave(
+        {name: functools.partial(run_round, testbed) for name, testbed in testbeds.items()}, rounds=rounds, warmup=0
+    )
+
+
+def medians(results: Sequence[Mapping[str, float]]) -> Figures:
+    return {key: statistics.median(each[key] for each in results) for key in results[0]}
+
+
+def ratio(over: Sequence[Figures], under: Sequence[Figures], key: str) -> float:
+    """The median of the per-round ratios. Rounds that were too short to measure are left out."""
+    return statistics.median([a[key] / b[key] for a, b in zip(over, under, strict=True) if b[key]] or [0.0])
+
+
+def median_curve(results: Sequence[Curve]) -> Curve:
+    """The medians at each rate that most rounds have reached. The other rounds count as slower."""
+    never = Latency(math.inf, math.inf)
+    found = {
+        rate: Latency(*map(statistics.median, zip(*(one.get(rate, never) for one in results), strict=True)))
+        for rate in max(results, key=len)
+    }
+    return {rate: latency for rate, latency in found.items() if latency.p99_ms < math.inf}
+
+
+def highest_rate(curve: Curve, p99_ms: float) -> int:
+    """The highest rate with at most this p99."""
+    return max((rate for rate, latency in curve.items() if latency.p99_ms <= p99_ms), default=0)
+
+
+def _sleep_until(moment: float) -> None:
+    time.sleep(max(0.0, moment - time.monotonic()))
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def _pin(pid: int, *, alone: bool) -> None:
+    """Set the CPU affinity, with the last core reserved for the server. Linux only."""
+    if hasattr(os, "sched_getaffinity") and len(cores := sorted(os.sched_getaffinity(0))) > 1:
+        os.sched_setaffinity(pid, cores[-1:] if alone else cores[:-1])

@@ -1,0 +1,94 @@
+"""Threads for the blocking calls of code that runs on the application's event loop.
+
+``asyncio.to_thread`` will not do. The loop's default executor is the application's, and has six threads on two cores.
+Calls that wait for a silent server would take them all, and then the application could not even look up a name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_IDLE_TIMEOUT_SECONDS = 0.2
+"""Seconds after which a thread without work ends."""
+
+
+class ThreadPool:
+    """Up to ``max_threads`` daemon threads. They start and end by themselves, so there is nothing to close.
+
+    Further calls are queued. A cancelled call leaves the queue, so the number of waiting tasks bounds its length. Any
+    event loop may use the pool, also in a forked child.
+    """
+
+    def __init__(self, name: str, max_threads: int = 1) -> None:
+        self._name = f"zzol-relay-{name}"
+        self._max_threads = max_threads
+        self._reset()
+
+    async def run(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like ``asyncio.to_thread``. If the task is cancelled, a call that has begun keeps its thread."""
+        if self._pid != os.getpid():
+            self._reset()
+        outcome: Future[T] = Future()
+        with self._changed:
+            self._waiting[outcome] = functools.partial(contextvars.copy_context().run, work, *args, **kwargs)
+            self._changed.notify()
+        try:
+            self._add_thread_if_needed()
+            return await asyncio.wrap_future(outcome)
+        finally:
+            with self._changed:
+                self._waiting.pop(outcome, None)
+
+    def _reset(self) -> None:
+        self._changed = threading.Condition()
+        self._waiting: dict[Future[Any], Callable[[], Any]] = {}
+        self._threads = 0
+        self._busy = 0
+        self._pid = os.getpid()
+
+    def _add_thread_if_needed(self) -> None:
+        with self._changed:
+            free = self._threads - self._busy
+            if len(self._waiting) > free and self._threads < self._max_threads:
+                threading.Thread(target=self._serve, name=self._name, daemon=True).start()
+                self._threads += 1
+
+    def _serve(self) -> None:
+        while True:
+            with self._changed:
+                if not self._changed.wait_for(lambda: self._waiting, _IDLE_TIMEOUT_SECONDS):
+                    self._threads -= 1
+                    return
+                outcome = next(iter(self._waiting))
+                work = self._waiting.pop(outcome)
+                self._busy += 1
+            _call(work, outcome)
+            with self._changed:
+                self._busy -= 1
+
+
+def _call(work: Callable[[], T], outcome: Future[T]) -> None:
+    if not outcome.set_running_or_notify_cancel():
+        return
+    try:
+        outcome.set_result(work())
+    except BaseException as error:
+        outcome.set_exception(error)
+
+
+async def run_to_completion(name: str, work: Callable[[], T]) -> T:
+    """Run a start or a stop on a new thread. Python waits for it before it exits, even if the task was cancelled."""
+    thread = ThreadPoolExecutor(1, f"zzol-relay-{name}")
+    outcome = thread.submit(contextvars.copy_context().run, work)
+    thread.shutdown(wait=False)
+    return await asyncio.shield(asyncio.wrap_future(outcome))

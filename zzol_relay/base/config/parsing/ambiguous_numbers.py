@@ -1,0 +1,75 @@
+"""Numbers that are valid, but probably do not mean what their writer thinks: ``6M``, ``20.000``.
+
+They keep their meaning. The log says how each was read, and what to write instead.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+
+from zzol_relay.base.config.parsing.key_forms import unwrapped
+from zzol_relay.base.log import get_logger
+
+_log = get_logger("zzol_relay.settings")
+
+_THOUSANDS = re.compile(r"(?<![\d._])([1-9]\d{0,2})\.(\d{3})(?![\d._eE])")
+_MONTHS = re.compile(r"([\d.]+) *M")
+_CLOCK = re.compile(r"(\d+)\.(15|30|45) *h[a-z]*", re.IGNORECASE)
+_ONE_LETTER = re.compile(r"([\d.]+) *([kmg])", re.IGNORECASE)
+_UNITS = {"s": " seconds", "bytes": " bytes"}
+
+
+class DottedNumber(float):
+    """A float of TOML such as ``20.000``. Only its text, ``written``, tells it from ``20.0``."""
+
+    written: str
+
+
+def toml_float(text: str) -> float:
+    """For ``parse_float`` of ``tomllib``."""
+    if not _THOUSANDS.search(text):
+        return float(text)
+    number = DottedNumber(text)
+    number.written = text
+    return number
+
+
+def warn_if_ambiguous(setting: str, value: object, number: float, unit: str) -> None:
+    """Warn if the number is ambiguous.
+
+    ``value`` has been read as ``number``, so it is no secret. ``unit`` is ``s``, ``bytes`` or empty.
+    """
+    written = value.written if isinstance(value, DottedNumber) else value
+    if not isinstance(written, str):
+        return
+    written = unwrapped(written)
+    advice = _advice(written, unit)
+    if advice is not None:
+        _warn(setting, written, f"{number:.15g}{_UNITS.get(unit, '')}", advice)
+
+
+def _advice(written: str, unit: str) -> str | None:
+    if unit == "s" and (found := _MONTHS.fullmatch(written)):
+        return f"{found[1]}m for minutes, or {float(found[1]) * 30:g}d for months"
+    if unit == "s" and (found := _CLOCK.fullmatch(written)):
+        return f"{found[1]}h{found[2]}m for hours and minutes, or {float(f'{found[1]}.{found[2]}') * 60:g}m"
+    if found := _THOUSANDS.search(written):
+        before = written[: found.start()]
+        after = written[found.end() :]
+        # Any number of decimals but three is unambiguous.
+        decimal = found[0].rstrip("0").rstrip(".") if found[0].endswith("0") else f"{found[0]}0"
+        return f"{before}{found[1]}{found[2]}{after} if the dot separates thousands, or {before}{decimal}{after}"
+    if unit == "bytes" and (found := _ONE_LETTER.fullmatch(written)):
+        size = found[1] + found[2].upper()
+        return f"{size}iB for steps of 1024, or {size}B for steps of 1000"
+    return None
+
+
+@functools.lru_cache(maxsize=1024)
+def _warn(setting: str, written: str, read_as: str, advice: str) -> None:
+    """Logs each value once, although a start reads its settings several times."""
+    _log.warning(
+        "a value may not mean what you intend",
+        extra={"setting": setting, "written": written, "read_as": read_as, "write": advice},
+    )

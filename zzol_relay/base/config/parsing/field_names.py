@@ -1,0 +1,82 @@
+"""Detects whether the name of a field in a rule is a typo for another name."""
+
+from __future__ import annotations
+
+import enum
+import re
+
+_MIN_TYPO_CHARS = 4
+_MIN_UNIQUE_CHARS = 7
+"""Shorter words often differ from another word by one letter, such as ``roles`` and ``rolls``."""
+_WORD = re.compile(r"[\w-]+")
+_PLAIN_NAME = re.compile(r"[$@]?[\w-]+")
+
+
+class Likeness(enum.IntEnum):
+    """How similar a key is to a name, in ascending order. The examples are for the name ``secrets``."""
+
+    NONE = 0
+    MAYBE_OTHER_WORD = 1
+    """One letter differs, in a word so short that it may be another word."""
+    TYPO = 2
+    """``secerts``, ``secrts``"""
+    OTHER_NUMBER = 3
+    """``secret``"""
+    SAME_WORD = 4
+    """``Secrets``, ``_secrets``"""
+
+
+def likeness(name: str, key: str) -> Likeness:
+    """Compare a configured name with a key of the data.
+
+    ``name`` may be a path or a list by mistake, such as ``data.hands``. Then each of its words counts.
+    """
+    letters = _letters(key)
+    return max(_likeness(_letters(each), letters) for each in (name, *_WORD.findall(name)))
+
+
+def name_problem(name: str) -> str | None:
+    """What is odd about this name of a field, if anything."""
+    if name != name.strip():
+        return "has a space at its start or end"
+    if re.search(r"[,;|\s]", name):
+        return "looks like several names"
+    if re.search(r"[./\[]", name):
+        return "looks like a path"
+    if not _PLAIN_NAME.fullmatch(name):
+        return "has characters that are unusual in a name"
+    if name[0].isupper():
+        return "begins with a capital letter"
+    return None
+
+
+def _letters(name: str) -> str:
+    return "".join(filter(str.isalnum, name.casefold()))
+
+
+def _likeness(one: str, other: str) -> Likeness:
+    short, long = sorted((one, other), key=len)
+    if not short:
+        return Likeness.NONE
+    if short == long:
+        return Likeness.SAME_WORD
+    if long in (f"{short}s", f"{short}es", f"{short.removesuffix('y')}ies"):
+        return Likeness.OTHER_NUMBER
+    if len(long) < _MIN_TYPO_CHARS or len(long) - len(short) > 1:
+        return Likeness.NONE
+    return _likeness_of_letters(short, long)
+
+
+def _likeness_of_letters(short: str, long: str) -> Likeness:
+    """``long`` differs from ``short``, and has at most one letter more."""
+    at = next((index for index, letter in enumerate(short) if letter != long[index]), len(short))
+    is_unique = len(long) >= _MIN_UNIQUE_CHARS
+    if len(short) < len(long):
+        if short[at:] != long[at + 1 :]:
+            return Likeness.NONE
+        # "ids" is no typo for "bids".
+        return Likeness.TYPO if at > 0 or is_unique else Likeness.MAYBE_OTHER_WORD
+    if short[at + 1 :] == long[at + 1 :]:
+        return Likeness.TYPO if is_unique else Likeness.MAYBE_OTHER_WORD
+    swapped = long[:at] + long[at + 1] + long[at] + long[at + 2 :]
+    return Likeness.TYPO if short == swapped else Likeness.NONE

@@ -1,0 +1,231 @@
+"""Parses values as people write them, in arguments, variables and files alike.
+
+Every function raises ``ConfigurationError`` with the right syntax.
+"""
+
+from __future__ import annotations
+
+import codecs
+import datetime
+import difflib
+import re
+import reprlib
+from collections.abc import Collection
+from contextlib import suppress
+from decimal import Decimal
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+import msgspec
+from msgspec import Meta
+
+from zzol_relay.base.config.parsing.ambiguous_numbers import warn_if_ambiguous
+from zzol_relay.base.config.parsing.key_forms import unwrapped
+from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.reporting.masking import mask_value
+
+_MAX_VALUE_CHARS = 100
+_DECIMAL = r"(?:\d+(?:\.\d*)?|\.\d+)"
+_SECONDS = {
+    unit: Decimal(seconds)
+    for units, seconds in {
+        "ms msec millisecond milliseconds": "0.001",
+        "s sec secs second seconds": "1",
+        "m min mins minute minutes": "60",
+        "h hr hrs hour hours": "3600",
+        "d day days": "86400",
+        "w week weeks": "604800",
+    }.items()
+    for unit in units.split()
+}
+_BYTES = {"b": 1, "byte": 1, "bytes": 1} | {
+    letter + suffix: base**power
+    for power, letter in enumerate("kmg", 1)
+    for suffix, base in (("", 1024), ("i", 1024), ("ib", 1024), ("b", 1000))
+}
+_BOOLEANS = dict.fromkeys(("true", "yes", "on", "1", "y", "t"), True)
+_BOOLEANS |= dict.fromkeys(("false", "no", "off", "0", "n", "f"), False)
+
+
+def read(name: str, value: object, kind: Any) -> Any:
+    """``value`` as the type ``kind``. ``Meta`` gives its bounds, and as ``extra`` its ``unit`` or an ``example``."""
+    try:
+        return _read(name, value, kind)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{name}: {error}") from None
+
+
+def read_limit(name: str, value: object, *, whole: bool) -> Any:
+    """The value of a limit. Its name says if a whole number is a size, and if another number is a rate or a time."""
+    if whole:
+        unit = "bytes" if re.search("bytes|_(message|data|buffered|body)$", name) else ""
+    else:
+        unit = "" if name.endswith("per_second") else "s"
+    return read(name, value, Annotated[int if whole else float, Meta(extra={"unit": unit})])
+
+
+def duration(value: object) -> float:
+    """The seconds of ``90``, ``500ms``, ``15 min``, ``1h30m`` or a ``timedelta``."""
+    if isinstance(value, datetime.timedelta):
+        return value.total_seconds()
+    if (seconds := _number(value)) is not None and seconds >= 0:
+        return seconds
+    word = _word(value)
+    parts = re.findall(rf"({_DECIMAL}) *([a-z]+) *", word)
+    if re.fullmatch(rf"({_DECIMAL} *[a-z]+ *)+", word) and all(unit in _SECONDS for _, unit in parts):
+        return float(sum(Decimal(number) * _SECONDS[unit] for number, unit in parts))
+    raise ConfigurationError(f"{_shown(value)} is not a duration; write 90s, 15m, 2h or 1d, or 0.5 or 500ms")
+
+
+def size(value: object) -> int:
+    """The bytes of ``4096``, ``256KiB`` or ``1.5 MB``. ``MB`` is 1,000,000; ``MiB``, ``Mi`` and ``M`` are 1,048,576."""
+    with suppress(ConfigurationError):
+        return integer(value)
+    match = re.fullmatch(rf"({_DECIMAL}) *([a-z]+)", _word(value))
+    if match is None or match[2] not in _BYTES:
+        raise ConfigurationError(f"{_shown(value)} is not a size; write 4096, 256KiB or 4MB")
+    return int(Decimal(match[1]) * _BYTES[match[2]])
+
+
+def integer(value: object) -> int:
+    """Parse ``10000``, ``10_000`` or ``10,000``."""
+    if isinstance(value, int) and not isinstance(value, bool):
+        return value
+    if re.fullmatch(r"[+-]?(\d+|[1-9]\d{0,2}(,\d{3})+)", word := _word(value)):
+        return int(word.replace(",", ""))
+    if (number := _number(value)) is None or not number.is_integer():
+        raise ConfigurationError(f"{_shown(value)} is not a whole number; write it like 500")
+    return int(number)
+
+
+def boolean(value: object) -> bool:
+    """Parse ``true``, ``yes``, ``on``, ``1`` and their opposites, in any case."""
+    found = _BOOLEANS.get(_word(str(value)))
+    if found is None:
+        raise ConfigurationError(f"{_shown(value)} is neither true nor false; write true or false")
+    return found
+
+
+def choice(value: object, choices: Collection[str]) -> str:
+    """The one of ``choices`` that ``value`` names, in any case and with ``-`` or ``_``."""
+    for each in choices:
+        if _word(value).replace("-", "_") == each.lower().replace("-", "_"):
+            return each
+    if "off" in choices and _BOOLEANS.get(_word(str(value))) is False:
+        # YAML makes false of "off".
+        return "off"
+    raise ConfigurationError(f"{_shown(value)} is not known; use one of {', '.join(map(repr, choices))}")
+
+
+def moment(text: str, now: datetime.datetime) -> datetime.datetime:
+    """An ISO 8601 time (UTC unless it has an offset), Unix time in seconds, or a duration before ``now``."""
+    word = _word(text)
+    with suppress(ValueError, OverflowError):
+        if word == "now":
+            return now
+        if re.fullmatch(r"\d{10}(\.\d+)?", word):
+            return datetime.datetime.fromtimestamp(float(word), datetime.UTC)
+        if not re.fullmatch(r"20\d\d[01]\d[0-3]\d", word):
+            with suppress(ConfigurationError):
+                seconds = duration(word.removesuffix(" ago"))
+                warn_if_ambiguous("a time before now", unwrapped(text).removesuffix(" ago"), seconds, "s")
+                return now - datetime.timedelta(seconds=seconds)
+        iso = re.sub(r" *(utc|gmt|z)$", "", word)
+        found = datetime.datetime.fromisoformat(re.sub(r" +(?=[+-]\d[\d:]*$)", "", iso).upper())
+        # In a date alone, Python takes any character for the T, also the sign of an offset.
+        if not re.fullmatch(r"[\d-]{10} *[+-][\d:]+", iso):
+            found = found if found.utcoffset() is not None else found.replace(tzinfo=datetime.UTC)
+            found.astimezone(datetime.UTC)
+            return found
+    raise ConfigurationError(
+        f"{_shown(text)} is neither an ISO 8601 time nor a duration; write '2026-01-31 08:15 UTC',"
+        " 2026-01-31T17:15+09:00 or 2h"
+    )
+
+
+def text_of(content: bytes) -> str:
+    """The text of a file: UTF-8, or UTF-16 as Windows writes it. Raises ``UnicodeDecodeError``."""
+    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return re.sub(r"\r\n?", "\n", content.decode("utf-16" if wide else "utf-8"))
+
+
+def suggestion(name: str, known: Collection[str]) -> str:
+    """``; did you mean ...?``, or nothing if no known name is close."""
+    close = difflib.get_close_matches(name.lower(), known, n=1)
+    return f"; did you mean {close[0]!r}?" if close else ""
+
+
+def _read(name: str, value: object, kind: Any) -> Any:
+    if get_origin(kind) in (Union, UnionType):
+        (kind,) = (each for each in get_args(kind) if each is not NoneType)
+        if value is None or value == "" or (value == "null" and _parts(kind)[0] is not str):
+            return None
+    kind, meta = _parts(kind)
+    extra = meta.extra or {}
+    if get_origin(kind) is Literal:
+        return choice(value, get_args(kind))
+    if get_origin(kind) is tuple:
+        items = re.findall(r"[^\s,]+", unwrapped(value).strip("[]")) if isinstance(value, str) else value
+        if not isinstance(items, list | tuple) or not all(isinstance(item, str) for item in items):
+            raise ConfigurationError('write a list of texts: ["one", "two"]')
+        return tuple(map(unwrapped, items))
+    if kind is bool:
+        return boolean(value)
+    if kind is str:
+        return _text(value, meta)
+    number: float | None
+    if kind is int:
+        number = size(value) if extra.get("unit") == "bytes" else integer(value)
+    else:
+        number = duration(value) if extra.get("unit") == "s" else _number(value)
+    if number is None:
+        raise ConfigurationError(f"{_shown(value)} is not a number; write it like 20 or 0.25")
+    try:
+        checked = msgspec.convert(number, Annotated[kind, meta])
+    except msgspec.ValidationError:
+        bounds = (("above", meta.gt), ("at least", meta.ge), ("below", meta.lt), ("at most", meta.le))
+        allowed = " and ".join(f"{words} {bound:.15g}" for words, bound in bounds if bound is not None)
+        raise ConfigurationError(f"must be {allowed}, not {_shown(value)}") from None
+    is_a_share = meta.le == 1
+    if not is_a_share:
+        warn_if_ambiguous(name, value, number, extra.get("unit", ""))
+    return checked
+
+
+def _parts(kind: Any) -> tuple[Any, Meta]:
+    plain, meta = get_args(kind)[:2] if get_origin(kind) is Annotated else (kind, Meta())
+    return plain, meta
+
+
+def _text(value: object, meta: Meta) -> str:
+    extra = meta.extra or {}
+    if extra.get("time_of_day") and (match := re.fullmatch(r"(\d\d?):(\d\d)(:00)?", _word(str(value)))):
+        value = f"{match[1]:0>2}:{match[2]}"
+    if not isinstance(value, str):
+        # Without the value, which may be a secret.
+        given = "float" if isinstance(value, float) else type(value).__name__
+        raise ConfigurationError(f"must be text, not {given}; put it in quotes")
+    if meta.pattern is None:
+        return value
+    for form in (value, unwrapped(value)):
+        if re.search(meta.pattern, form):
+            return form
+    raise ConfigurationError(f"{_shown(value)} is not valid; write {extra.get('example', meta.pattern)}")
+
+
+def _number(value: object) -> float | None:
+    if isinstance(value, bool) or not isinstance(value, str | int | float | Decimal):
+        return None
+    try:
+        number = float(_word(value) if isinstance(value, str) else value)
+    except (ValueError, OverflowError):
+        return None
+    return number if number == number else None
+
+
+def _word(value: object) -> str:
+    return unwrapped(value).lower() if isinstance(value, str) and len(value) <= _MAX_VALUE_CHARS else ""
+
+
+def _shown(value: object) -> str:
+    return "an empty value" if value == "" else reprlib.repr(mask_value(value) if isinstance(value, str) else value)

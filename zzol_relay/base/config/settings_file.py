@@ -1,0 +1,201 @@
+"""The TOML file of ``--config``, which all commands read. Options override variables, which override the file."""
+
+from __future__ import annotations
+
+import os
+import re
+import tomllib
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from zzol_relay.base.config.parsing.ambiguous_numbers import toml_float
+from zzol_relay.base.config.parsing.foreign_files import describe_foreign_file
+from zzol_relay.base.config.parsing.placeholders import fill
+from zzol_relay.base.config.parsing.values import suggestion, text_of
+from zzol_relay.base.config.settings import SECRETS, Settings, origins
+from zzol_relay.base.errors import ConfigurationError
+
+SERVER_KEYS = (
+    "host",
+    "port",
+    "probe_port",
+    "origins",
+    "presence",
+    "binary",
+    "default_stream",
+    "streams",
+    "webhooks",
+    "backend",
+    "limits",
+)
+"""The keys that the file may have beside settings. ``server.config`` reads these."""
+_FROM_FILES = {f"{name}_file": name for name in (*SECRETS, "database_url", "redis_url")}
+_TOP_LEVEL_KEYS = frozenset((*SERVER_KEYS, *Settings.__struct_fields__, *_FROM_FILES))
+"""The names that belong above the first table."""
+_ALSO_IN_TABLES = {"streams": {"retention", "presence", "binary"}, "webhooks": {"on_dead_letter"}}
+"""These have a meaning of their own in ``[streams.NAME]`` and ``[webhooks.NAME]``."""
+_KEYS = SECRETS | {"token_jwks_url", "token_audience", "token_issuer"}
+
+
+class _Unfilled(str):
+    """A value as it is written, because a variable that it names is missing. ``problem`` says which.
+
+    That is an error only where the value is used. The job that migrates has the servers' file, but not their keys.
+    """
+
+    problem: str
+
+
+def read_file(path: Path | None) -> dict[str, Any]:
+    """The values of the file, with each ``${NAME}`` filled, and each ``NAME_file`` replaced by ``NAME``.
+
+    Without a path there are none. Pass the values that you use to ``load_settings`` or ``require_variables``.
+    """
+    if path is None:
+        return {}
+    text = _read(path).removeprefix("\ufeff")
+    try:
+        written = _parse(path, text)
+    except ConfigurationError:
+        description = describe_foreign_file(text)
+        if description is None:
+            raise
+        raise ConfigurationError(f"{path} is {description}") from None
+    values: dict[str, Any] = _filled(str(path), written)
+    _read_named_files(path, values, _FROM_FILES)
+    for table in values["webhooks"].values() if isinstance(values.get("webhooks"), dict) else ():
+        if isinstance(table, dict):
+            _read_named_files(path, table, {"secret_file": "secret", "url_file": "url"})
+    return values
+
+
+def load_settings(file: Mapping[str, Any], options: Mapping[str, Any], *, needs_keys: bool = True) -> Settings:
+    """The settings from ``options``, the environment, and the values of ``read_file``.
+
+    Without ``needs_keys``, a key or password whose variable is missing is left out.
+    """
+    unset = {name for name, origin in origins(os.environ, options).items() if origin == "default"}
+    from_file = {name: value for name, value in file.items() if name in unset}
+    if not needs_keys:
+        for name in from_file.keys() & _KEYS:
+            if isinstance(from_file[name], _Unfilled):
+                del from_file[name]
+    require_variables(from_file)
+    return Settings.load(**from_file, **options)
+
+
+def require_variables(values: object) -> None:
+    """Raises ``ConfigurationError`` if one of these values of ``read_file`` names a variable that is missing."""
+    if isinstance(values, _Unfilled):
+        raise ConfigurationError(values.problem)
+    if isinstance(values, dict):
+        require_variables(list(values.values()))
+    elif isinstance(values, list):
+        for value in values:
+            require_variables(value)
+
+
+def check_names(where: str, names: Collection[str], known: Collection[str]) -> None:
+    """Raises ``ConfigurationError`` for a name that is not ``known``. ``where`` is the file, or a table of it."""
+    for name in names:
+        if name in known:
+            continue
+        if name in _TOP_LEVEL_KEYS:
+            raise ConfigurationError(f"{where}: {_move_up(name)}")
+        hint = suggestion(name, known)
+        if where.startswith("["):
+            hint += f"{' The' if hint else '; the'} known names are {', '.join(sorted(known))}"
+        raise ConfigurationError(f"{where}: {name!r} is unknown{hint or '; zzol-relay settings lists the settings'}")
+
+
+def misplaced(file: Mapping[str, Any]) -> Iterator[str]:
+    """A warning for each setting in a table. That is where a line lands if you add it to the end of the file."""
+    for name, value in file.items():
+        if isinstance(value, dict):
+            yield from _misplaced_in((name,), value)
+
+
+def without_misplaced(table: Mapping[str, Any], path: tuple[str, ...] = ()) -> dict[str, Any]:
+    """The values of the file, without those that ``misplaced`` warns of."""
+    kept: dict[str, Any] = {}
+    for name, value in table.items():
+        if isinstance(value, dict):
+            kept[name] = without_misplaced(value, (*path, name))
+        elif not path or not _is_misplaced(path, name):
+            kept[name] = value
+    return kept
+
+
+def _is_misplaced(path: tuple[str, ...], name: str) -> bool:
+    is_stream_or_webhook = len(path) == 2
+    own_names = _ALSO_IN_TABLES.get(path[0], ()) if is_stream_or_webhook else ()
+    return name in _TOP_LEVEL_KEYS and name not in own_names
+
+
+def _misplaced_in(path: tuple[str, ...], table: Mapping[str, Any]) -> Iterator[str]:
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from _misplaced_in((*path, name), value)
+        elif _is_misplaced(path, name):
+            yield f"a setting in [{'.'.join(path)}] is ignored: {_move_up(name)}"
+
+
+def _move_up(name: str) -> str:
+    return f"move {name!r} to the top of the file, above the first [table]"
+
+
+def _parse(path: Path, text: str) -> dict[str, Any]:
+    try:
+        values = tomllib.loads(text, parse_float=toml_float)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
+    check_names(str(path), values, _TOP_LEVEL_KEYS)
+    return values
+
+
+def _filled(where: str, value: Any) -> Any:
+    """``value`` with the variables in all its texts. It is parsed already, so a variable cannot add settings."""
+    if isinstance(value, dict):
+        return {name: _filled(f"{where}: {name}", inner) for name, inner in value.items()}
+    if isinstance(value, list):
+        return [_filled(where, inner) for inner in value]
+    if not isinstance(value, str):
+        return value
+    try:
+        return fill(value, os.environ)
+    except ConfigurationError as error:
+        unfilled = _Unfilled(value)
+        unfilled.problem = f"{where}: {error}"
+        return unfilled
+
+
+def _read_named_files(path: Path, values: dict[str, Any], from_files: Mapping[str, str]) -> None:
+    for name in values.keys() & from_files.keys():
+        if from_files[name] in values:
+            raise ConfigurationError(f"{path} has both {from_files[name]} and {name}; remove one")
+        named = values.pop(name)
+        if isinstance(named, _Unfilled):
+            values[from_files[name]] = named
+        else:
+            values[from_files[name]] = _read(path.parent / str(named)).strip()
+
+
+def _toml_hint(error: str, text: str) -> str:
+    location = re.search(r"at line (\d+)", error)
+    if location and "\u00a0" in text.split("\n")[int(location[1]) - 1]:
+        return "; this line has a no-break space, as web pages do: type its spaces again"
+    if re.match("Invalid value|Expected newline", error):
+        return '; put text in straight quotes ("10m", "yes"), and write true and false in small letters'
+    if error.startswith("Cannot overwrite a value"):
+        return "; the name is there twice, or it is a setting that belongs above the first [table]"
+    if "Unescaped" in error or "hex value" in error:
+        return "; put text with a backslash in single quotes"
+    return "; write NAME = VALUE" if re.match("Expected '='|Invalid statement", error) else ""
+
+
+def _read(path: Path) -> str:
+    try:
+        return text_of(path.read_bytes())
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigurationError(f"cannot read {path}: {getattr(error, 'strerror', 'it is not UTF-8')}") from None

@@ -1,0 +1,270 @@
+"""Reads the explicit settings of all processes from their heartbeats. Reads and writes stored and pending values.
+
+Each kind has a row of ``relay_duty``. The ages of the pending values count from the ``last_run_at`` of their row.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+import orjson
+from sqlalchemy import CompoundSelect, Connection, Executable, Select, func, literal, null, select, union_all, update
+from sqlalchemy.exc import IntegrityError
+
+from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, Settings
+from zzol_relay.base.database.audit import write_audit
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.dialect import seconds_since, utc_now
+from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
+from zzol_relay.base.deployment.sql.instances import heartbeat_timeout
+from zzol_relay.base.deployment.sql.layouts import StreamLayout
+from zzol_relay.base.effective_settings.rules import EffectiveSettings, Pending, ProcessSettings, Value, Values, key_of
+from zzol_relay.base.errors import RelayError
+
+_ROW = "settings"
+_PENDING_ROW = "pending-settings"
+SETTINGS_ROWS = (_ROW, _PENDING_ROW)
+_MAX_HEARTBEAT_AGE_SECONDS = 3600.0
+"""Seconds. The heartbeats of processes that have been silent for longer are not read."""
+_COLUMNS = ("id", "age", "run", "name", *StreamLayout._fields, "progress")
+
+
+class Reading(NamedTuple):
+    """The result of one read.
+
+    ``version`` is that of the stored values, and None if there are none. ``processes`` are the running ones.
+    """
+
+    effective_settings: EffectiveSettings
+    version: bytes | None
+    layouts: Mapping[str, StreamLayout]
+    processes: frozenset[bytes]
+    pending_version: bytes | None
+
+
+class _CachedProcess(NamedTuple):
+    """The cached settings of a process. They change only if it starts a hub later: see ``forget``."""
+
+    name: str
+    values: Values
+    interval: float
+    is_guess: bool = False
+    """The process runs an earlier release. Another process may have written the values, so they are never stored."""
+
+    def reported(self, age: float, seconds: float) -> ProcessSettings:
+        return ProcessSettings(self.name, self.values, 0.0 if self.is_guess else seconds, age, self.is_guess)
+
+
+class SettingsStore:
+    """Reads and writes the deployment's settings. Not thread-safe."""
+
+    def __init__(self, database: Database, settings: Settings) -> None:
+        self._db = database
+        self._interval = settings.heartbeat_interval
+        self._known: dict[bytes, _CachedProcess] = {}
+        self._running: dict[bytes, _CachedProcess] = {}
+        self._missed: dict[bytes, tuple[_CachedProcess, float]] = {}
+        """Processes that have disappeared, each with the ``time.monotonic()`` until which it still counts."""
+        self._all = _all(database.tables)
+
+    def read(self, own: tuple[bytes, ProcessSettings] | None = None) -> Reading:
+        """Read the settings. ``own`` has this process's id and values, because its heartbeat may not be written yet."""
+        return self._db.run_autocommit("settings", lambda connection: self.read_on(connection, own))
+
+    def read_on(self, connection: Connection, own: tuple[bytes, ProcessSettings] | None = None) -> Reading:
+        """As ``read``, in the caller's transaction."""
+        rows = connection.execute(self._all).all()
+        times = {bytes(row.id): (float(row.age), float(row.run)) for row in rows if row.kind == "process"}
+        layouts = {
+            row.name: StreamLayout(int(row.shards), int(row.retention_ms), bool(row.has_groups))
+            for row in rows
+            if row.kind == "stream"
+        }
+        version, progress = next(((row.id, row.progress) for row in rows if row.kind == "stored"), (None, None))
+        self._known = {id_: each for id_, each in self._known.items() if id_ in times}
+        if own is not None:
+            self._known[own[0]] = _CachedProcess(own[1].process, own[1].values, self._interval)
+            times[own[0]] = (0.0, times.get(own[0], (0.0, 0.0))[1])
+        self._cache_heartbeats(connection, times.keys() - self._known.keys(), layouts)
+        running = {id_: each for id_, each in self._known.items() if times[id_][0] <= heartbeat_timeout(each.interval)}
+        self._record_missed(running)
+        pending = next((row for row in rows if row.kind == "pending"), None)
+        effective_settings = EffectiveSettings(
+            running=[each.reported(*times[id_]) for id_, each in running.items()],
+            missed=[ProcessSettings(each.name, each.values) for each, _ in self._missed.values()],
+            stored=_decoded(progress),
+            pending=() if pending is None else _decoded_pending(pending.progress, float(pending.age or 0)),
+        )
+        return Reading(
+            effective_settings, version, layouts, frozenset(running), None if pending is None else pending.id
+        )
+
+    def forget(self) -> None:
+        """Clear the cache, so that the next read decodes all heartbeats again."""
+        self._known = {}
+
+    def store(self, reading: Reading, values: Values) -> bool:
+        """Add these values to the stored ones. False if another process has stored some since ``reading``."""
+        return self._write(_ROW, reading.version, {"values": {**reading.effective_settings.stored, **values}})
+
+    def store_pending(self, reading: Reading, pending: Sequence[Pending]) -> bool:
+        """Replace the pending values. False if another process has done so since ``reading``."""
+        return self._write(_PENDING_ROW, reading.pending_version, {"pending": msgspec.to_builtins(pending)})
+
+    def forget_per_user(self, stream: str, actor: str) -> str | None:
+        """Delete the stored rule, and audit that. Returns its field, or None if the stream has no stored rule."""
+        key = key_of(stream, "per_user")
+
+        def work(connection: Connection) -> str | None:
+            reading = self.read_on(connection)
+            values = dict(reading.effective_settings.stored)
+            field = values.pop(key, None)
+            if field is None:
+                return None
+            processes = sorted(
+                reported.process for reported in reading.effective_settings.running if key in reported.values
+            )
+            if processes:
+                raise RelayError(
+                    f"these processes still have the rule per_user for {stream}, and would store it again:"
+                    f" {', '.join(processes)}; restart them without the rule first"
+                )
+            if not connection.execute(self._replacement(_ROW, reading.version, {"values": values})).rowcount:
+                raise RelayError("a process has just changed the stored settings; run the command again")
+            detail = {"stream": stream, "per_user": field}
+            write_audit(connection, self._db.tables, actor=actor, action="forget-per-user", affected=1, detail=detail)
+            return str(field)
+
+        return self._db.run("settings", work)
+
+    def _replacement(self, name: str, version: bytes | None, content: object) -> Executable:
+        """A statement that writes the row only if it still has this version."""
+        t = self._db.tables.lease
+        row = {"holder": secrets.token_bytes(16), "progress": orjson.dumps(content), "last_run_at": utc_now()}
+        if version is None:
+            return t.insert().values(name=name, **row)
+        return update(t).where(t.c.name == name, t.c.holder == version).values(row)
+
+    def _write(self, name: str, version: bytes | None, content: object) -> bool:
+        statement = self._replacement(name, version, content)
+        try:
+            return self._db.run_autocommit("settings", lambda connection: connection.execute(statement).rowcount == 1)
+        except IntegrityError:
+            return False
+
+    def _cache_heartbeats(self, connection: Connection, ids: set[bytes], layouts: Mapping[str, StreamLayout]) -> None:
+        if not ids:
+            return
+        c = self._db.tables.instance.c
+        for id_, name, counters in connection.execute(
+            select(c.instance_id, c.name, c.counters).where(c.instance_id.in_(sorted(ids)))
+        ):
+            heartbeat = Heartbeat.read(orjson.loads(counters))
+            values = _inferred_values(heartbeat, layouts) if heartbeat.named is None else heartbeat.named
+            self._known[bytes(id_)] = _CachedProcess(
+                name, values, heartbeat.interval or self._interval, heartbeat.named is None
+            )
+
+    def _record_missed(self, running: dict[bytes, _CachedProcess]) -> None:
+        """Give processes that have disappeared a grace period.
+
+        A failover may have lost the row of a process. After an outage of the database, all of them look silent.
+        """
+        now = time.monotonic()
+        for id_ in self._running.keys() - running.keys():
+            process = self._running[id_]
+            has_row = id_ in self._known
+            grace_period = heartbeat_timeout(process.interval) if has_row else 2 * process.interval
+            self._missed[id_] = (process, now + grace_period)
+        self._missed = {id_: each for id_, each in self._missed.items() if id_ not in running and each[1] > now}
+        self._running = running
+
+
+def read_effective_settings(database: Database, settings: Settings) -> EffectiveSettings:
+    """Read the settings once, for tools. A started relay keeps ``database.effective_settings`` up to date."""
+    return SettingsStore(database, settings).read().effective_settings
+
+
+def read_stored(database: Database, settings: Settings) -> Values:
+    """The stored values and the pending ones in effect, for a report that has read the heartbeats itself."""
+    effective_settings = read_effective_settings(database, settings)
+    values = dict(effective_settings.stored)
+    for each in effective_settings.pending:
+        if each.value == effective_settings.pending_value(each.key) and effective_settings.is_increase(
+            each.key, each.value
+        ):
+            values[each.key] = each.value
+    return values
+
+
+def on_dead_letter_in(connection: Connection, database: Database, settings: Settings) -> Literal["skip", "block"]:
+    """Read the effective ``on_dead_letter`` in the caller's transaction."""
+    return SettingsStore(database, settings).read_on(connection).effective_settings.on_dead_letter(settings)
+
+
+def _all(tables: Tables) -> CompoundSelect[Any]:
+    """The processes, the streams and the stored values. It is one statement, because each heartbeat runs it."""
+    process = tables.instance.c
+    layout = tables.layout.c
+    duty = tables.lease.c
+
+    def rows(kind: str, **columns: Any) -> Select[Any]:
+        return select(literal(kind).label("kind"), *(columns.get(name, null()).label(name) for name in _COLUMNS))
+
+    # A heartbeat from the future was written before the clock was set back, and is no sign of life.
+    age = func.abs(seconds_since(process.beat_at))
+    processes = rows("process", id=process.instance_id, age=age, run=seconds_since(process.started_at))
+    streams = rows("stream", **{name: layout[name] for name in ("name", *StreamLayout._fields)})
+    stored = rows("stored", id=duty.holder, progress=duty.progress).where(duty.name == _ROW)
+    pending = rows("pending", id=duty.holder, age=func.abs(seconds_since(duty.last_run_at)), progress=duty.progress)
+    return union_all(
+        processes.where(age <= _MAX_HEARTBEAT_AGE_SECONDS), streams, stored, pending.where(duty.name == _PENDING_ROW)
+    )
+
+
+def _inferred_values(heartbeat: Heartbeat, layouts: Mapping[str, StreamLayout]) -> Values:
+    """Infer the values of a process that does not report them.
+
+    It has written its streams' values into ``relay_stream`` at its start. A default counts as unset.
+    """
+    values: dict[str, Value] = {}
+    if heartbeat.declared.on_dead_letter == "block":
+        values["on_dead_letter"] = "block"
+    for stream in heartbeat.declared.streams.keys() & layouts.keys():
+        layout = layouts[stream]
+        values[key_of(stream, "groups")] = layout.has_groups
+        if layout.retention_ms != DEFAULT_STREAM_RETENTION * 1000:
+            values[key_of(stream, "retention")] = layout.retention_ms / 1000
+    return values
+
+
+def _decoded(progress: bytes | None) -> dict[str, Any]:
+    """Decode the stored values. A row that cannot be read counts as empty, and is written anew."""
+    with suppress(msgspec.MsgspecError):
+        return msgspec.json.decode(bytes(progress or b""), type=_Stored).values
+    return {}
+
+
+def _decoded_pending(progress: bytes | None, row_age: float) -> tuple[Pending, ...]:
+    """The unexpired pending values, with their present ages. A row that cannot be read counts as empty."""
+    with suppress(msgspec.MsgspecError):
+        written = msgspec.json.decode(bytes(progress or b""), type=_PendingRow).pending
+        aged = (msgspec.structs.replace(each, age=each.age + row_age) for each in written)
+        return tuple(each for each in aged if not each.is_expired)
+    return ()
+
+
+class _PendingRow(msgspec.Struct):
+    pending: list[Pending] = []
+
+
+class _Stored(msgspec.Struct):
+    """The row of stored values. Other releases read this too, so keys that this one does not know are kept."""
+
+    values: dict[str, Any] = {}

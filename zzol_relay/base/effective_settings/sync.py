@@ -1,0 +1,275 @@
+"""Keeps a process in sync with the effective settings of its deployment. ``rules.py`` resolves them.
+
+The values are distributed to three locations:
+
+- ``database.effective_settings`` is for the poller, the cleanup and the consumers of this process.
+- ``relay_stream`` has each stream's retention for the loss check, and for earlier releases.
+- A shard's hash in Redis has it for all publishers. A new connection only raises that value, because its process may
+  know little of the deployment. Only ``SettingsSync`` lowers it, right after it has read the database.
+
+Only a process that declares a stream makes its retention shorter, or ends its ``groups``. A longer retention in Redis
+than in ``relay_stream`` may be an increase that the database has lost in a restore, so it becomes pending.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import log_failure
+from zzol_relay.base.deployment.layouts import KnownLayouts
+from zzol_relay.base.deployment.redis.trimming import ShardTrimming, TrimChange, set_trimming
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
+from zzol_relay.base.deployment.sql.layouts import LayoutStore, StreamLayout
+from zzol_relay.base.effective_settings.rules import (
+    STORE_AFTER_SECONDS,
+    EffectiveSettings,
+    Pending,
+    ProcessSettings,
+    Trimming,
+    Value,
+    explicit_values,
+    key_of,
+    safest,
+)
+from zzol_relay.base.effective_settings.sql import Reading, SettingsStore
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.part import Part
+from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.keys import logical_stream, stream_keys
+
+_log = get_logger("zzol_relay.settings")
+
+_HEARTBEATS_PER_REDIS_WRITE = 6
+"""Rewrite the retentions this often even if nothing has changed: Redis may be an old copy, or have a new group."""
+_RENEW_SECONDS = 4.0
+"""The minimum interval between renewals of a pending value. That is once per default heartbeat."""
+_SLOW_RENEW_SECONDS = 60.0
+"""The same after its first ten minutes, when gaps no longer matter."""
+_LATE_WRITE_SECONDS = 60.0
+"""For so long after a retention was shortened, its old value in Redis counts as a late write of a slow process."""
+
+
+class SettingsSync(Part):
+    """Reads the effective settings, stores those that are due, and writes retentions to Redis. Thread-safe."""
+
+    def __init__(
+        self,
+        database: Database,
+        redis: Servers,
+        settings: Settings,
+        layouts: KnownLayouts,
+        *,
+        process_id: bytes,
+        process_name: str,
+    ) -> None:
+        self._database = database
+        self._redis = redis
+        self._settings = settings
+        self._known_layouts = layouts
+        self._declared = layouts.declared
+        self._store = SettingsStore(database, settings)
+        self._layouts = LayoutStore(database)
+        self._explicit: dict[str, Value] = explicit_values(settings, layouts.declared.values())
+        self._own = (process_id, ProcessSettings(process_name, self._explicit))
+        self._hubs: dict[object, Mapping[str, str]] = {}
+        self._unchecked: deque[Mapping[str, str]] = deque(maxlen=100)
+        """The ``per_user`` rules of new hubs. If the relay never starts, the oldest ones are dropped."""
+        self._lock = threading.RLock()
+        self._read_at = -math.inf
+        self._written_state: object = None
+        self._next_write_at = 0.0
+        self._replaced: dict[str, tuple[int, float]] = {}
+        """By stream: the ``trim_ms`` that this process last replaced in the database, and when."""
+        self.undeclared_groups: Mapping[str, float] = {}
+        """The retention of each shard that has a consumer group, although no running process sets ``groups``."""
+
+    def report(self, heartbeat: Heartbeat) -> Heartbeat:
+        per_user: dict[str, list[str]] = {}
+        for fields in self._hubs.copy().values():
+            for stream, field in fields.items():
+                per_user[stream] = sorted({field, *per_user.get(stream, ())})
+        return replace(heartbeat, named=self._explicit, per_user=per_user, interval=self._settings.heartbeat_interval)
+
+    def add_hub(self, hub: object, per_user: Mapping[str, str]) -> bool:
+        """Register a hub with its ``per_user`` field for each stream, or ''. The next ``sync`` checks the fields.
+
+        Never blocks. Returns whether the check is urgent, because this hub or the deployment has such a rule.
+        """
+        # A hub without the rule reports no value, so it cannot erase the stored name.
+        named = {key_of(stream, "per_user"): field for stream, field in per_user.items() if field}
+        process_id, reported = self._own
+        self._explicit = {**self._explicit, **named}
+        self._own = (process_id, reported._replace(values=self._explicit))
+        self._hubs[hub] = per_user
+        self._unchecked.append(per_user)
+        return bool(named) or any(_per_user_in(self._database.effective_settings, stream) for stream in per_user)
+
+    def remove_hub(self, hub: object) -> None:
+        self._hubs.pop(hub, None)
+
+    def read(self) -> Reading:
+        """Refresh ``database.effective_settings``. Raises the database's errors, and keeps the last values then."""
+        with self._lock:
+            started = time.monotonic()
+            reading = self._store.read(self._own)
+            self._database.effective_settings = reading.effective_settings
+            self._read_at = started
+            self._known_layouts.has_read_settings = True
+            return reading
+
+    def read_if_stale(self) -> None:
+        """Refresh stale settings, in a process whose heartbeat does not run or has not reached the database yet."""
+        if time.monotonic() - self._read_at > 2 * self._settings.heartbeat_interval:
+            self.read()
+
+    def sync(self, *, with_redis: bool) -> None:
+        """Read the settings, store those that are due, and update the streams. Raises the errors of both servers."""
+        with self._lock:
+            reading = self._read_with_hubs()
+            due = reading.effective_settings.to_store()
+            if due and self._store.store(reading, due):
+                _log.info("the deployment has stored settings", extra={"settings": ", ".join(sorted(due))})
+            self._renew_pending(reading)
+            trimmings = self._write_layouts(reading)
+        if with_redis:
+            self._write_to_redis(reading, trimmings)
+
+    def renew_at_shutdown(self) -> None:
+        """Renew this process's pending increases one last time. Errors are only logged."""
+        pending = self._database.effective_settings.renewed_pending()
+        if not any(self._explicit.get(each.key) == each.value for each in pending):
+            return
+        try:
+            reading = self.read()
+            self._store.store_pending(reading, reading.effective_settings.renewed_pending())
+        except Exception as error:
+            log_failure(_log, "could not renew the pending settings", error)
+
+    def _renew_pending(self, reading: Reading) -> None:
+        """Store the pending values if they are outdated.
+
+        If another process writes first, the next heartbeat adds what that one has missed.
+        """
+        renewed = reading.effective_settings.renewed_pending()
+        if _is_outdated(reading.effective_settings.pending, renewed):
+            self._store.store_pending(reading, renewed)
+
+    def _read_with_hubs(self) -> Reading:
+        """Read the settings, and check new hubs.
+
+        Another process may have started a hub since its heartbeat was cached, so bypass the cache where that matters.
+        """
+        new_hubs = len(self._unchecked)
+        if new_hubs:
+            self._store.forget()
+        reading = self.read()
+        if any(key.endswith(".per_user") for key in reading.effective_settings.to_store()):
+            self._store.forget()
+            reading = self.read()
+        for _ in range(new_hubs):
+            _check_per_user(self._unchecked.popleft(), reading.effective_settings)
+        return reading
+
+    def _write_layouts(self, reading: Reading) -> dict[str, Trimming]:
+        """Update ``relay_stream``. Returns the streams whose rows now have the effective values."""
+        written = {}
+        for name, layout in reading.layouts.items():
+            trimming = reading.effective_settings.trimming_of(name)
+            if trimming is None:
+                continue
+            if name not in self._declared:
+                # The application may have raised a value a few minutes ago, and be down now.
+                retention = safest(key_of(name, "retention"), [trimming.retention, layout.retention_ms / 1000])
+                trimming = Trimming(retention, trimming.groups or layout.has_groups)
+            wanted = StreamLayout(layout.shards, trimming.retention_ms, trimming.groups)
+            if wanted != layout:
+                if not self._layouts.set_trimming(name, layout, wanted):
+                    continue
+                self._written_state = None
+                self._replaced[name] = (layout.trim_ms, time.monotonic())
+            written[name] = trimming
+        return written
+
+    def _write_to_redis(self, reading: Reading, trimmings: Mapping[str, Trimming]) -> None:
+        prefix = self._settings.key_prefix
+        changes = {
+            key: TrimChange(trimming.trim_ms, self._shortens_up_to_ms(reading, name))
+            for name, trimming in trimmings.items()
+            for key in stream_keys(prefix, name, reading.layouts[name].shards)
+        }
+        # A process that has come or gone may have set its own value.
+        state = (changes, reading.processes)
+        if state == self._written_state and time.monotonic() < self._next_write_at:
+            return
+        shards = set_trimming(self._redis, changes)
+        self.undeclared_groups = {each.key: each.trim_ms / 1000 for each in shards if each.has_groups and each.trim_ms}
+        self._adopt_retentions([each for each in shards if each.trim_ms != changes[each.key].trim_ms])
+        self._written_state = state
+        self._next_write_at = time.monotonic() + _HEARTBEATS_PER_REDIS_WRITE * self._settings.heartbeat_interval
+
+    def _shortens_up_to_ms(self, reading: Reading, stream: str) -> int:
+        """The maximum retention in Redis that this process may shorten; 0 for any.
+
+        Only an explicit retention overrides a value that the database does not know.
+        """
+        if stream in self._declared and reading.effective_settings.is_explicit(key_of(stream, "retention")):
+            return 0
+        known = [reading.layouts[stream].trim_ms]
+        replaced, replaced_at = self._replaced.get(stream, (0, -math.inf))
+        if time.monotonic() - replaced_at < _LATE_WRITE_SECONDS:
+            known.append(replaced)
+        return 0 if 0 in known else max(known)
+
+    def _adopt_retentions(self, longer: Sequence[ShardTrimming]) -> None:
+        """Make these retentions pending, so that they end after ten minutes unless a process sets them."""
+        found = {(logical_stream(each.key), each.trim_ms / 1000) for each in longer}
+        for stream, seconds in sorted(found):
+            if stream not in self._declared:
+                continue
+            reading = self.read()
+            adopted = Pending(key_of(stream, "retention"), seconds)
+            pending = reading.effective_settings.renewed_pending()
+            is_new = all((each.key, each.value) != (adopted.key, adopted.value) for each in pending)
+            if is_new and self._store.store_pending(reading, [*pending, adopted]):
+                _log.warning(
+                    "Redis has a longer retention than the database; it holds for ten more minutes",
+                    extra={"stream": stream, "seconds": seconds, "fix": "to keep it, start the program that sets it"},
+                )
+
+
+def _is_outdated(written: Sequence[Pending], renewed: Sequence[Pending]) -> bool:
+    ages = {(each.key, each.value): each.age for each in written}
+    if ages.keys() != {(each.key, each.value) for each in renewed}:
+        return True
+    for each in renewed:
+        interval = _RENEW_SECONDS if each.seconds < STORE_AFTER_SECONDS else _SLOW_RENEW_SECONDS
+        if ages[each.key, each.value] - each.age >= interval:
+            return True
+    return False
+
+
+def _per_user_in(effective_settings: EffectiveSettings, stream: str) -> set[str]:
+    """The stored ``per_user`` field. Until there is one, the fields of the running processes."""
+    key = key_of(stream, "per_user")
+    if key in effective_settings.stored:
+        return {str(effective_settings.stored[key])}
+    return {str(reported.values[key]) for reported in effective_settings.running if key in reported.values}
+
+
+def _check_per_user(per_user: Mapping[str, str], effective_settings: EffectiveSettings) -> None:
+    for stream, field in per_user.items():
+        others = _per_user_in(effective_settings, stream) - {field}
+        if others:
+            _log.error(
+                "this hub lacks the deployment's rule per_user, and may send private data to all members; give it the"
+                " rule, or see docs/private-data.md to rename the field",
+                extra={"stream": stream, "per_user": field, "deployment": ", ".join(sorted(others))},
+            )

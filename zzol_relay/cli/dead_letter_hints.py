@@ -1,0 +1,81 @@
+"""Hints on stderr for an operator who looks for dead letters in the wrong place.
+
+Without them, an empty list or "replayed 0" would look as if no event were dead.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay.app import Relay
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
+from zzol_relay.cli.output import print_note
+from zzol_relay.consumers.sql.dead_letter_list import ConsumerDeadLetterStore
+from zzol_relay.outbox.sql.dead_letters import OutboxDeadLetterStore
+
+_MAX_COUNTED_ROWS = 10_000
+"""Dead letters of the other kind that are counted at most."""
+_MAX_LISTED = 20
+
+
+def point_to_other_kind(relay: Relay, of_consumers: bool, verb: str) -> None:
+    """Mention dead letters of the other kind. Lists and ``--all`` cover either the outbox or the consumers."""
+    store = relay.dead_letters.store if of_consumers else relay.consumer_dead_letters.store
+    others = store.count(DeadLetterFilter(), scan_limit=_MAX_COUNTED_ROWS)
+    if not others.number:
+        return
+    number = f"{others.number:,}" if others.exact else f"over {others.number:,}"
+    if of_consumers:
+        note = f"dead letters in the outbox: {number}. Leave out --consumers and --consumer to {verb} them."
+    else:
+        note = f"consumer dead letters: {number}. Add --consumers to {verb} them."
+    print_note(f"there are also {note}")
+
+
+def point_to_other_consumers(relay: Relay, consumer: str | None) -> None:
+    """List the consumers that have dead letters, if this one has none. The name in ``--consumer`` may be mistyped."""
+    store = _store_of_consumers(relay)
+    if consumer is None or store.page(DeadLetterFilter(consumer=consumer), limit=1).letters:
+        return
+    others = store.consumers(limit=_MAX_LISTED + 1)
+    if len(others) > _MAX_LISTED:
+        others[_MAX_LISTED] = "and more"
+    if others:
+        print_note(f"the consumer {consumer!r} has no dead letters. These have some: {', '.join(others)}.")
+
+
+def point_to_numbers(relay: Relay, event_ids: Sequence[uuid.UUID], command: str) -> None:
+    """Suggest the row numbers of these events' consumer dead letters.
+
+    An event id means the outbox, although the list of consumer dead letters shows event ids too.
+    """
+    # The command has its result already, and a failed hint must not hide that.
+    with suppress(SQLAlchemyError):
+        for letter in _store_of_consumers(relay).of_events(event_ids, limit=_MAX_LISTED):
+            print_note(
+                f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
+                f" Run 'zzol-relay dead-letters {command} {letter.id}'."
+            )
+
+
+def point_to_event_ids(relay: Relay, numbers: Sequence[int]) -> None:
+    """Warn if these numbers also exist among the outbox's dead letters.
+
+    A number means a consumer, although the list of the outbox shows numbers too.
+    """
+    outbox = OutboxDeadLetterStore(process_of(relay).database, relay.settings)
+    # The command itself does not need the outbox.
+    with suppress(SQLAlchemyError):
+        for number in outbox.dead_among(numbers, limit=_MAX_LISTED):
+            print_note(
+                f"{number} means a consumer's dead letter. For number {number} of the outbox, give its event id."
+            )
+
+
+def _store_of_consumers(relay: Relay) -> ConsumerDeadLetterStore:
+    return ConsumerDeadLetterStore(process_of(relay).database, relay.settings)

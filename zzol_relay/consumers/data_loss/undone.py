@@ -1,0 +1,138 @@
+"""Keeps a consumer's transaction from building on commits that the database has lost.
+
+An event is *undone* if Redis has its entry, but a lossy failover has removed its outbox row. A worker scans for such
+entries, and the *timeline* stores how far it has got. See ``zzol_relay.recovery.failover``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+import uuid
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+
+from sqlalchemy import Connection
+
+from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.redis.entry import has_reused_sequence, is_first_sending, origin_of
+from zzol_relay.consumers.data_loss.bookmark import Bookmark
+from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.sql.bookmarks import BookmarkStore, EventLookup
+from zzol_relay.recovery.failover.timeline import ABSENCE_MS, Identity, Timeline
+from zzol_relay.recovery.failover.undone import is_listed
+
+_SCAN_TIMEOUT_SECONDS = ABSENCE_MS / 1000 + 300
+"""How long entries without an outbox row wait for a scan that does not advance. A worker may have to wait nearly as
+long before it evaluates them. Workers of earlier releases never do."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Screened:
+    """Entries that must not be applied, by shard and id. One that is ``in_doubt`` waits, and blocks its channel."""
+
+    in_doubt: set[tuple[str, str]] = dataclasses.field(default_factory=set)
+    undone: set[tuple[str, str]] = dataclasses.field(default_factory=set)
+
+
+class UndoneCheck:
+    """Checks one consumer's entries against the ``bookmarks`` (committed offsets) of its shards. Thread-safe.
+
+    ``used`` has the databases that the deployment has had, and ``redis`` the id of this process's Redis. The inbox
+    remembers an event for ``dedup_seconds`` seconds.
+    """
+
+    def __init__(
+        self,
+        store: BookmarkStore,
+        bookmarks: Mapping[str, Bookmark],
+        used: Callable[[], Collection[Identity]],
+        redis: Callable[[], str],
+        dedup_seconds: float,
+    ) -> None:
+        self._store = store
+        self._bookmarks = bookmarks
+        self._used = used
+        self._redis = redis
+        self._dedup_seconds = dedup_seconds
+        self._stuck_since = (-1, 0.0)
+        """The scan position at which entries are waiting, and since when."""
+
+    def screen(self, connection: Connection, entries: Sequence[Received]) -> Screened:
+        """Find the entries that are undone or in doubt. Call it in the transaction, before the batch is handled."""
+        screened = Screened()
+        for key in {one.key for one in entries}:
+            bookmark = self._bookmarks[key]
+            watermark = bookmark.watermark
+            of_shard = [one for one in entries if one.key == key]
+            recorded = _recorded(of_shard)
+            lookup = self._store.look_up(connection, key, watermark.events, list(recorded.values()))
+            if bookmark.is_suspect or not watermark.holds(lookup.saved_at, lookup.handled):
+                bookmark.is_suspect = True
+                screened.in_doubt.update((key, one.id) for one in of_shard)
+                continue
+
+            without_row = [one for one, id_ in recorded.items() if not _is_explained(one, id_, lookup)]
+            if without_row:
+                screened.in_doubt.update((key, one.id) for one in self._unscanned(connection, without_row, bookmark))
+                # The worker lists an entry before it moves the timeline. So read them in the other order.
+                lookup = self._store.look_up(connection, key, (), list(recorded.values()))
+            screened.undone.update((key, one.id) for one, id_ in recorded.items() if _is_listed(one, id_, lookup))
+        return screened
+
+    def record(self, received: Received, event_id: uuid.UUID, *, is_new: bool = True) -> None:
+        """Record that the transaction adds this event to the inbox, or has found it there."""
+        self._bookmarks[received.key].record(received, event_id, is_new=is_new)
+
+    def reuses_sequence(self, received: Received) -> bool:
+        """Whether an event is new although it is at or below its channel's checkpoint. The inbox does not have it.
+
+        The outbox sends a channel in order. So if such an event comes after all that was handled, an undone event has
+        had its sequence. Redis says so too, unless it has forgotten the channel.
+        """
+        assert received.entry is not None
+        if has_reused_sequence(received.entry):
+            return True
+        is_beyond_bookmark = entry_order(received.id) >= entry_order(self._bookmarks[received.key].position)
+        inbox_would_know = time.time() - received.entry.milliseconds / 1000 < self._dedup_seconds
+        return is_first_sending(received.entry) and is_beyond_bookmark and inbox_would_know
+
+    def _unscanned(self, connection: Connection, without_row: Sequence[Received], bookmark: Bookmark) -> list[Received]:
+        """The entries that come from this database, and that no scan has passed yet."""
+        timeline = self._store.timeline(connection)
+        if timeline is None and not bookmark.has_rewound:
+            return []
+        # A database from before the worker's first scan has checked no entry.
+        timeline = (timeline or Timeline(origin="", count=-1, checked_to=0)).for_redis(self._redis())
+        ours = {timeline.origin, *(each.origin for each in self._used())}
+        unscanned = [
+            one
+            for one in without_row
+            if one.entry is not None and origin_of(one.entry) in ours and one.entry.milliseconds >= timeline.checked_to
+        ]
+        if unscanned and self._stuck_since[0] != timeline.checked_to:
+            self._stuck_since = (timeline.checked_to, time.monotonic())
+        return unscanned if time.monotonic() - self._stuck_since[1] < _SCAN_TIMEOUT_SECONDS else []
+
+
+def _recorded(entries: Sequence[Received]) -> dict[Received, uuid.UUID]:
+    """The event ids of the entries that name an origin."""
+    found = {}
+    for one in entries:
+        if one.entry is not None and origin_of(one.entry):
+            with suppress(ValueError):
+                found[one] = uuid.UUID(one.entry.event_id)
+    return found
+
+
+def _is_explained(received: Received, event_id: uuid.UUID, lookup: EventLookup) -> bool:
+    return _has_row(received, event_id, lookup) or _is_listed(received, event_id, lookup)
+
+
+def _has_row(received: Received, event_id: uuid.UUID, lookup: EventLookup) -> bool:
+    assert received.entry is not None
+    return event_id in lookup.rows and lookup.rows[event_id] == received.entry.sequence
+
+
+def _is_listed(received: Received, event_id: uuid.UUID, lookup: EventLookup) -> bool:
+    return is_listed(received.id, lookup.listed.get(event_id, ()), has_row=_has_row(received, event_id, lookup))

@@ -1,0 +1,236 @@
+"""Decides what happens to an entry that has failed: a retry with backoff, a rejection, or a dead letter.
+
+Handlers and webhooks share this policy. While an entry waits, so does its lane (its channel's queue).
+
+| An entry's handler | Costs an attempt | Listed in ``retries`` |
+|---|---|---|
+| raises, or exceeds its ``timeout`` | yes | yes, and in the end it is a dead letter |
+| raises ``RetryLater`` | no | yes |
+| meets an outage, or causes what looks like one | no | yes, if the database is reachable |
+| cannot begin | no | no: the event is not the cause |
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from zzol_relay.base.database.connections.errors import is_missing_table, is_retryable
+from zzol_relay.base.errors import InvalidEventError, PausedError, RejectedError, RetryLater
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.reporting.error_report import without_data
+from zzol_relay.base.reporting.tracebacks import hiding
+from zzol_relay.base.retry_policy import backoff, is_last_attempt
+from zzol_relay.base.telemetry import ConsumerDeadLettered
+from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_unavailable
+from zzol_relay.consumers.failures.replays import WaitingReplays
+from zzol_relay.consumers.handler_calls import OutOfOrderError
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.inbox import LaneHeldError
+from zzol_relay.consumers.timeouts import HandlerTimeoutError
+from zzol_relay.consumers.transactions.transaction import Transaction, received_again
+
+_log = get_logger("zzol_relay.consumer")
+
+_MAX_CONFLICT_RETRIES = 5
+_BLOCKED_RETRY_SECONDS = 2.0
+"""Seconds until a lane that cannot continue is tried again."""
+_MIN_DELAY_SECONDS = 0.1
+"""The min delay of ``RetryLater``. With ``after=0``, a worker would spin."""
+
+
+_Work = Callable[[Transaction[Any]], LaneResult]
+
+
+class FailurePolicy:
+    """One instance per consumer. ``in_transaction`` runs the work that stores a rejection or a dead letter."""
+
+    def __init__(
+        self,
+        context: ConsumerContext,
+        recorder: FailureRecorder,
+        in_transaction: Callable[[_Work], Awaitable[LaneResult]],
+        *,
+        is_sqlite: bool,
+    ) -> None:
+        self._consumer = context.consumer
+        self._settings = context.settings
+        self._observe = context.observe
+        self._recorder = recorder
+        self._in_transaction = in_transaction
+        self._is_sqlite = is_sqlite
+        self._random = random.Random()
+        self._deadlocks: dict[str, int] = {}
+
+    @property
+    def blocked_delay(self) -> float:
+        """Seconds until a lane that a dead letter blocks is checked again."""
+        return _BLOCKED_RETRY_SECONDS
+
+    async def after_failure(
+        self,
+        batch: LaneBatch,
+        error: Exception,
+        *,
+        is_permanent: bool = False,
+        min_delay: float = 0.0,
+        has_begun: bool = True,
+        is_rolled_back: bool = False,
+    ) -> LaneResult:
+        """Decide what happens to the only entry of this batch, which has failed.
+
+        ``is_permanent``: it gets no retry. ``has_begun`` is False if the transaction failed before it came to the
+        entry. ``is_rolled_back``: the transaction has failed as a whole, and not only the handler.
+        """
+        (received,) = batch.entries
+        if isinstance(error, LaneHeldError):
+            return LaneResult(batch, FailureKind.HELD, alone=True)
+        if isinstance(error, PausedError):
+            # The handler publishes to a paused stream. That costs no attempt, and other lanes continue.
+            await self._recorder.record(received, error, _BLOCKED_RETRY_SECONDS)
+            return LaneResult(batch, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
+        if isinstance(error, RetryLater):
+            return await self._wait(batch, error)
+        if is_unavailable(error):
+            max_delay = self._settings.reconnect_delay_max
+            if has_begun and await self._recorder.record_outage(received, error, max_delay):
+                # The database responds, so this entry may be the cause.
+                return LaneResult(batch, FailureKind.OUTAGE, repr(error), alone=True)
+            if not has_begun and is_missing_table(error):
+                # Unlike an outage, a missing table needs an operator.
+                await self._recorder.record(received, error, max_delay)
+            failure_kind = FailureKind.OUTAGE_FOR_ALL if is_rolled_back else FailureKind.OUTAGE
+            return LaneResult(batch, failure_kind, repr(error), alone=batch.alone)
+        if is_retryable(error) and self.may_repeat(batch.lane):
+            delay = self._random.uniform(0.002, 0.02) * min(self._deadlocks[batch.lane], _MAX_CONFLICT_RETRIES)
+            return LaneResult(batch, alone=True, retry_in=delay)
+        self._deadlocks.pop(batch.lane, None)
+        log_fields: dict[str, Any] = {
+            "consumer": self._consumer.name,
+            "entry_id": received.id,
+            "stream_key": received.key,
+            "deliveries": received.deliveries,
+        }
+        event = self._recorder.event_fields(received)
+        if isinstance(error, RejectedError):
+            reason = without_data(self._recorder.data(received), str(error))
+            _log.info("event rejected", extra={**log_fields, "reason": reason, **event})
+            return await self._record(batch, lambda transaction: transaction.reject(batch, reason))
+        text = self._recorder.text(received, error)
+        logged = hiding(error, self._recorder.data(received))
+        is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
+        # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
+        is_non_retryable = is_permanent or is_no_event or isinstance(error, OutOfOrderError)
+        if is_non_retryable or is_last_attempt(received.deliveries, self._settings.max_attempts):
+            await self._recorder.record(received, error, None)
+            result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
+            if result.failure_kind is FailureKind.DEAD:
+                _log.error("entry is a dead letter", extra={**log_fields, **event}, exc_info=logged)
+            else:
+                _log.warning(
+                    "handling an entry failed",
+                    extra={**log_fields, "again_in": result.retry_in, **event},
+                    exc_info=logged,
+                )
+            if result.failure_kind is FailureKind.HELD and isinstance(error, HandlerTimeoutError):
+                # Its own statement still holds the channel. Count the attempt, or it would time out for ever.
+                return LaneResult(batch, FailureKind.FAILED, text, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
+            return result
+        base = self._settings.retry_delay
+        cap = self._settings.retry_delay_max
+        delay = max(min_delay, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
+        if not await self._recorder.record(received, error, delay):
+            # It was discarded meanwhile. This finds that in the inbox, and only finishes the entry.
+            return await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
+        _log.warning(
+            "handling an entry failed", extra={**log_fields, "again_in": round(delay, 3), **event}, exc_info=logged
+        )
+        return LaneResult(batch, FailureKind.FAILED, text, alone=True, retry_in=delay)
+
+    async def give_up(self, batch: LaneBatch) -> LaneResult:
+        (received,) = batch.entries
+        error = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
+        result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, error))
+        if result.failure_kind is FailureKind.DEAD:
+            log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
+            _log.error(
+                "entry is a dead letter", extra={**log_fields, "error": error, **self._recorder.event_fields(received)}
+            )
+        return result
+
+    async def fail_replay(self, dead: ConsumerDeadLetter, error: Exception) -> None:
+        received = received_again(dead)
+        text = self._recorder.text(received, error)
+        await self._recorder.record(received, error, None)
+        await self._recorder.put_back(dead, text)
+        self._observe(ConsumerDeadLettered(self._consumer.name, dead.entry_id, text))
+
+    async def let_replay_wait(self, dead: ConsumerDeadLetter, error: Exception, waiting: WaitingReplays) -> bool:
+        """Let the replays of other channels continue, if this error costs no attempt and the database responds."""
+        received = received_again(dead)
+        reason = ""
+        if isinstance(error, RetryLater):
+            delay = _delay_for(error)
+            reason = self._recorder.text(received, error)
+            await self._recorder.record(received, error, delay)
+        elif is_unavailable(error):
+            delay = _BLOCKED_RETRY_SECONDS
+            if not await self._recorder.record_outage(received, error, delay):
+                return False
+        else:
+            return False
+        waiting.add(dead, delay, reason)
+        return True
+
+    def may_repeat(self, name: str) -> bool:
+        """Count a conflict with another transaction. False if there were so many that they count as an attempt."""
+        count = self._deadlocks.get(name, 0) + 1
+        self._deadlocks[name] = count
+        # SQLite allows one writer. Another writer is not the entry's fault.
+        if count <= _MAX_CONFLICT_RETRIES or self._is_sqlite:
+            return True
+        del self._deadlocks[name]
+        return False
+
+    def reset_conflicts(self, name: str) -> None:
+        """Reset that count after the lane or the replay has made progress."""
+        self._deadlocks.pop(name, None)
+
+    async def _wait(self, batch: LaneBatch, error: RetryLater) -> LaneResult:
+        (received,) = batch.entries
+        delay = _delay_for(error)
+        if not await self._recorder.record(received, error, delay):
+            # It was discarded meanwhile. The next transaction finds that in the inbox.
+            delay = _MIN_DELAY_SECONDS
+        reason = self._recorder.text(received, error)
+        log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
+        _log.info("an event waits, as its handler has asked", extra={**log_fields, "again_in": delay, "reason": reason})
+        return LaneResult(batch, FailureKind.ASKED_TO_WAIT, reason, alone=True, retry_in=delay)
+
+    async def _record(self, batch: LaneBatch, work: _Work) -> LaneResult:
+        """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
+        try:
+            return await self._in_transaction(work)
+        except LaneHeldError:
+            return LaneResult(batch, FailureKind.HELD, alone=True)
+        except Exception as error:
+            (received,) = batch.entries
+            if is_unavailable(error):
+                # For example, the dead letter is larger than max_allowed_packet.
+                answers = await self._recorder.record_outage(received, error, self._settings.reconnect_delay_max)
+                failure_kind = FailureKind.OUTAGE if answers else FailureKind.OUTAGE_FOR_ALL
+                return LaneResult(batch, failure_kind, repr(error), alone=True)
+            if not is_retryable(error):
+                log_fields = {"consumer": self._consumer.name, "entry_id": received.id}
+                _log.error(
+                    "could not record the outcome of an entry; it is tried again", extra=log_fields, exc_info=error
+                )
+                await self._recorder.record(received, error, _BLOCKED_RETRY_SECONDS)
+            return LaneResult(batch, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
+
+
+def _delay_for(error: RetryLater) -> float:
+    return max(error.after, _MIN_DELAY_SECONDS)

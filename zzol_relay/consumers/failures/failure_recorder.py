@@ -1,0 +1,114 @@
+"""Records a consumer's failed attempts for operators, without the data of their events."""
+
+from __future__ import annotations
+
+import dataclasses
+import uuid
+from collections.abc import Collection
+
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.database.connections.errors import is_missing_table, is_outage, log_failure
+from zzol_relay.base.database.failures.failed_attempts import WAITS_FOR_RELEASE, FailedAttempt, Wait
+from zzol_relay.base.errors import BrokerUnavailableError, RetryLater
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.reporting.error_report import ErrorReport, report_error
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.transactions.stores import ConsumerStores
+from zzol_relay.consumers.transactions.transaction import decode_or_none
+
+_log = get_logger("zzol_relay.consumer")
+
+
+def is_unavailable(error: BaseException) -> bool:
+    """Whether a dependency of the consumer is unavailable. That costs no attempt."""
+    # A missing table usually means that a migration has not run yet.
+    return is_outage(error) or is_missing_table(error) or isinstance(error, BrokerUnavailableError)
+
+
+class FailureRecorder:
+    """Stores one consumer's failures on the relay's own connections, with up to ``threads`` at a time."""
+
+    def __init__(self, consumer: Consumer, stores: ConsumerStores, threads: int) -> None:
+        self._consumer = consumer
+        self._stores = stores
+        self._threads = ThreadPool("failures", threads)
+
+    async def record(self, received: Received, error: Exception, retry_in: float | None) -> bool:
+        """Record a failed attempt. Returns False if an operator has discarded the event."""
+        try:
+            return await self._store(received, self._report(received, error), retry_in)
+        except Exception as problem:
+            event_id = "" if received.entry is None else received.entry.event_id
+            log_failure(_log, "could not note a failed attempt", problem, event_id=event_id)
+            return True
+
+    async def record_outage(self, received: Received, error: Exception, retry_in: float) -> bool:
+        """Record an apparent outage. Returns True if the database responded, so that the event may be the cause.
+
+        For example, a handler that exceeds ``wait_timeout`` loses its connection each time.
+        """
+        report = self._report(received, error)
+        if is_outage(error):
+            report = dataclasses.replace(report, text=Wait.INTERRUPTED.before(report.text))
+        try:
+            await self._store(received, report, retry_in)
+        except Exception as problem:
+            if not is_unavailable(problem):
+                log_failure(_log, "could not note a failed attempt", problem, entry_id=received.id)
+            return False
+        return True
+
+    async def put_back(self, dead: ConsumerDeadLetter, text: str) -> None:
+        """Make a replay that has failed a dead letter again."""
+        await self._threads.run(self._stores.dead_letters.fail, dead.id, text)
+
+    async def due(self, event_ids: Collection[uuid.UUID]) -> Collection[uuid.UUID]:
+        """Those of the waiting events that an operator has retried or discarded."""
+        if not event_ids:
+            return ()
+        return await self._threads.run(self._stores.failures.due, self._consumer.name, event_ids)
+
+    def text(self, received: Received, error: Exception) -> str:
+        """The error as operators see it."""
+        return self._report(received, error).text
+
+    def event_fields(self, received: Received) -> dict[str, str | None]:
+        """The log fields that identify the event. An invalid entry has none."""
+        event = decode_or_none(self._consumer, received)
+        return {} if event is None else {"event_id": str(event.event_id), "channel": event.channel}
+
+    def data(self, received: Received) -> object:
+        """The payload, which must be redacted from every text about this entry."""
+        event = decode_or_none(self._consumer, received)
+        return None if event is None else event.data
+
+    async def _store(self, received: Received, report: ErrorReport, retry_in: float | None) -> bool:
+        event = decode_or_none(self._consumer, received)
+        if event is None or event.event_id is None:
+            return True
+        attempt = FailedAttempt(
+            event_id=event.event_id.bytes,
+            stream_key=received.key,
+            channel=event.channel,
+            sequence=event.sequence,
+            event_type=event.type,
+            error=report,
+            retry_in=retry_in,
+        )
+        return await self._threads.run(self._stores.failures.record, self._consumer.name, attempt)
+
+    def _report(self, received: Received, error: Exception) -> ErrorReport:
+        # That reason has no data, and a discard recognises it by its words.
+        waits_for_release = isinstance(error, RetryLater) and str(error).startswith(WAITS_FOR_RELEASE)
+        data = None if waits_for_release else self.data(received)
+        report = report_error(error, data, self._consumer.package)
+        if not isinstance(error, RetryLater):
+            return report
+        if error.reason or error.__cause__ is None:
+            # Without the name of its class, which may be a subclass.
+            reason = report.text.partition(": ")[2]
+        else:
+            reason = report_error(error.__cause__, data).text
+        return dataclasses.replace(report, text=Wait.ASKED.before(reason))

@@ -1,0 +1,106 @@
+"""Tracks replayed dead letters: which ones are delayed, and how many attempts have never finished."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+import uuid
+from collections.abc import Collection
+from typing import NamedTuple
+
+from zzol_relay.base.database.sqlalchemy_versions import await_
+from zzol_relay.base.errors import RelayError
+from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.redis.group import Group
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+
+_log = get_logger("zzol_relay.consumer")
+
+_MAX_UNFINISHED_ATTEMPTS = 3
+"""More than one, because another event's handler may have crashed the process."""
+_EVENT_LOOP_TIMEOUT_SECONDS = 60.0
+"""Seconds that a handler's thread waits for the event loop, which may have ended."""
+
+
+class _Wait(NamedTuple):
+    event_id: uuid.UUID | None
+    until: float
+    reason: str
+    """Empty unless the handler has requested the wait."""
+
+
+class WaitingReplays:
+    """The channels whose next replay waits.
+
+    While some wait, each search for a replay begins at ``position``, the id of the last one. So a round through all
+    replays reads each of them once. Waits end only between two rounds, or the first replays would come again and again.
+    """
+
+    def __init__(self) -> None:
+        self.position = 0
+        self.channels: dict[str, _Wait] = {}
+
+    def add(self, dead: ConsumerDeadLetter, seconds: float, reason: str) -> None:
+        self.channels[dead.channel] = _Wait(dead.event_id, time.monotonic() + seconds, reason)
+
+    def reason(self) -> str:
+        """The reason of any handler that has raised ``RetryLater``, or ''. Thread-safe."""
+        return next((each.reason for each in self.channels.copy().values() if each.reason), "")
+
+    def event_ids(self) -> list[uuid.UUID]:
+        return [each.event_id for each in self.channels.values() if each.event_id is not None]
+
+    def begin_round(self, due: Collection[uuid.UUID]) -> None:
+        """End the waits whose time is over, and those of the events that are ``due``."""
+        now = time.monotonic()
+        self.position = 0
+        self.channels = {
+            channel: each for channel, each in self.channels.items() if each.until > now and each.event_id not in due
+        }
+
+    def forget(self) -> None:
+        self.channels = {}
+
+
+class UnfinishedReplays:
+    """Detects replays that crash their process. Each attempt sets a marker in Redis, which a crash leaves behind.
+
+    The database would roll such a marker back. While Redis is unavailable, replays continue uncounted.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._token = secrets.token_hex(8)
+
+    def begin(self, dead: ConsumerDeadLetter, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
+        """Set the marker, or raise if too many were left behind. Hold the dead letter's lock, to exclude others."""
+        unfinished = 0
+        if is_on_loop:
+            unfinished = await_(self._begin(dead))
+        else:
+            with contextlib.suppress(TimeoutError):
+                unfinished = asyncio.run_coroutine_threadsafe(self._begin(dead), loop).result(
+                    _EVENT_LOOP_TIMEOUT_SECONDS
+                )
+        if unfinished >= _MAX_UNFINISHED_ATTEMPTS:
+            raise RelayError(f"begun {unfinished} times and never finished: does its handler end the process?")
+
+    async def end(self, dead: ConsumerDeadLetter) -> None:
+        try:
+            await self._group.end_replay(_name_of(dead), self._token)
+        except Exception as error:
+            _log.info("could not note the end of a replay", extra={"consumer": dead.consumer, "error": repr(error)})
+
+    async def _begin(self, dead: ConsumerDeadLetter) -> int:
+        try:
+            return await self._group.begin_replay(_name_of(dead), self._token)
+        except Exception as error:
+            _log.info("could not count a replay", extra={"consumer": dead.consumer, "error": repr(error)})
+            return 0
+
+
+def _name_of(dead: ConsumerDeadLetter) -> str:
+    """Each replay that an operator asks for is counted by itself."""
+    return f"{dead.id}-{dead.replays}"

@@ -1,0 +1,177 @@
+"""Detects mistakes in a consumer that would mark events as done although the handler's work never ran."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from collections.abc import Callable
+from concurrent.futures import Future
+from enum import Enum
+from types import AsyncGeneratorType, GeneratorType
+from typing import Any, TypeGuard
+
+from zzol_relay.base.errors import InvalidEventError, RelayError
+from zzol_relay.base.events.event import MAX_TYPE, validate_name
+from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.redis.group import NewerVersion
+
+_log = get_logger("zzol_relay.consumer")
+
+
+class ResultCheck:
+    """Checks what the handler of one consumer returns.
+
+    If it is certain that the handler's code has not run, the event fails. If the result is other work that is not done,
+    that gets one warning: the handler may have done its own work before it returned that.
+    """
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._warned_of: set[str] = set()
+
+    def check(self, result: object) -> None:
+        if result is None:
+            return
+        if isinstance(result, contextlib.AbstractContextManager | contextlib.AbstractAsyncContextManager):
+            # This is where @contextmanager keeps the generator.
+            result = getattr(result, "gen", result)
+        if inspect.iscoroutine(result):
+            self._check_coroutine(result)
+        elif _is_unstarted_generator(result):
+            self._check_generator(result)
+        elif _is_unfinished(result) and self._is_first("result"):
+            _log.warning(
+                "a handler returned a task or a future that is not done, and its events count as applied even if"
+                " that fails; wait for it in the handler",
+                extra={"consumer": self._consumer.name, "result": type(result).__name__},
+            )
+
+    def _check_coroutine(self, coroutine: Any) -> None:
+        if not self._consumer.is_async:
+            coroutine.close()
+            raise RelayError(
+                "the handler returned a coroutine, which nothing awaits: a plain def, such as a decorator, hides"
+                " an async def"
+            )
+        if inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
+            return
+        is_own = coroutine.cr_code is getattr(inspect.unwrap(self._consumer.handler), "__code__", None)
+        if is_own:
+            coroutine.close()
+            raise RelayError("a decorator does not await the handler, so its code never runs; write 'return await'")
+        if self._is_first("coroutine"):
+            _log.warning(
+                "a handler returned a coroutine, which nothing awaits, and its events count as applied;"
+                " write 'return await' in the handler and in its decorators",
+                extra={"consumer": self._consumer.name, "coroutine": coroutine.__qualname__},
+            )
+
+    def _check_generator(self, generator: GeneratorType[Any, Any, Any] | AsyncGeneratorType[Any, Any]) -> None:
+        # A decorator may run the handler's generator, and return an expression over its results.
+        is_expression = generator.__name__ == "<genexpr>"
+        if _yields(self._consumer.handler) and not is_expression:
+            raise RelayError("the handler must not yield, or its code never runs; remove yield and any @contextmanager")
+        if self._is_first("generator"):
+            _log.warning(
+                "a handler returned a generator, which nothing runs, and its events count as applied;"
+                " do the work in the handler, and return nothing",
+                extra={"consumer": self._consumer.name, "generator": generator.__qualname__},
+            )
+
+    def _is_first(self, kind: str) -> bool:
+        """Each kind of result gets one warning."""
+        is_first = kind not in self._warned_of
+        self._warned_of.add(kind)
+        return is_first
+
+
+class SkippedVersions:
+    """Warns of the first event that a consumer skips for its version, and again for each still newer version."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._newest: dict[str, int] = {}
+        """By type. Only types in the consumer's ``versions`` get here."""
+
+    def warn(self, skipped: NewerVersion, event_id: str) -> None:
+        if skipped.version <= self._newest.get(skipped.type, 0):
+            return
+        self._newest[skipped.type] = skipped.version
+        _log.warning(
+            "a consumer skips events of a newer version than it knows; roll out consumers before you record a new"
+            " version. 'zzol-relay status' says how many were skipped, and how to send them again",
+            extra={
+                "consumer": self._consumer.name,
+                "type": skipped.type,
+                "schema_version": skipped.version,
+                "known_version": self._consumer.versions.get(skipped.type),
+                "event_id": event_id,
+            },
+        )
+
+
+def warn_of_flask_session(consumer: Consumer) -> None:
+    """Warn of Flask-SQLAlchemy's session, whose constructor takes ``db``, not an engine. A subclass may fix that."""
+    chosen = consumer.session_class
+    if chosen is not None and getattr(chosen.__init__, "__module__", None) == "flask_sqlalchemy.session":
+        _log.warning(
+            "the session of Flask-SQLAlchemy does not work as a session_class, so each event fails;"
+            " declare the consumer with zzol_relay.flask.FlaskRelay",
+            extra={"consumer": consumer.name},
+        )
+
+
+def warn_of_impossible_types(consumer: Consumer) -> None:
+    """Log what in ``types`` and ``versions`` no event can match. It does not raise: the program must still start."""
+    log_fields = {"consumer": consumer.name}
+    if consumer.types is not None and not consumer.types:
+        _log.warning("types is empty, so the consumer handles no event; leave it out to handle all", extra=log_fields)
+    for declared in sorted({*(consumer.types or ()), *consumer.versions}, key=repr):
+        advice = _advice_for(declared)
+        if advice:
+            _log.warning(
+                "a consumer names a type that no event can have, so it does not get the events that you mean",
+                extra={**log_fields, "type": repr(declared), "cure": advice},
+            )
+
+
+def _advice_for(declared: object) -> str:
+    """How to fix this declared type, or '' if it is valid."""
+    if not isinstance(declared, str):
+        return "write its .value, or use a StrEnum" if isinstance(declared, Enum) else "write the type as a string"
+    if "*" in declared:
+        return "there are no patterns; list each type, or leave out types and look at event.type"
+    if "," in declared:
+        return 'give each type its own string, as in types=["a", "b"]'
+    try:
+        validate_name("type", declared, MAX_TYPE)
+    except InvalidEventError as error:
+        return error.reason
+    return ""
+
+
+def _is_unfinished(result: Any) -> bool:
+    if not (inspect.isawaitable(result) or isinstance(result, Future)):
+        return False
+    done = getattr(result, "done", None)
+    return not (callable(done) and done())
+
+
+def _is_unstarted_generator(result: object) -> TypeGuard[GeneratorType[Any, Any, Any] | AsyncGeneratorType[Any, Any]]:
+    if inspect.isgenerator(result):
+        return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
+    # Python 3.11 does not tell the state of an async one.
+    return inspect.isasyncgen(result)
+
+
+def _yields(handler: Callable[..., object]) -> bool:
+    inner = inspect.unwrap(handler, stop=_has_yield)
+    if isinstance(inner, functools.partial):
+        return _yields(inner.func)
+    return _has_yield(inner) or _has_yield(inspect.unwrap(type(inner).__call__, stop=_has_yield))
+
+
+def _has_yield(function: object) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

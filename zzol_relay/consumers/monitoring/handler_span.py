@@ -1,0 +1,50 @@
+"""Opens and closes the span of each handler call in a transaction, also when the transaction fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+
+from zzol_relay.base.events.inbound_event import InboundEvent
+
+SpanOf = Callable[[InboundEvent], AbstractContextManager[object]]
+
+
+def nested(outer: SpanOf, inner: SpanOf) -> SpanOf:
+    """Combine two span factories into one that opens both spans."""
+
+    @contextmanager
+    def span_of(event: InboundEvent) -> Iterator[None]:
+        with outer(event), inner(event):
+            yield
+
+    return span_of
+
+
+class HandlerSpan:
+    """Knows whether a handler has begun, and keeps its span open until ``end``. The span times and traces the call.
+
+    Put it around the transaction with ``with``. That ends the span of a handler whose work continues in the commit.
+    """
+
+    def __init__(self, span_of: SpanOf | None = None) -> None:
+        self._span_of = span_of
+        self._span = ExitStack()
+        self.has_begun = False
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.end(error)
+
+    def begin(self, event: InboundEvent) -> None:
+        self.has_begun = True
+        if self._span_of is not None:
+            self._span.enter_context(self._span_of(event))
+
+    def end(self, error: BaseException | None) -> None:
+        if error is None:
+            self._span.close()
+        else:
+            self._span.__exit__(type(error), error, error.__traceback__)

@@ -1,0 +1,244 @@
+"""Bounds the memory of a consumer's lanes (its channels' queues).
+
+One lane's backlog cannot use up the capacity of the others, because it is kept in three tiers:
+
+1. Its next entries are in memory.
+2. For the entries after those, only the ids are kept. ``to_load`` and ``load`` fetch them again.
+3. For all further ones, only the range of ids is kept. ``to_find`` and ``found`` look them up in the consumer group's
+   pending entries list in Redis.
+
+A delayed lane is evicted from the first two tiers once they are half full. So a process keeps about
+``consumer_capacity`` entries in memory. It stops reading when its handlers cannot keep up, or when about ten times that
+many lanes wait.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import threading
+from collections.abc import Callable, Container, Iterable, Mapping
+
+from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.scheduling.lane_state import EntryKey, Lane, QueuedEntry, key_of
+
+_IDS_PER_ENTRY = 20
+"""How many ids are kept for each entry that may be in memory."""
+
+
+class LaneBuffer:
+    """Keeps up to ``capacity`` entries in memory, and up to ``depth`` per lane.
+
+    The scheduler owns ``lanes``, ``retrying`` (the lanes whose backoff has just ended) and their ``lock``.
+    ``on_refill`` notifies it of a refilled lane, with the lock held. Only ``holds`` and ``filled_by`` are meant for
+    other threads than the event loop's.
+    """
+
+    def __init__(
+        self,
+        lanes: Mapping[str, Lane],
+        retrying: Container[str],
+        lock: threading.Lock,
+        *,
+        on_refill: Callable[[Lane], None],
+        capacity: int,
+        depth: int,
+    ) -> None:
+        self._lanes = lanes
+        self._retrying = retrying
+        self._lock = lock
+        self._on_refill = on_refill
+        self._capacity = capacity
+        self._max_ids = _IDS_PER_ENTRY * capacity
+        self._depth = depth
+        # By shard, the names of lanes that may need entries from it, the oldest request first.
+        self._to_load: dict[str, dict[str, None]] = {}
+        self._to_find: dict[str, dict[str, None]] = {}
+        self._held: set[EntryKey] = set()
+        self._loaded = 0
+
+    @property
+    def free(self) -> int:
+        """How many more entries can be added."""
+        with self._lock:
+            return max(0, min(self._capacity - self._loaded, self._max_ids - len(self._held)))
+
+    @property
+    def filled_by(self) -> int:
+        """The number of lanes if they have used up the capacity for ids, otherwise 0. Only waiting lanes do that."""
+        return len(self._lanes) if len(self._held) >= self._max_ids else 0
+
+    def holds(self, stream_key: str, entry_id: str) -> bool:
+        return (stream_key, entry_id) in self._held
+
+    def needed_shards(self) -> list[str]:
+        """The shards for which ``to_load`` or ``to_find`` may have work."""
+        with self._lock:
+            return [key for wanted in (self._to_load, self._to_find) for key, names in wanted.items() if names]
+
+    def to_load(self, stream_key: str) -> dict[str, list[str]]:
+        """By lane, the ids of the entries that it needs from this shard. Pass them to ``load``."""
+        found: dict[str, list[str]] = {}
+        with self._lock:
+            names = self._to_load.get(stream_key, {})
+            available = self._capacity - self._loaded
+            for name in list(itertools.islice(names, max(0, available))):
+                missing = self._missing(self._lanes[name]) if name in self._lanes else []
+                ids = [one.id for one in missing if one.key == stream_key][:available]
+                if ids:
+                    found[name] = ids
+                    available -= len(ids)
+                    if available <= 0:
+                        break
+                else:
+                    del names[name]
+        return found
+
+    def load(self, stream_key: str, names: Iterable[str], fetched: Iterable[Received]) -> None:
+        """Give these lanes the entries that ``to_load`` requested."""
+        by_key = {key_of(one): one for one in fetched}
+        with self._lock:
+            for name in names:
+                self._to_load[stream_key].pop(name, None)
+                lane = self._lanes.get(name)
+                if lane is None or lane.delayed:
+                    continue
+                for item in itertools.islice(lane.items, self._depth):
+                    if item.loaded:
+                        continue
+                    one = by_key.get(key_of(item.received))
+                    if one is not None:
+                        deliveries = max(one.deliveries, item.received.deliveries)
+                        item.received = dataclasses.replace(one, deliveries=deliveries)
+                        item.loaded = True
+                        self._loaded += 1
+                self._on_refill(lane)
+
+    def to_find(self, stream_key: str) -> tuple[str, str] | None:
+        """The first and last id of pending entries among which a lane needs its next ones. Pass them to ``found``."""
+        with self._lock:
+            names = self._to_find.get(stream_key, {})
+            while names:
+                name = next(iter(names))
+                lane = self._lanes.get(name)
+                del names[name]
+                if lane is not None and stream_key in lane.skipped and self._runs_low(lane):
+                    names[name] = None
+                    return lane.skipped[stream_key]
+            return None
+
+    def found(self, stream_key: str, first: str, last: str, pending: Iterable[tuple[str, Received]]) -> None:
+        """Take all pending entries from ``first`` to ``last``, in order and with their lanes.
+
+        Each lane whose skipped entries begin there takes its own, so that one search serves many lanes.
+        """
+        low = entry_order(first)
+        high = entry_order(last)
+        with self._lock:
+            served: dict[str, list[Received]] = {name: [] for name in self._to_find.get(stream_key, ())}
+            for name, one in pending:
+                served.setdefault(name, []).append(one)
+            for name, entries in served.items():
+                lane = self._lanes.get(name)
+                if lane is None or stream_key not in lane.skipped:
+                    continue
+                begin, end = lane.skipped[stream_key]
+                if not low <= entry_order(begin) <= high:
+                    continue
+                rest = f"{high[0]}-{high[1] + 1}"
+                for one in entries:
+                    if entry_order(begin) <= entry_order(one.id) <= entry_order(end) and key_of(one) not in self._held:
+                        if not self._has_capacity(lane):
+                            rest = one.id
+                            break
+                        self._append(lane, one)
+                if entry_order(rest) > entry_order(end):
+                    del lane.skipped[stream_key]
+                else:
+                    lane.skipped[stream_key] = rest, end
+                self._on_refill(lane)
+
+    def first_skipped(self, stream_key: str) -> str | None:
+        """The lowest id of this shard that is in the third tier."""
+        with self._lock:
+            firsts = [lane.skipped[stream_key][0] for lane in self._lanes.values() if stream_key in lane.skipped]
+        return min(firsts, key=entry_order, default=None)
+
+    # The scheduler calls the following methods, with the lock held.
+
+    def add(self, lane: Lane, received: Received) -> None:
+        """Add an entry at the end of the lane, in the first tier that has capacity."""
+        if lane.skipped or not self._has_capacity(lane):
+            lane.skip(received)
+        else:
+            self._append(lane, received)
+
+    def request_refill(self, lane: Lane) -> None:
+        """List the lane for ``to_load`` or ``to_find``, if it runs low."""
+        missing = self._missing(lane)
+        if missing:
+            self._to_load.setdefault(missing[0].key, {})[lane.name] = None
+        if lane.skipped and self._runs_low(lane):
+            self._to_find.setdefault(next(iter(lane.skipped)), {})[lane.name] = None
+
+    def evict(self, lane: Lane, keep: int) -> None:
+        """Evict what a lane cannot use now, if capacity is short. It keeps the ids of ``keep`` entries."""
+        if self._loaded > self._capacity // 2:
+            for item in lane.waiting:
+                self._unload(item)
+            if lane.delayed:
+                for item in lane.items:
+                    self._unload(item)
+        if lane.delayed and len(self._held) > self._max_ids // 2:
+            while len(lane.items) > keep:
+                item = lane.items.pop()
+                self.release(item)
+                lane.skip(item.received)
+
+    def release(self, item: QueuedEntry) -> None:
+        if item.loaded:
+            self._loaded -= 1
+        self._held.discard(key_of(item.received))
+
+    def _missing(self, lane: Lane) -> list[Received]:
+        """The entries to load, if few are left in memory. A lane that may fail again gets only one.
+
+        With a depth of 100, nothing is loaded while the first 50 are in memory. Then the first 100 are filled up.
+        """
+        if lane.delayed:
+            return []
+        depth = 1 if lane.name in self._retrying else self._depth
+        if all(item.loaded for item in itertools.islice(lane.items, (depth + 1) // 2)):
+            return []
+        return [item.received for item in itertools.islice(lane.items, depth) if not item.loaded]
+
+    def _runs_low(self, lane: Lane) -> bool:
+        if lane.delayed or lane.name in self._retrying:
+            return False
+        return len(lane.items) <= self._depth // 2 and self._has_capacity(lane)
+
+    def _has_capacity(self, lane: Lane) -> bool:
+        """Whether the lane may keep one more id."""
+        size = len(lane.items) + len(lane.waiting)
+        reserved = 1 if lane.delayed else self._depth
+        if size < reserved:
+            return True
+        # With 20,000 ids at most, a lane may grow to 2,500, while all lanes together have fewer than 10,000.
+        return len(self._held) < self._max_ids // 2 and size < self._max_ids // 8
+
+    def _append(self, lane: Lane, received: Received) -> None:
+        item = QueuedEntry(received, loaded=True)
+        is_next = len(lane.items) < self._depth and (not lane.items or lane.items[-1].loaded)
+        self._loaded += 1
+        capacity = self._capacity // 2 if lane.delayed else self._capacity
+        if not is_next or self._loaded > capacity:
+            self._unload(item)
+        self._held.add(key_of(received))
+        lane.items.append(item)
+
+    def _unload(self, item: QueuedEntry) -> None:
+        if item.loaded:
+            item.received = dataclasses.replace(item.received, entry=None)
+            item.loaded = False
+            self._loaded -= 1

@@ -1,0 +1,76 @@
+"""The state of one lane (a channel's queue), which ``lanes`` and ``lane_buffer`` share."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+
+from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneResult
+
+_SLOW_FAILURE_SECONDS = 1.0
+"""A failure that took at least this long is slow, such as a timeout."""
+
+EntryKey = tuple[str, str]
+"""The key of a shard, and the id of an entry."""
+
+
+def key_of(received: Received) -> EntryKey:
+    return (received.key, received.id)
+
+
+@dataclasses.dataclass(slots=True)
+class QueuedEntry:
+    """An entry in a lane. Unless it is ``loaded``, ``received`` has only its id."""
+
+    received: Received
+    loaded: bool = False
+    waiting_since: float | None = None
+    has_returned: bool = False
+    """Its handler has raised an error in this process, so it is not a crash suspect."""
+
+
+@dataclasses.dataclass(slots=True)
+class Lane:
+    name: str
+    items: deque[QueuedEntry] = dataclasses.field(default_factory=deque)
+    waiting: list[QueuedEntry] = dataclasses.field(default_factory=list)
+    """Entries that wait for earlier events."""
+    skipped: dict[str, tuple[str, str]] = dataclasses.field(default_factory=dict)
+    """By shard, the first and the last id between which the lane has more entries after ``items``."""
+    taken: int = 0
+    """How many of its entries a transaction is handling."""
+    taken_at: float = 0.0
+    is_ahead: bool = False
+    """The lane is part of a batch, and its handler has not started yet."""
+    was_passed: bool = False
+    """The lane cannot share a transaction, and a later lane has overtaken it to join one."""
+    queued: bool = False
+    delayed: bool = False
+    """The lane is in backoff, or waits for a retry slot."""
+    alone: int = 0
+    """How many of the next entries need their own transaction."""
+    limit: int | None = None
+    failed_slowly: bool = False
+    seconds: float = 0.0
+
+    def learn_from(self, result: LaneResult, now: float, *, was_retry: bool) -> None:
+        """Set the limits of the lane's next batch from this result."""
+        taken = len(result.batch.entries)
+        # After a batch of 10 has failed as a whole, the lane's next 10 entries get a transaction each.
+        self.alone = max(self.alone, taken) if result.alone else max(0, self.alone - taken)
+        self.limit = result.limit
+        self.seconds = result.seconds
+        # If a first try has failed together with other lanes, any of them may have been the slow one.
+        has_failed = result.failure_kind in (FailureKind.FAILED, FailureKind.DEAD) or (was_retry and not result.handled)
+        self.failed_slowly = has_failed and now - self.taken_at >= _SLOW_FAILURE_SECONDS
+
+    def stop_waiting(self) -> None:
+        """Put the waiting entries back in front of the others."""
+        self.items.extendleft(reversed(self.waiting))
+        self.waiting = []
+
+    def skip(self, received: Received) -> None:
+        first, last = self.skipped.get(received.key, (received.id, received.id))
+        self.skipped[received.key] = min(first, received.id, key=entry_order), max(last, received.id, key=entry_order)

@@ -1,0 +1,60 @@
+"""Keeps retries from taking all workers, because a retry may hang as its failure did.
+
+With four workers, three may run retries, and two of those may run retries of failures that were slow. A lane (a
+channel's queue) without a free slot is *parked* until it gets one.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from enum import Enum, auto
+from typing import Generic, TypeVar
+
+L = TypeVar("L")
+
+
+class RetryKind(Enum):
+    """How a lane has failed before its next batch."""
+
+    QUICK = auto()
+    SLOW = auto()
+
+
+class RetrySlots(Generic[L]):
+    """Concurrency slots for retries, keyed by lane name. The caller holds the lock."""
+
+    def __init__(self, workers: int) -> None:
+        self._max_slots = max(1, workers - 1)
+        self._max_slow_slots = max(1, workers // 2)
+        self._taken: dict[str, RetryKind] = {}
+        self._parked: dict[RetryKind, deque[tuple[int, L]]] = {retry: deque() for retry in RetryKind}
+        self._order = itertools.count()
+
+    def take(self, name: str, retry: RetryKind) -> bool:
+        """Try to acquire a slot. Returns whether the lane has one, which it keeps until ``free``."""
+        if name not in self._taken and self._has_capacity(retry):
+            self._taken[name] = retry
+        return name in self._taken
+
+    def free(self, name: str) -> bool:
+        """Release the lane's slot. False if it had none."""
+        return self._taken.pop(name, None) is not None
+
+    def park(self, lane: L, retry: RetryKind) -> None:
+        self._parked[retry].append((next(self._order), lane))
+
+    def unpark(self) -> tuple[L, RetryKind] | None:
+        """Remove and return the longest-parked lane for which a slot is free."""
+        kinds = [retry for retry, parked in self._parked.items() if parked and self._has_capacity(retry)]
+        if not kinds:
+            return None
+        retry = min(kinds, key=lambda kind: self._parked[kind][0][0])
+        _, lane = self._parked[retry].popleft()
+        return lane, retry
+
+    def _has_capacity(self, retry: RetryKind) -> bool:
+        slow = sum(each is RetryKind.SLOW for each in self._taken.values())
+        if retry is RetryKind.SLOW and slow >= self._max_slow_slots:
+            return False
+        return len(self._taken) < self._max_slots

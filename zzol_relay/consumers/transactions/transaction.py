@@ -1,0 +1,365 @@
+"""A consumer's transaction: locks the batch's checkpoints, reads the inbox, follows the plan, and writes both once.
+
+Each lane (a channel's queue) has one checkpoint. The handlers' changes, the inbox rows and the checkpoints commit
+together or not at all. So each event has its effect once, even if its entry is delivered again.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Generic, Protocol, TypeVar
+
+from sqlalchemy import Connection
+
+from zzol_relay.base.errors import InvalidEventError, RejectedError, RetryLater
+from zzol_relay.base.events.inbound_event import InboundEvent, decode_event
+from zzol_relay.base.redis.entry import Entry
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.data_loss.undone import Screened
+from zzol_relay.consumers.redis.group import NewerVersion, Received
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
+from zzol_relay.consumers.scheduling.lanes import channel_of, lane_of
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.inbox import InboxState, LaneProgress
+from zzol_relay.consumers.transactions.plan import OUTCOMES, Arrival, Step, checkpoint_after_duplicate, id_of, plan
+from zzol_relay.consumers.transactions.sequence_check import Decision, decide, is_done, next_checkpoint
+from zzol_relay.consumers.transactions.stores import ConsumerStores
+
+_IN_DOUBT_RETRY_SECONDS = 0.25
+"""Seconds until a lane is tried again if the database may have lost commits."""
+_UNKNOWN_RETRY_SECONDS = 60.0
+"""How often an event that waits for a newer release is checked. That release takes it over at once."""
+_FINAL = ("applied", "rejected", "discarded")
+"""Outcomes that not even a replay changes."""
+
+
+class Handlers(Protocol):
+    """The receiver of the events: ``HandlerCalls``, or the request of a webhook."""
+
+    @property
+    def can_continue(self) -> bool: ...
+
+    def apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
+        """Returns the handler's error if only its own changes were undone."""
+        ...
+
+
+H = TypeVar("H", bound=Handlers)
+
+
+@dataclasses.dataclass(slots=True)
+class Decoded:
+    """The events of a batch, up to the first entry that is ``invalid``, or is left to a newer release.
+
+    ``result`` has the entries that are finished without the inbox state. Of the events that the consumer ignores, only
+    those with a sequence are among the ``arrivals``.
+    """
+
+    result: LaneResult
+    arrivals: list[Arrival] = dataclasses.field(default_factory=list)
+    invalid: tuple[Received, Exception] | None = None
+    seconds_per_upcast: float = 0.0
+
+    @property
+    def lane(self) -> str:
+        return self.result.batch.lane
+
+
+class Transaction(Generic[H]):
+    """The steps of one open transaction. ``execution`` begins it, calls ``finish``, and commits or rolls it back.
+
+    ``failure`` is the entry that failed and its error; what came before it can still be committed.
+    """
+
+    def __init__(self, consumer: Consumer, stores: ConsumerStores, connection: Connection, handlers: H) -> None:
+        self.connection = connection
+        self.handlers = handlers
+        self.failure: tuple[Received, Exception] | None = None
+        self._consumer = consumer
+        self._stores = stores
+        self._inbox_state = InboxState()
+
+    @property
+    def can_continue(self) -> bool:
+        return self.failure is None and self.handlers.can_continue
+
+    # Batches
+
+    def decode(self, lane_batches: Sequence[LaneBatch]) -> list[Decoded]:
+        screened = self._stores.undone.screen(self.connection, [one for batch in lane_batches for one in batch.entries])
+        return [self._decode_batch(batch, screened) for batch in lane_batches]
+
+    def lock(self, lane_batches: Sequence[Decoded]) -> None:
+        """Lock the lanes that no other transaction holds, and read their inbox state. May raise ``LaneHeldError``."""
+        self._stores.inbox.open(self.connection, self._inbox_state, *self._lookup_keys(lane_batches))
+
+    def peek(self, lane_batches: Sequence[Decoded]) -> dict[str, LaneProgress]:
+        """Read the inbox state without a lock. ``finish`` does not write it."""
+        return self._stores.inbox.peek(self.connection, *self._lookup_keys(lane_batches))
+
+    def handle(self, decoded: Decoded, retry_in: float, must_stop: Callable[[], bool]) -> LaneResult:
+        """Handle the entries of a lane, after ``lock``."""
+        progress = self._inbox_state.lanes.get(decoded.lane)
+        if progress is None and decoded.arrivals:
+            batch = decoded.result.batch
+            return LaneResult(batch, FailureKind.HELD, alone=batch.alone)
+        return self.follow_plan(decoded, progress, retry_in, must_stop)
+
+    def follow_plan(
+        self, decoded: Decoded, progress: LaneProgress | None, retry_in: float, must_stop: Callable[[], bool]
+    ) -> LaneResult:
+        """Run the planned steps of one lane. No handler begins once ``must_stop()`` is true.
+
+        A blocked lane waits ``retry_in`` seconds. ``progress`` is None if the lane has no arrivals.
+        """
+        result = decoded.result
+        if progress is None:
+            self.failure = decoded.invalid
+            return result
+        for step in plan(self._consumer, self._stores, decoded.arrivals, progress):
+            if not self.can_continue or must_stop():
+                # The entries that are left need not wait, even if one behind them has to.
+                result.retry_in = 0.0
+                return result
+            if step.decision is Decision.APPLY and (error := self.handlers.apply(step.event, progress)) is not None:
+                self.failure = step.received, error
+                return result
+            self._record_step(step, progress, result, retry_in)
+        if not result.retry_in:
+            self.failure = decoded.invalid
+        return result
+
+    def finish(self) -> None:
+        """Write the inbox rows and the checkpoints of all lanes."""
+        self._stores.inbox.close(self.connection, self._inbox_state)
+
+    def _lookup_keys(self, lane_batches: Sequence[Decoded]) -> tuple[list[str], list[uuid.UUID]]:
+        lanes = [decoded.lane for decoded in lane_batches if decoded.arrivals]
+        events = [arrival.event for decoded in lane_batches for arrival in decoded.arrivals]
+        return lanes, [id_of(event) for event in events if self._consumer.knows(event)]
+
+    def _record_step(self, step: Step, progress: LaneProgress, result: LaneResult, retry_in: float) -> None:
+        received, event, decision, progress.last = step
+        if decision is Decision.BLOCKED:
+            result.retry_in = retry_in
+        elif decision is Decision.WAIT:
+            result.waiting.append(received)
+        elif decision is Decision.IGNORED:
+            self._finish_unknown(result, received, event)
+        elif decision is Decision.DUPLICATE:
+            self._stores.undone.record(received, id_of(event), is_new=False)
+            result.finish(received, "duplicates")
+        else:
+            if event.gap:
+                result.counts["gaps"] += 1
+            self._record_outcome(progress, received, event, OUTCOMES[decision])
+            result.finish(received, OUTCOMES[decision])
+
+    # Single events
+
+    def enter(self, lane: str, event_ids: Sequence[uuid.UUID]) -> LaneProgress:
+        """Lock one lane and read its inbox state. Waits briefly, or a replay would never get a busy lane's lock.
+
+        Raises ``LaneHeldError``.
+        """
+        if not self._inbox_state.has(lane, event_ids):
+            self._stores.inbox.open(self.connection, self._inbox_state, [lane], event_ids, waits=True)
+        return self._inbox_state.lanes[lane]
+
+    def reject(self, batch: LaneBatch, reason: str) -> LaneResult:
+        """Record that the handler rejected the only entry permanently."""
+        if self._is_in_doubt(batch):
+            return LaneResult(batch, alone=True, retry_in=_IN_DOUBT_RETRY_SECONDS)
+        event = self._decode_rejected(batch.entries[0])
+        progress = self.enter(batch.lane, [id_of(event)])
+        if self._skip(event, progress):
+            return _finished(batch, "duplicates")
+        self._record_outcome(progress, batch.entries[0], event, "rejected", reason=reason)
+        _advance(progress, event)
+        return _finished(batch, "rejected")
+
+    def dead_letter(self, batch: LaneBatch, error: str) -> LaneResult:
+        """Make the only entry a dead letter. The inbox records it, so that another delivery does not add a second
+        one."""
+        if self._is_in_doubt(batch):
+            return LaneResult(batch, alone=True, retry_in=_IN_DOUBT_RETRY_SECONDS)
+        consumer = self._consumer
+        received = batch.entries[0]
+        event = decode_or_none(consumer, received)
+        if event is not None:
+            progress = self.enter(batch.lane, [id_of(event)])
+            if self._skip(event, progress):
+                return _finished(batch, "duplicates")
+            self._record_outcome(progress, received, event, "dead")
+            if consumer.on_gap == "wait" and consumer.on_dead_letter == "skip":
+                # Later events need not wait for this one any more.
+                _advance(progress, event)
+        self._stores.dead_letters.add(
+            self.connection,
+            consumer.name,
+            channel=channel_of(batch.lane),
+            stream_key=received.key,
+            entry_id=received.id,
+            fields=received.entry.fields if received.entry is not None else {},
+            event=event,
+            deliveries=received.deliveries,
+            error=error,
+        )
+        return LaneResult(batch, FailureKind.DEAD, error, handled=[received])
+
+    def replay(self, dead: ConsumerDeadLetter, rejected: str | None = None) -> None:
+        """Handle a dead letter that an operator replayed, even if later events of its channel were handled.
+
+        ``rejected`` is the reason if the handler has rejected it already.
+        """
+        consumer = self._consumer
+        received = received_again(dead)
+        decode = self._decode if rejected is None else self._decode_rejected
+        event = dataclasses.replace(decode(received), replayed=True)
+        progress = self.enter(lane_of(consumer.stream.name, received), [id_of(event)])
+        outcome = progress.outcomes.get(id_of(event))
+        decision = decide(event.sequence, progress.last, outcome, "apply", replayed=True, on_replay=consumer.on_replay)
+        if decision is Decision.DECLINED:
+            text = 'declined: later events of its channel were handled, and the consumer has on_replay="decline"'
+            self._stores.dead_letters.put_back(self.connection, dead.id, text)
+            # The replay may have waited, and then is in the list of retries.
+            self._stores.failures.end(self.connection, consumer.name, id_of(event))
+            return
+        if decision is Decision.APPLY:
+            if rejected is not None:
+                progress.record(event, "rejected", rejected)
+            elif (error := self.handlers.apply(event, progress)) is not None:
+                raise error
+            else:
+                progress.record(event, "applied")
+            _advance(progress, event)
+        self._stores.dead_letters.finish(self.connection, dead.id)
+
+    def _is_in_doubt(self, batch: LaneBatch) -> bool:
+        """Whether the database may have lost commits since the entry's handler ran."""
+        return bool(self._stores.undone.screen(self.connection, batch.entries).in_doubt)
+
+    def _record_outcome(
+        self, progress: LaneProgress, received: Received, event: InboundEvent, outcome: str, reason: str | None = None
+    ) -> None:
+        progress.record(event, outcome, reason)
+        self._stores.undone.record(received, id_of(event))
+
+    def _skip(self, event: InboundEvent, progress: LaneProgress) -> bool:
+        """Skip the event and return True if the inbox has it."""
+        outcome = progress.outcomes.get(id_of(event))
+        progress.last = checkpoint_after_duplicate(self._consumer, event, progress.last, outcome)
+        return is_done(outcome, event.replayed)
+
+    # Decoding
+
+    def _decode_batch(self, batch: LaneBatch, screened: Screened) -> Decoded:
+        result = LaneResult(batch)
+        decoded = Decoded(result)
+        began = time.monotonic()
+        for received in batch.entries:
+            if (received.key, received.id) in screened.in_doubt:
+                result.retry_in = _IN_DOUBT_RETRY_SECONDS
+                break
+            if (received.key, received.id) in screened.undone:
+                result.finish(received, "stale")
+            elif received.entry is None:
+                # It was trimmed from the stream before it was handled.
+                result.finish(received, "lost")
+            elif self._stores.repaired.is_before_start(self.connection, received):
+                result.finish(received, "stale")
+            elif (error := self._add_event(decoded, received)) is not None:
+                decoded.invalid = received, error
+                break
+        if self._consumer.upcast is not None and decoded.arrivals:
+            decoded.seconds_per_upcast = (time.monotonic() - began) / len(decoded.arrivals)
+        return decoded
+
+    def _add_event(self, decoded: Decoded, received: Received) -> Exception | None:
+        """Returns the error of an entry that blocks its lane."""
+        consumer = self._consumer
+        result = decoded.result
+        try:
+            event = self._decode(received)
+            id_of(event)
+        except Exception as error:
+            as_sent = decode_or_none(consumer, received)
+            if as_sent is None or not self._is_final(decoded.lane, as_sent):
+                return error
+            # No handler gets it, so it needs no upcast.
+            event = as_sent
+        is_known = consumer.knows(event)
+        if not is_known and consumer.unknown == "leave" and not self._is_final(decoded.lane, event):
+            result.counts["unknown"] += 1
+            return _wait_for_release(event)
+        if is_known or event.sequence is not None:
+            decoded.arrivals.append(Arrival(received, event, has_waited=received.id in result.batch.waited))
+        else:
+            self._finish_unknown(result, received, event)
+        return None
+
+    def _finish_unknown(self, result: LaneResult, received: Received, event: InboundEvent) -> None:
+        """Finish an ignored event. A newer version of a declared type is lost work, so it counts as skipped."""
+        # With "leave", an event comes here only if it was handled or discarded.
+        is_lost = self._consumer.unknown != "leave" and self._consumer.handles(event.type)
+        if is_lost:
+            received = dataclasses.replace(received, skipped=NewerVersion(event.type, event.schema_version))
+        result.finish(received, "unknown")
+
+    def _is_final(self, lane: str, event: InboundEvent) -> bool:
+        """Whether an event that would block its lane was discarded by an operator, or handled by another process."""
+        if event.event_id is None:
+            return False
+        progress = self._stores.inbox.peek(self.connection, [lane], [event.event_id])[lane]
+        return progress.outcomes.get(event.event_id) in _FINAL
+
+    def _decode_rejected(self, received: Received) -> InboundEvent:
+        """Decode a rejected event, without the upcast if that is what rejects it."""
+        try:
+            return self._decode(received)
+        except RejectedError:
+            as_sent = decode_or_none(self._consumer, received)
+            assert as_sent is not None
+            return as_sent
+
+    def _decode(self, received: Received) -> InboundEvent:
+        assert received.entry is not None
+        consumer = self._consumer
+        event = decode_event(consumer.stream.name, received.id, received.entry.fields, received.deliveries)
+        if consumer.upcast is not None and consumer.knows(event):
+            return consumer.upcast(event)
+        return event
+
+
+def _wait_for_release(event: InboundEvent) -> RetryLater:
+    unknown = f"{event.type} in version {event.schema_version}"
+    return RetryLater(
+        f'with unknown="leave", it waits for a release that knows {unknown}', after=_UNKNOWN_RETRY_SECONDS
+    )
+
+
+def received_again(dead: ConsumerDeadLetter) -> Received:
+    """A dead letter as the entry that it was."""
+    raw = [part for name, value in dead.fields.items() for part in (name.encode(), value)]
+    return Received(dead.stream_key, dead.entry_id, Entry(dead.entry_id, raw), dead.deliveries + dead.replays)
+
+
+def decode_or_none(consumer: Consumer, received: Received) -> InboundEvent | None:
+    """The event in an entry, or None if the entry is gone or invalid. It is not upcast: that may be what failed."""
+    fields = {} if received.entry is None else received.entry.fields
+    try:
+        return decode_event(consumer.stream.name, received.id, fields, received.deliveries)
+    except InvalidEventError:
+        return None
+
+
+def _finished(batch: LaneBatch, outcome: str) -> LaneResult:
+    return LaneResult(batch, handled=[batch.entries[0]], counts=Counter([outcome]))
+
+
+def _advance(progress: LaneProgress, event: InboundEvent) -> None:
+    progress.last = next_checkpoint(progress.last, event.sequence, replayed=event.replayed)

@@ -1,0 +1,173 @@
+"""Warns if a ``per_user`` rule probably misses its field. It only samples data, and changes nothing that clients get.
+
+There are two signs: the name in the rule, and the first events and snapshots of the stream. The keys of the data may be
+users, so a warning names a key only if that is the name of the rule in another spelling.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import zzol_relay.hub.per_user as per_user
+from zzol_relay.base.config.parsing.field_names import Likeness, likeness, name_problem
+from zzol_relay.base.deployment.sql.heartbeat import Suspicion
+from zzol_relay.base.log import get_logger
+from zzol_relay.hub.rules import Rulebook
+from zzol_relay.hub.wire.protocol import as_json
+
+_log = get_logger("zzol_relay.hub")
+
+_MAX_TYPES = 100
+_SAMPLES_PER_TYPE = 10
+_MAX_BYTES = 1024 * 1024
+_MAX_VALUES = 1000
+_MAX_ITEMS = 20
+_MAX_DEPTH = 8
+_MAX_NAME = 100
+
+ADVICE = "Set per_user to the exact name of one field, and write that field only at the top level of the data."
+
+
+def empty_name(stream: str) -> str:
+    """The warning for an empty field name, which only the configuration file of ``serve`` can have."""
+    return f"per_user of {stream!r} is empty, so the stream has no such rule, and every client gets all data"
+
+
+def field_name_warning(stream: str, field: str) -> str | None:
+    """A warning if the field name looks like a mistake, or None. For streams without declared types."""
+    flaw = name_problem(field)
+    if flaw is None:
+        return None
+    return (
+        f"per_user={field!r} of {stream!r} {flaw}. Unless the data has exactly this key, every client gets all entries"
+    )
+
+
+class PerUserValidator:
+    """Collects one hub's warnings. It samples the first events of up to ``_MAX_TYPES`` types of each stream."""
+
+    def __init__(self, rules: Rulebook) -> None:
+        self._fields = {stream: each.per_user for stream, each in rules.by_stream.items() if each.per_user is not None}
+        self._samples_left: dict[str, dict[str | None, int]] = {
+            stream: {None: _SAMPLES_PER_TYPE} for stream in self._fields
+        }
+        """By stream and type. The type None stands for snapshots."""
+        self._suspicions: dict[str, Suspicion] = {}
+        self._unconfirmed_names: set[str] = set()
+
+    def suspicions(self) -> tuple[Suspicion, ...]:
+        """The current warnings, at most two for each stream. Thread-safe."""
+        return tuple(self._suspicions.copy().values())
+
+    def warn_of_name(self, stream: str, warning: str, *, until_seen: bool = True) -> None:
+        """Warn of the rule's field name. With ``until_seen``, the warning ends when a sample has the field."""
+        if until_seen:
+            self._unconfirmed_names.add(stream)
+        _warn(stream, warning)
+        self._suspect(f"per-user:{stream}", warning, ADVICE)
+
+    def sample_event(self, stream: str, event_type: str, data: bytes, *, had_field: bool) -> None:
+        """Sample an event's rendered JSON. With ``had_field``, the field was taken out before ``render``."""
+        if self._should_sample(stream, event_type):
+            self._inspect(stream, event_type, data, had_field)
+
+    def sample_snapshot(self, channel: str, data: Any) -> None:
+        if not self._fields:
+            return
+        stream = channel.partition(":")[0]
+        if stream not in self._fields or not self._should_sample(stream, None):
+            return
+        try:
+            json = as_json(data)
+        except Exception:
+            # The code that sends the snapshot reports this.
+            return
+        self._inspect(stream, None, json, had_field=False)
+
+    def _should_sample(self, stream: str, event_type: str | None) -> bool:
+        samples_left = self._samples_left[stream]
+        left = samples_left.get(event_type)
+        if left is None and len(samples_left) <= _MAX_TYPES:
+            left = _SAMPLES_PER_TYPE
+        if not left:
+            return False
+        samples_left[event_type] = left - 1
+        return True
+
+    def _inspect(self, stream: str, event_type: str | None, json: bytes, had_field: bool) -> None:
+        if len(json) > _MAX_BYTES:
+            return
+        field = self._fields[stream]
+        what = "a snapshot" if event_type is None else f"an event {event_type[:_MAX_NAME]!r}"
+        if per_user.is_inside_string(json, field):
+            # ``per_user`` logs this itself, also after the first events.
+            problem = f"{what} of {stream!r} is JSON inside a string, so clients get null"
+            self._suspect(f"per-user-data:{stream}", problem, per_user.STRING_ADVICE)
+            return
+        data = _decoded(json.decode())
+        has_field = had_field or (isinstance(data, dict) and field in data)
+        if has_field and stream in self._unconfirmed_names:
+            self._suspicions.pop(f"per-user:{stream}", None)
+        found = _exposed_field(data, field, has_field)
+        if found is None:
+            return
+        self._samples_left[stream][event_type] = 0
+        problem = f"{what} of {stream!r} has {found}. per_user={field!r} does not hide that, so every client gets it"
+        _warn(stream, problem)
+        self._suspect(f"per-user-data:{stream}", problem, ADVICE)
+
+    def _suspect(self, name: str, problem: str, advice: str) -> None:
+        self._suspicions.setdefault(name, Suspicion(name, problem, advice))
+
+
+def _warn(stream: str, problem: str) -> None:
+    _log.warning("the rule per_user may miss its field", extra={"stream": stream, "problem": problem, "fix": ADVICE})
+
+
+def _exposed_field(data: object, field: str, has_field: bool) -> str | None:
+    """Describes the first key that looks like private data which the rule does not hide."""
+    for depth, key, value in itertools.islice(_values_in(data, field), _MAX_VALUES):
+        if key is None or len(key) > _MAX_NAME or not isinstance(value, dict | list):
+            continue
+        if has_field and key != field:
+            continue
+        near = Likeness.SAME_WORD if key == field else likeness(field, key)
+        # A list cannot be by user. It is a sign only if it has the very name that the top level lacks.
+        is_sign = near > Likeness.NONE if isinstance(value, dict) else near is Likeness.SAME_WORD and not has_field
+        if is_sign:
+            name = f"the field {key!r}" if near >= Likeness.OTHER_NUMBER else "a field with a similar name"
+            return f"{name} below the top level" if depth > 1 else name
+    return None
+
+
+def _values_in(data: object, field: str) -> Iterator[tuple[int, str | None, object]]:
+    """Each value with its depth and its key, the upper ones first. It leaves out the field at the top level."""
+    left = deque([(1, data)])
+    while left:
+        depth, parent = left.popleft()
+        for key, value in _children_of(parent):
+            if depth == 1 and key == field:
+                continue
+            yield depth, key, value
+            if depth < _MAX_DEPTH:
+                left.append((depth + 1, value))
+
+
+def _children_of(value: object) -> Iterator[tuple[str | None, object]]:
+    if isinstance(value, dict):
+        yield from value.items()
+    elif isinstance(value, list):
+        # The items of a list are alike, so the first few stand for all.
+        yield from ((None, each) for each in value[:_MAX_ITEMS])
+    elif isinstance(value, str) and value.lstrip().startswith(("{", "[")):
+        yield None, _decoded(value)
+
+
+def _decoded(text: str) -> object:
+    try:
+        return per_user.decode_leniently(text)
+    except (ValueError, RecursionError):
+        return None

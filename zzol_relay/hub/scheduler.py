@@ -1,0 +1,110 @@
+"""Schedules the hub's work on the event loop: at the end of the current iteration, or spread over several iterations,
+so that a big room does not starve the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Callable
+
+Step = Callable[[], int]
+"""Does a piece of work, and returns its size: about the bytes that it has written. It must not raise."""
+
+_ITERATION_BUDGET_BYTES = 1024 * 1024
+"""The budget of one loop iteration: a few milliseconds of work."""
+_MIN_STEP_COST_BYTES = 32 * 1024
+"""The minimum cost of a step, for its system call and its overhead."""
+DISCONNECT_COST_BYTES = _ITERATION_BUDGET_BYTES // 16
+"""The cost of one disconnect, so that 16 clients leave per loop iteration."""
+_SHORT_DELAY_SECONDS = 0.002
+
+
+class FairScheduler:
+    """Serves the channels round-robin, within a budget per loop iteration. The steps of a channel keep their order.
+
+    The limits of the hub bound the queues: a step belongs to a command without an answer, a member or a channel.
+    """
+
+    def __init__(self) -> None:
+        self._queues: OrderedDict[str, deque[Step]] = OrderedDict()
+        self._spent = 0
+        self._scheduled = False
+        self._at_end: list[Step] = []
+        self._shortly: list[Step] = []
+
+    def at_end(self, step: Step) -> None:
+        """Run ``step`` when the event loop has handled all that has arrived in this iteration."""
+        if not self._at_end:
+            asyncio.get_running_loop().call_soon(self.end_now)
+        self._at_end.append(step)
+
+    def end_now(self) -> None:
+        """Run the steps of ``at_end`` now, without waiting for the end of the iteration."""
+        steps = self._at_end
+        self._at_end = []
+        for step in steps:
+            step()
+
+    def shortly(self, step: Step) -> None:
+        """Run ``step`` within a few milliseconds. All such steps share one timer."""
+        if not self._shortly:
+            asyncio.get_running_loop().call_later(_SHORT_DELAY_SECONDS, self._run_shortly)
+        self._shortly.append(step)
+
+    def _run_shortly(self) -> None:
+        steps = self._shortly
+        self._shortly = []
+        for step in steps:
+            step()
+
+    def call(self, channel: str, step: Step) -> None:
+        """Run ``step`` in a later event loop iteration."""
+        self._queues.setdefault(channel, deque()).append(step)
+        self._schedule()
+
+    def call_or_run(self, channel: str, step: Step) -> None:
+        """Like ``call``, but a hub with little to do runs ``step`` at once."""
+        if self._has_budget():
+            self._schedule()
+            self._spend(step())
+        else:
+            self.call(channel, step)
+
+    async def take(self, channel: str, size: int = 0) -> None:
+        """Wait until the caller may do work of this size. A hub with little to do does not wait."""
+        if self._has_budget():
+            self._spend(size)
+            self._schedule()
+            return
+        ready = asyncio.Event()
+
+        def begin() -> int:
+            ready.set()
+            return size
+
+        self.call(channel, begin)
+        await ready.wait()
+
+    def _has_budget(self) -> bool:
+        return not self._queues and self._spent < _ITERATION_BUDGET_BYTES
+
+    def _spend(self, size: int) -> None:
+        self._spent += max(size, _MIN_STEP_COST_BYTES)
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._run)
+
+    def _run(self) -> None:
+        self._spent = 0
+        self._scheduled = False
+        if self._queues:
+            self._schedule()
+        while self._queues and self._spent < _ITERATION_BUDGET_BYTES:
+            channel, steps = self._queues.popitem(last=False)
+            step = steps.popleft()
+            if steps:
+                self._queues[channel] = steps
+            self._spend(step())

@@ -1,0 +1,292 @@
+"""A process with whole rooms of the user's players.
+
+Only the players know their channels. So after the load it sends ``Played``, and its parent answers with ``Compare``:
+what the outbox has for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sys
+import time
+import warnings
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from multiprocessing.connection import Connection as Pipe
+from typing import Any, NamedTuple
+
+from zzol_relay.base.batches import batched
+from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
+from zzol_relay.loadtest.game.check import Checked, run_check
+from zzol_relay.loadtest.game.connection import Connection
+from zzol_relay.loadtest.game.room import Room, ScriptError
+from zzol_relay.loadtest.game.script import Script
+from zzol_relay.loadtest.game.shared import Shared, Turn
+from zzol_relay.loadtest.game.verifier import Findings, Verifier
+from zzol_relay.loadtest.plan import LoadPlan
+from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, Entered, PlayerGroup, Verdict, run_process
+from zzol_relay.loadtest.sql.recorded import PublishedRow
+
+_JOIN_CONCURRENCY = 20
+"""Rooms that join at the same time."""
+_REPORT_INTERVAL_SECONDS = 0.25
+_ADDRESS_IS_RIGHT = "The address has worked before, so the server is down or overloaded."
+
+
+class Broken(NamedTuple):
+    """The user's file has raised an error during the load."""
+
+    traceback: str
+
+
+class ChannelsJoined(NamedTuple):
+    """The channels of a room that has joined during the ramp-up."""
+
+    channels: set[str]
+
+
+class Progress(NamedTuple):
+    """The ``turns`` that have ended since the last report, and ``Room.last_success`` by the number of the room.
+
+    All turns of this ``process`` that began before the second ``complete_until`` are over.
+    """
+
+    process: int
+    turns: Counter[Turn]
+    last_successes: dict[int, float]
+    complete_until: float
+
+
+class Played(NamedTuple):
+    """The load is over. The players were in these ``channels``, and have got events of these ``types``.
+
+    ``streams`` are those in which anything has reached a player.
+    """
+
+    channels: set[str]
+    types: set[str]
+    streams: set[str]
+
+
+class Compare(NamedTuple):
+    """The command to verify. ``outbox`` is None if it is unknown. ``types`` and ``streams`` are those of all processes.
+
+    ``in_doubt`` has the time spans in which Redis may have lost direct events.
+    """
+
+    outbox: Mapping[str, Sequence[PublishedRow]] | None
+    types: set[str]
+    streams: set[str]
+    in_doubt: Sequence[tuple[float, float]]
+
+
+class Hidden(NamedTuple):
+    """Recorded events by their type, if no player has got any of that type. It comes just before the ``Verdict``."""
+
+    counts: Counter[str]
+
+
+def run_group(pipe: Pipe, number: int, plan: LoadPlan) -> None:
+    """The entry point of the child process. It ends when its parent closes the pipe."""
+    if plan.environment is not None:
+        os.environ.clear()
+        os.environ.update(plan.environment)
+    run_process(lambda: _GameGroup(pipe, number, plan))
+
+
+def _stream_of(channel: str) -> str:
+    return channel.partition(":")[0]
+
+
+class _GameGroup(PlayerGroup[Compare]):
+    def __init__(self, pipe: Pipe, number: int, plan: LoadPlan) -> None:
+        self._shared = Shared(plan.patience, self._on_watch_error, plan.protobuf)
+        super().__init__(pipe, plan, self._shared.meter)
+        self._number = number
+        self._rooms: list[Room] = []
+        self._script: Script | None = None
+        self._watch_error: Broken | None = None
+        """The first error of a function of ``Player.watch``."""
+        self._check: Callable[[], Awaitable[Checked]] | None = None
+        if plan.private.game:
+            self._shared.connect_hint = "Is --ws-path the path of the game's WebSocket?"
+            self._shared.gives_up_at_reload = True
+
+    async def _enter(self) -> bool:
+        warnings.simplefilter("default", RuntimeWarning)
+        warnings.showwarning = self._show_warning
+        try:
+            await self._join()
+        except PlanError as error:
+            self._pipe.send(error)
+            return False
+        return True
+
+    def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
+        self._shared.load_has_begun = True
+        self._shared.connect_hint = _ADDRESS_IS_RIGHT
+        if not self._plan.plays_on:
+            self._may_finish.set()
+        if self._watch_error:
+            self._pipe.send(self._watch_error)
+        # The events of the joins must not hide that the load has brought none.
+        del self._meter.counts["delivered"]
+        del self._meter.counts["errors"]
+        playing = tasks.create_task(self._play(end))
+        tasks.create_task(self._report_until_done(playing, began=end - self._plan.duration))
+        return [playing]
+
+    async def _verify(self, command: Compare) -> Verdict:
+        findings = await self._catch_up(command)
+        self._pipe.send(Hidden(findings.hidden))
+        if self._check:
+            self._pipe.send(await self._check())
+        durable = any(log.durable for log in self._shared.logs.values())
+        return Verdict(findings.counts, findings.examples, durable, self._meter.take())
+
+    async def _leave(self) -> None:
+        await asyncio.gather(*(device.close() for room in self._rooms for device in room.devices))
+
+    def _on_watch_error(self, error: BaseException) -> None:
+        """Report the first ``watch`` error.
+
+        One from the joins is deferred to the load, so that the run gets a verdict.
+        """
+        assert self._script
+        if self._watch_error:
+            return
+        self._watch_error = Broken(self._script.traceback(error))
+        if self._shared.load_has_begun:
+            self._pipe.send(self._watch_error)
+
+    def _show_warning(
+        self, message: Warning | str, category: type[Warning], filename: str, lineno: int, *rest: Any, **more: Any
+    ) -> None:
+        """Fail the run if a player call is never awaited.
+
+        Without its ``await``, an input is never sent. The run would pass with less load than was meant.
+        """
+        text = warnings.formatwarning(message, category, filename, lineno).rstrip()
+        if re.match(r"coroutine 'Player\.\w+' was never awaited", str(message)):
+            text += "\nPut 'await' before this call."
+            self._pipe.send(Broken(text) if self._shared.load_has_begun else PlanError(text))
+        else:
+            print(text, file=sys.stderr)
+
+    async def _join(self) -> None:
+        plan = self._plan
+        assert plan.script
+        script = self._script = Script(plan.script)
+        if plan.private.game and self._number == 0 and (check := script.read_check()):
+            self._check = lambda: run_check(script, check, MAX_WAIT_FACTOR * plan.patience)
+        numbers = range(self._number, plan.rooms, plan.processes)
+        self._rooms = [Room(plan, self._shared, script, number) for number in numbers]
+        initial = [room for room in self._rooms if room.number < plan.initial_rooms]
+        # The first room goes alone, so that a wrong file leaves little behind in the game.
+        for rooms in (initial[:1], *batched(initial[1:], _JOIN_CONCURRENCY)):
+            for error in await asyncio.gather(*(room.join() for room in rooms), return_exceptions=True):
+                if error:
+                    raise error
+            self._pipe.send(Entered(len(rooms) * plan.players))
+
+    async def _play(self, end: float) -> None:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for room in self._rooms:
+                    tasks.create_task(self._play_in(room, end))
+        except* ScriptError as errors:
+            error: BaseException = errors
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            self._pipe.send(Broken(str(error)))
+
+    async def _play_in(self, room: Room, end: float) -> None:
+        if await self._join_in_ramp_up(room.number, end, lambda: self._join_under_load(room)):
+            await room.play(end, self._may_finish)
+
+    async def _join_under_load(self, room: Room) -> None:
+        try:
+            await room.join()
+        except (JoinError, UnreachableError):
+            raise
+        except PlanError as error:
+            # A bug of the user's file must not count as the game's limit.
+            raise ScriptError(str(error)) from None
+        connections = [device.connection for device in room.devices if device.connection]
+        self._pipe.send(ChannelsJoined({name for each in connections for name in each.begin_load()}))
+
+    async def _report_until_done(self, playing: asyncio.Task[None], began: float) -> None:
+        is_over = False
+        while not is_over:
+            await asyncio.wait([playing], timeout=_REPORT_INTERVAL_SECONDS if self._plan.plays_on else None)
+            is_over = playing.done()
+            self._report_progress(began)
+        # Only a new connection shows whether a silent server still lets its players in.
+        for room in self._rooms:
+            for device in room.devices:
+                if device.is_in_doubt and device.connection:
+                    await device.connection.drop()
+        away = [each for each in self._connections() if each.is_returning]
+        await asyncio.gather(*(each.come_back() for each in away))
+        self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams()))
+
+    def _report_progress(self, began: float) -> None:
+        turns = self._shared.turns
+        successes = {room.number: room.last_success for room in self._rooms if room.last_success is not None}
+        open_turns = [each for room in self._rooms for each in room.open_turns]
+        complete_until = min(open_turns, default=time.monotonic()) - began
+        self._pipe.send(Progress(self._number, turns, successes, complete_until))
+        turns.clear()
+
+    def _connections(self) -> list[Connection]:
+        """The connections that are not closed.
+
+        The end of the load can cut ``enter`` off between two connections. Such a player is not stranded.
+        """
+        latest = (device.connection for room in self._rooms for device in room.devices)
+        return [connection for connection in latest if connection and not connection.is_closed]
+
+    def _inside(self) -> int:
+        self._meter.counts["away after a cut"] = sum(connection.is_cut_off for connection in self._connections())
+        return sum(connection.is_inside for connection in self._connections())
+
+    def _types(self) -> set[str]:
+        return {event.type for log in self._shared.logs.values() for event in log.events.values()}
+
+    def _streams(self) -> set[str]:
+        return {_stream_of(channel) for channel, log in self._shared.logs.items() if log.has_delivered}
+
+    def _verifiers(self, command: Compare) -> Iterator[Verifier]:
+        types = command.types | self._types()
+        streams = command.streams | self._streams()
+        for channel, log in self._shared.logs.items():
+            rows = None if command.outbox is None else command.outbox.get(channel, ())
+            # A render may hide some types. But nobody subscribes players to a stream of which they may see nothing.
+            shown = types if _stream_of(channel) in streams else {row.type for row in rows or () if row.during_load}
+            yield Verifier(channel, log, rows, shown, command.in_doubt)
+
+    async def _catch_up(self, command: Compare) -> Findings:
+        """Wait until all are back and have everything, or nothing has come for ``patience``."""
+        # What the last inputs have caused may still be in flight, and so may a duplicate.
+        await asyncio.sleep(0.5)
+        verifiers = list(self._verifiers(command))
+        patience = self._plan.patience
+        began = moved_at = time.monotonic()
+        min_outstanding = None
+        while True:
+            findings = Findings()
+            for verifier in verifiers:
+                verifier.add_to(findings)
+            findings.counts["stranded"] = len(self._connections()) - self._inside()
+            returning = sum(each.is_returning for each in self._connections())
+            outstanding = findings.counts["lost"] + returning
+            now = time.monotonic()
+            if min_outstanding is None or outstanding < min_outstanding:
+                min_outstanding = outstanding
+                moved_at = now
+            if not outstanding or now > min(moved_at + patience, began + MAX_WAIT_FACTOR * patience):
+                findings.counts["still_arriving"] = int(bool(outstanding) and now <= moved_at + patience)
+                return findings
+            await asyncio.sleep(0.5)

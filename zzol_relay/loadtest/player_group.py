@@ -1,0 +1,214 @@
+"""A process with players. It has whole rooms, so it can compare what they sent with what they got.
+
+Its parent sends the time at which to begin, perhaps ``FINISH`` or ``STOP``, and then the scenario's command to verify.
+It sends ``Entered`` until the initial rooms are in, ``READY``, a ``Second`` each second, and at last its ``Verdict``.
+Times are those of ``time.monotonic()``, which all processes of a machine share.
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+import gc
+import itertools
+import logging
+import math
+import os
+import resource
+import signal
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from multiprocessing.connection import Connection
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import uvloop
+
+from zzol_relay.loadtest.errors import PlanError
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.plan import LoadPlan
+
+READY = "ready"
+STOP = "stop"
+FINISH = "finish"
+"""Players that play on beyond the planned time may end their turns now."""
+MAX_WAIT_FACTOR = 10
+"""The final wait is at most this multiple of the player timeout (``--patience``), even if messages keep arriving."""
+
+_LAG_SAMPLE_SECONDS = 0.05
+_EXIT_TIMEOUT_SECONDS = 5.0
+_LATE_JOIN_SECONDS = 1.0
+"""The last room of a ramp-up starts just before its end, and needs some time to join."""
+
+_Command = TypeVar("_Command")
+
+
+class Entered(NamedTuple):
+    """Reports additional players that have joined. With a ``problem``, the others have given up."""
+
+    players: int
+    problem: str = ""
+
+
+class RoomJoined(NamedTuple):
+    """All players of this room have joined during the ramp-up."""
+
+    room: int
+
+
+class Second(NamedTuple):
+    """The measurements of one second. ``cpu`` is the share of a core that the process has used."""
+
+    number: int
+    meter: Meter
+    cpu: float
+
+
+class Verdict(NamedTuple):
+    """The verification result of one process. ``rest`` has the measurements since the last ``Second``."""
+
+    counts: Counter[str]
+    examples: list[str]
+    durable: bool
+    rest: Meter
+
+
+class PlayerGroup(abc.ABC, Generic[_Command]):
+    """Runs the players of one process, and reports to the parent.
+
+    Each scenario's subclass creates and verifies them.
+    """
+
+    def __init__(self, pipe: Connection, plan: LoadPlan, meter: Meter) -> None:
+        self._pipe = pipe
+        self._plan = plan
+        self._meter = meter
+        self._commands: asyncio.Queue[Any] = asyncio.Queue()
+        self._may_finish = asyncio.Event()
+
+    async def run(self) -> None:
+        """Run until the parent closes the pipe."""
+        _listen(self._pipe, self._commands)
+        try:
+            if await self._enter():
+                # Otherwise the collector's pauses would count as latency.
+                gc.freeze()
+                self._pipe.send(READY)
+                await self._load()
+            # The parent would take an early end for a crash.
+            await asyncio.Future()
+        finally:
+            await self._leave()
+
+    async def _load(self) -> None:
+        began = await self._commands.get()
+        async with asyncio.TaskGroup() as tasks:
+            reporting = tasks.create_task(_report_seconds(self._pipe, self._meter, began, self._inside))
+            playing = self._begin(tasks, began + self._plan.duration)
+            while (command := await self._commands.get()) in (FINISH, STOP):
+                self._may_finish.set()
+                if command == STOP:
+                    for task in playing:
+                        task.cancel()
+            verdict = await self._verify(command)
+            reporting.cancel()
+        self._pipe.send(verdict)
+
+    async def _join_in_ramp_up(self, room: int, end: float, join: Callable[[], Awaitable[None]]) -> bool:
+        """Wait for the start of this room, and let it join. If that fails, tell the parent and return False."""
+        plan = self._plan
+        if room < plan.initial_rooms:
+            return True
+        began = end - plan.duration
+        await asyncio.sleep(began + plan.start_of(room) - time.monotonic())
+        try:
+            await join()
+        except PlanError as error:
+            self._pipe.send(error)
+            return False
+        self._meter.counts["late rooms"] += time.monotonic() > began + plan.measured_from + _LATE_JOIN_SECONDS
+        self._pipe.send(RoomJoined(room))
+        return True
+
+    @abc.abstractmethod
+    async def _enter(self) -> bool:
+        """Let the initial rooms join, and send ``Entered``. If that fails, tell the parent and return False."""
+
+    @abc.abstractmethod
+    def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
+        """Let the players play until ``end``. Returns the tasks that ``STOP`` cancels."""
+
+    @abc.abstractmethod
+    def _inside(self) -> int:
+        """How many players are in their rooms now."""
+
+    @abc.abstractmethod
+    async def _verify(self, command: _Command) -> Verdict:
+        """Wait for in-flight messages, and verify the deliveries."""
+
+    @abc.abstractmethod
+    async def _leave(self) -> None:
+        """Close all connections."""
+
+
+def allow_open_files() -> float:
+    """Let this process open as many files as it may ask for. Returns their number."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    # macOS has no hard limit, but refuses large numbers.
+    for wanted in (1_000_000, 10_240) if hard == resource.RLIM_INFINITY else (hard,):
+        with contextlib.suppress(ValueError, OSError):
+            if soft != resource.RLIM_INFINITY and wanted > soft:
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                return wanted
+    return math.inf if soft == resource.RLIM_INFINITY else soft
+
+
+def run_process(make_group: Callable[[], PlayerGroup[Any]]) -> None:
+    """Prepare this process for many players, and run the player group on a new loop."""
+    for ignored in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(ignored, signal.SIG_IGN)
+    # The SDK and the websockets library would print what is counted as errors anyway.
+    logging.disable(logging.ERROR)
+    allow_open_files()
+
+    async def main() -> None:
+        # The SDK's clients belong to the loop on which they are made.
+        await make_group().run()
+
+    # What the user's file prints must not get into the JSON.
+    with contextlib.suppress(asyncio.CancelledError, ConnectionError), contextlib.redirect_stdout(sys.stderr):
+        uvloop.run(main())
+
+
+def _listen(pipe: Connection, commands: asyncio.Queue[Any]) -> None:
+    """From now on, put the parent's messages into ``commands``. When it closes the pipe, this task is cancelled."""
+    loop = asyncio.get_running_loop()
+    main = asyncio.current_task()
+    assert main
+
+    def receive() -> None:
+        with contextlib.suppress(RuntimeError):
+            with contextlib.suppress(EOFError, OSError):
+                while True:
+                    loop.call_soon_threadsafe(commands.put_nowait, pipe.recv())
+            loop.call_soon_threadsafe(main.cancel)
+        # The user's file may block, or have a thread that never ends. A parent that was killed cannot end this process.
+        time.sleep(_EXIT_TIMEOUT_SECONDS)
+        os._exit(1)
+
+    threading.Thread(target=receive, daemon=True).start()
+
+
+async def _report_seconds(pipe: Connection, meter: Meter, began: float, inside: Callable[[], int]) -> None:
+    """Send a ``Second`` each second. ``inside`` counts the players that are in their rooms."""
+    for number in itertools.count():
+        cpu, since = time.process_time(), time.monotonic()
+        while (left := began + number + 1 - (now := time.monotonic())) > 0:
+            await asyncio.sleep(delay := max(0.001, min(_LAG_SAMPLE_SECONDS, left)))
+            meter.took["lag"].add(time.monotonic() - now - delay)
+        meter.counts["inside"] = inside()
+        share = (time.process_time() - cpu) / max(1.0, time.monotonic() - since)
+        pipe.send(Second(number, meter.take(), share))

@@ -1,0 +1,158 @@
+"""A process with players that tap. After the load, its parent sends ``LoadOver``."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from multiprocessing.connection import Connection
+from typing import NamedTuple
+
+from zzol_relay.base.batches import batched
+from zzol_relay.loadtest.errors import EntryError
+from zzol_relay.loadtest.meter import Meter
+from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, Entered, PlayerGroup, Verdict, run_process
+from zzol_relay.loadtest.tally import AllowedGap, Received, Sent, is_complete, verify
+from zzol_relay.loadtest.taps.player import Player, api_of
+
+_JOIN_CONCURRENCY = 50
+"""Connections that a process opens at the same time."""
+
+
+class LoadOver(NamedTuple):
+    """The load is over. ``recorded`` has the transactions of each room. Redis may have lost entries ``in_doubt``.
+
+    If the outbox could not be read, the players wait for it until ``outbox_until``.
+    """
+
+    recorded: Mapping[int, Sent]
+    in_doubt: Sequence[tuple[float, float]]
+    outbox_until: float | None
+
+
+def run_group(pipe: Connection, number: int, plan: LoadPlan) -> None:
+    """The entry point of the child process. It ends when its parent closes the pipe."""
+    run_process(lambda: _TapGroup(pipe, number, plan))
+
+
+class _TapGroup(PlayerGroup[LoadOver]):
+    def __init__(self, pipe: Connection, number: int, plan: LoadPlan) -> None:
+        super().__init__(pipe, plan, Meter())
+        self._api = api_of(plan)
+        self._planned_rooms = {
+            room: [Player(plan, room, seat, self._meter, self._api) for seat in range(plan.players)]
+            for room in range(number, plan.rooms, plan.processes)
+        }
+        self._rooms = {room: players for room, players in self._planned_rooms.items() if room < plan.initial_rooms}
+        """The rooms to verify. The ramp-up adds each room that has joined."""
+        self._players = [player for room in self._rooms.values() for player in room]
+        self._playing: list[asyncio.Task[None]] = []
+
+    async def _enter(self) -> bool:
+        for some in batched(self._players, _JOIN_CONCURRENCY):
+            failures = [
+                each for each in await asyncio.gather(*(one.enter() for one in some), return_exceptions=True) if each
+            ]
+            if failures and not isinstance(failures[0], EntryError):
+                raise failures[0]
+            self._pipe.send(Entered(len(some) - len(failures), str(failures[0]) if failures else ""))
+            if failures:
+                return False
+        return True
+
+    def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
+        self._playing = [tasks.create_task(self._play(room, end)) for room in self._planned_rooms]
+        return self._playing
+
+    async def _play(self, room: int, end: float) -> None:
+        if await self._join_in_ramp_up(room, end, lambda: self._join(room)):
+            async with asyncio.TaskGroup() as tasks:
+                for player in self._rooms[room]:
+                    tasks.create_task(player.play(end))
+
+    async def _join(self, room: int) -> None:
+        players = self._planned_rooms[room]
+        for some in batched(players, _JOIN_CONCURRENCY):
+            for error in await asyncio.gather(*(player.enter() for player in some), return_exceptions=True):
+                if error:
+                    raise error
+        self._rooms[room] = players
+        self._players += players
+
+    async def _verify(self, command: LoadOver) -> Verdict:
+        await asyncio.wait(self._playing)
+        await asyncio.gather(*(player.come_back() for player in self._players))
+        for player, (since, until) in itertools.product(self._players, command.in_doubt):
+            # The players of a durable stream are not told about a loss in Redis.
+            for received in player.received[:-1] if player.durable else ():
+                received.gaps.append(AllowedGap("live_only", -1, until, since))
+        if command.outbox_until is not None:
+            await self._wait_for_outbox(command, command.outbox_until)
+        has_drained = await self._catch_up(command)
+        verdict = self._verdict(command)
+        verdict.counts["still_arriving"] = int(not has_drained)
+        return verdict
+
+    async def _leave(self) -> None:
+        await asyncio.gather(*(player.leave() for room in self._planned_rooms.values() for player in room))
+        if self._api:
+            await self._api.close()
+
+    def _inside(self) -> int:
+        return sum(player.inside.is_set() for player in self._players)
+
+    def _pairs(self, command: LoadOver) -> Iterator[tuple[int, Player, Sent, Received]]:
+        for number, room in self._rooms.items():
+            senders = [*(player.sent for player in room[: self._plan.publishers]), command.recorded.get(number, Sent())]
+            for player in room:
+                for sent, received in zip(senders, player.received, strict=True):
+                    yield number, player, sent, received
+
+    def _has_all(self, command: LoadOver) -> bool:
+        return all(
+            player.is_rejected or (player.inside.is_set() and is_complete(sent, received))
+            for _, player, sent, received in self._pairs(command)
+        )
+
+    async def _wait_for_outbox(self, command: LoadOver, until: float) -> None:
+        """Wait for an outbox that could not be read.
+
+        It publishes a room's events in order. So it may still have those after the last that any player has got.
+        """
+        while time.monotonic() < until and not self._has_all(command):
+            await asyncio.sleep(0.5)
+        for room in self._rooms.values():
+            published = max(player.received[-1].highest for player in room)
+            for player in room:
+                player.received[-1].gaps.append(AllowedGap("overdue", published, math.inf))
+
+    async def _catch_up(self, command: LoadOver) -> bool:
+        """Wait until all are back and have everything, or nothing has come for ``patience``. False on a timeout."""
+        began = moved_at = time.monotonic()
+        patience, known = self._plan.patience, -1
+        while (now := time.monotonic()) < min(moved_at + patience, began + MAX_WAIT_FACTOR * patience):
+            # Also at first, because a duplicate may still be in flight.
+            await asyncio.sleep(0.5)
+            if self._has_all(command):
+                return True
+            if (got := sum(len(received.numbers) for *_, received in self._pairs(command))) != known:
+                known, moved_at = got, now
+        return now >= moved_at + patience
+
+    def _verdict(self, command: LoadOver) -> Verdict:
+        counts = Counter(stranded=sum(not player.inside.is_set() for player in self._players))
+        examples: list[str] = []
+        for room, player, sent, received in self._pairs(command):
+            found = verify(sent, received, present=player.inside.is_set())
+            counts.update(found)
+            flaws = [f"{found[each]} {each}" for each in ("lost", "duplicated", "inverted", "invented") if found[each]]
+            if flaws and len(examples) < 3:
+                what = "recorded events" if received is player.received[-1] else "one player's taps"
+                flawed = ", ".join(flaws).replace("inverted", "out of order")
+                where = f"a player of {shown(player.target)} in {self._plan.channel(room)}"
+                examples.append(f"For example, {where}: {flawed}, of {what}.")
+        return Verdict(counts, examples, any(player.durable for player in self._players), self._meter.take())

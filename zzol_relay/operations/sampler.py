@@ -1,0 +1,220 @@
+"""Samples the state of a whole deployment from the database, Redis and the heartbeats, each with a timeout."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from zzol_relay.base.database.connections.errors import format_error
+from zzol_relay.base.database.row_status import UNPUBLISHED
+from zzol_relay.base.deployment.pauses import Pause
+from zzol_relay.base.deployment.redis.deployments import Deployment
+from zzol_relay.base.deployment.sql.instances import Instance
+from zzol_relay.base.effective_settings.rules import Values
+from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
+from zzol_relay.base.log import get_logger
+from zzol_relay.operations.disagreements import settings_among
+from zzol_relay.operations.foreign_shards import ForeignShards
+from zzol_relay.operations.last_hour import LastHour, last_hour
+from zzol_relay.operations.operator import Operator, timeout_factor
+from zzol_relay.operations.process_health import SingleFlight
+from zzol_relay.operations.redis.diagnostics import RedisState
+from zzol_relay.operations.sample import Point, Sample
+from zzol_relay.operations.sql.procedure_calls import FailingCalls
+from zzol_relay.operations.sql.statistics import CAP, Overview
+from zzol_relay.operations.trends import Trends, quantile
+from zzol_relay.recovery.failover.other_prefixes import prefix_of
+
+T = TypeVar("T")
+
+_log = get_logger("zzol_relay.dashboard")
+
+_TIMEOUT_SECONDS = 3.0
+"""The timeout for each query of the database or Redis. It is multiplied by ``timeout_factor``."""
+_SHARDS_PER_TIMEOUT = 256
+"""Redis gets one more timeout per this many shards. An unresponsive Redis still fails after ``redis_timeout``."""
+_SLOW_REFRESH_SECONDS = 30.0
+"""The refresh interval for values that are expensive to read and not urgent."""
+_HOUR_REFRESH_SECONDS = 30.0
+_HOUR_TIMEOUT_SECONDS = 2.0
+
+
+class Sampler:
+    """Takes samples, one at a time, on the calling thread.
+
+    ``groups``: read the streams and their groups even if all consumers run. ``hour``: also read the last hour.
+    """
+
+    def __init__(self, operator: Operator, *, groups: bool = True, hour: bool = False) -> None:
+        self._timeout = _TIMEOUT_SECONDS * timeout_factor(operator.settings)
+        self._groups = groups
+        self._neighbours: tuple[Deployment, ...] = ()
+        self._query_neighbours = SingleFlight(
+            lambda: operator.parts.neighbours.find(), "zzol-relay-dashboard-neighbours"
+        )
+        self._instances: Sequence[Instance] = ()
+        self._query_redis_identity = SingleFlight(
+            lambda: operator.parts.is_another_redis(self._instances), "zzol-relay-dashboard-which-redis"
+        )
+        self._query_conflicts = SingleFlight(
+            lambda: operator.parts.find_conflicts(self._instances), "zzol-relay-dashboard-conflicts"
+        )
+        self._operator = operator
+        self._lock = threading.Lock()
+        self._trends = Trends(operator.settings.heartbeat_interval)
+        self._hour: tuple[LastHour, float] | None = None
+        self._hour_due = float("-inf" if hour else "inf")
+        self._hour_inputs: tuple[Sequence[Instance], float | None] = (), None
+        self._query_hour = SingleFlight(self._read_hour, "zzol-relay-dashboard-hour")
+        self._settled: dict[str, int] = {}
+        self._refresh_at = float("-inf")
+        self._pauses: tuple[Pause, ...] = ()
+        self._keys: list[str] = []
+        self._held_by_replays: Collection[tuple[str, str]] = ()
+        self._foreign: ForeignShards | tuple[()] = ()
+        self._absent_consumers: set[str] = set()
+        self._keeps: Mapping[str, float] = {}
+        self._stored: Values = {}
+        self._failing_calls: FailingCalls | None = None
+        self._database = SingleFlight(self._read_database, "zzol-relay-dashboard-db")
+        self._redis = SingleFlight(self._read_redis, "zzol-relay-dashboard-redis")
+
+    def sample(self) -> Sample:
+        """Read the state. It never raises: an error or a timeout of the database or Redis is part of the sample."""
+        with self._lock:
+            began = time.monotonic()
+            database, database_error = self._try(self._database)
+            overview, instances = database or (None, ())
+            redis_result, redis_error = self._try(self._redis, timeouts=1 + len(self._keys) // _SHARDS_PER_TIMEOUT)
+            redis, unattended = redis_result or (None, {})
+            neighbours_error = None
+            identity_error = None
+            is_another_redis = False
+            conflicts = None
+            if database is not None and redis is not None:
+                self._instances = instances
+                is_another, identity_error = self._try(self._query_redis_identity)
+                is_another_redis = bool(is_another)
+                neighbours, neighbours_error = self._try(self._query_neighbours)
+                self._neighbours = tuple(neighbours or ())
+                if neighbours_error is None:
+                    conflicts, neighbours_error = self._try(self._query_conflicts)
+            now = time.monotonic()
+            if overview is not None:
+                self._trends.feed(now, instances)
+                if now > self._hour_due:
+                    self._refresh_hour(overview, instances)
+            hour, hour_read = self._hour or (LastHour(), now)
+            schema_fault = str(database_error) if isinstance(database_error, SchemaError) else None
+            return Sample(
+                at=time.time(),
+                took=time.monotonic() - began,
+                overview=overview,
+                database_error=self._text(database_error) if schema_fault is None else None,
+                schema_fault=schema_fault,
+                redis=redis,
+                redis_error=self._text(redis_error),
+                instances=tuple(instances),
+                settled=dict(self._settled),
+                counts=self._trends.counts(),
+                now=self._point(overview),
+                hour=hour.later(max(0.0, now - hour_read)),
+                held_by_replays=self._held_by_replays,
+                pauses=self._pauses,
+                neighbours=self._neighbours,
+                keeps=self._keeps,
+                neighbours_error=self._text(neighbours_error),
+                is_another_redis=is_another_redis,
+                identity_error=self._text(identity_error),
+                unattended=unattended,
+                stored=self._stored,
+                conflicts=conflicts or (),
+                failing_calls=self._failing_calls,
+            )
+
+    def _point(self, overview: Overview | None) -> Point:
+        if overview is None:
+            return Point(None, None, None, (None, None, None))
+        ages = self._trends.ages()
+        is_since_start = not any(ages)
+        if is_since_start:
+            ages = self._trends.ages_since_start()
+        unpublished = sum(overview.backlog.by_status.get(status.value, 0) for status in UNPUBLISHED)
+        return Point(
+            min(unpublished, CAP + 1),
+            overview.backlog.oldest_unpublished_age or 0.0,
+            self._trends.rates() if self._trends.has_rates else None,
+            (quantile(ages, 0.5), quantile(ages, 0.95), quantile(ages, 0.99)),
+            is_since_start=is_since_start,
+        )
+
+    def _refresh_hour(self, overview: Overview, instances: Sequence[Instance]) -> None:
+        """Refresh the last hour in the background. Wait only if the cached one is missing or stale."""
+        age = overview.cleanup_age
+        now = time.monotonic()
+        retention = settings_among(instances, self._stored, self._operator.settings).retention
+        kept = None if age is None else age + retention
+        self._hour_inputs = instances, kept
+        self._hour_due = now + _HOUR_REFRESH_SECONDS
+        is_stale = self._hour is None or now - self._hour[1] > 60.0
+        with suppress(TimeoutError):
+            self._query_hour(_HOUR_TIMEOUT_SECONDS if is_stale else 0.0)
+
+    def _read_hour(self) -> None:
+        began = time.monotonic()
+        try:
+            self._hour = last_hour(self._operator.parts.last_hour(), *self._hour_inputs), began
+        except Exception as error:
+            _log.warning("the dashboard could not read the last hour", extra={"error": format_error(error)})
+
+    def _read_database(self) -> tuple[Overview, list[Instance]]:
+        parts = self._operator.parts
+        overview = parts.overview.overview()
+        instances = parts.instances()
+        self._stored = parts.stored_settings()
+        self._pauses = tuple(parts.pauses.list())
+        running = [each for each in instances if not each.is_silent(self._operator.settings.heartbeat_interval)]
+        declared = {name for each in running for name in each.declares("consumers")}
+        self._absent_consumers = parts.overview.consumers() - declared
+        self._held_by_replays = parts.overview.held_by_replays(running)
+        if time.monotonic() > self._refresh_at:
+            self._settled = parts.overview.settled()
+            keys = parts.shards()
+            has_other_prefix = any(prefix_of(key) != self._operator.settings.key_prefix for key in keys)
+            self._foreign = parts.foreign_shards() if has_other_prefix else ()
+            self._keys = keys
+            self._keeps = parts.keeps()
+            self._failing_calls = parts.failing_calls()
+            self._refresh_at = time.monotonic() + _SLOW_REFRESH_SECONDS
+        return overview, instances
+
+    def _read_redis(self) -> tuple[RedisState, dict[str, float]]:
+        inspector = self._operator.parts.redis
+        absent = self._absent_consumers
+        keys = self._keys
+        # If Redis is unavailable, the next call reports it.
+        with suppress(BrokerUnavailableError):
+            keys = [key for key in keys if key not in self._foreign]
+        state = inspector.read_state(keys, groups=self._groups or bool(absent))
+        unattended = {}
+        for name in absent:
+            shards = state.shards_of(name)
+            behind = max((group.behind for group in shards.values()), default=0.0)
+            if behind:
+                # A consumer that is an hour behind, and has been restarting for 5 s, is unattended for 5 s.
+                unattended[name] = min(behind, inspector.since_last_read(name, list(shards)))
+        return state, unattended
+
+    def _try(self, query: Callable[[float], T], timeouts: int = 1) -> tuple[T | None, Exception | None]:
+        try:
+            return query(self._timeout * timeouts), None
+        except Exception as error:
+            return None, error
+
+    def _text(self, error: Exception | None) -> str | None:
+        if error is None:
+            return None
+        return f"no answer within {self._timeout:g} s" if isinstance(error, TimeoutError) else format_error(error)
