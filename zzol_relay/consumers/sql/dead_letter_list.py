@@ -12,7 +12,7 @@ from sqlalchemy import Row, select
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList
+from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList, ListSchema
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter, to_dead_letter
 
 
@@ -21,10 +21,8 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.inbox_dead_letter
-        super().__init__(
-            database, settings, table=t, id=t.c.id, sorted_by=t.c.consumer, failed_at=t.c.updated_at, index="status",
-            audit_prefix="consumer-",
-        )  # fmt: skip
+        schema = ListSchema(table=t, id=t.c.id, sorted_by=t.c.consumer, failed_at=t.c.updated_at, index="status")
+        super().__init__(database, settings, schema, audit_prefix="consumer-")
 
     def consumers(self, *, limit: int) -> list[str]:
         """The consumers that have dead letters, by name."""

@@ -20,7 +20,7 @@ from zzol_relay.base.database.failures.failed_attempts import (
     outcome_columns,
     waits_for_release_or_outage,
 )
-from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList
+from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList, ListSchema
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.outbox.ordering import predecessor_done
@@ -63,10 +63,16 @@ class RetryStore(FailureList[Retry, int]):
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.failure
-        super().__init__(
-            database, settings, table=t, id=t.c.id, sorted_by=t.c.consumer, failed_at=t.c.first_at, index="status",
-            audit_prefix="retries-", listed=is_retrying(database.tables), failed_last_at=t.c.last_at,
-        )  # fmt: skip
+        schema = ListSchema(
+            table=t,
+            id=t.c.id,
+            sorted_by=t.c.consumer,
+            failed_at=t.c.first_at,
+            index="status",
+            listed=is_retrying(database.tables),
+            failed_last_at=t.c.last_at,
+        )
+        super().__init__(database, settings, schema, audit_prefix="retries-")
         self._settings = settings
 
     def of_event(self, event_id: uuid.UUID) -> list[Retry]:

@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Row, select
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.failures.failure_list import Action, FailureList
+from zzol_relay.base.database.failures.failure_list import Action, FailureList, ListSchema
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.outbox.sql.poller.predecessor_query import release_followers
@@ -25,9 +25,8 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.outbox
-        super().__init__(
-            database, settings, table=t, id=t.c.event_id, sorted_by=t.c.due_at, failed_at=t.c.due_at, index="due"
-        )
+        schema = ListSchema(table=t, id=t.c.event_id, sorted_by=t.c.due_at, failed_at=t.c.due_at, index="due")
+        super().__init__(database, settings, schema)
         self._settings = settings
 
     def dead_among(self, numbers: Sequence[int], *, limit: int) -> list[int]:

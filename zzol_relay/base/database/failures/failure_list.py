@@ -106,6 +106,19 @@ class _PartlyMovedError(Exception):
     """Another operator has already changed some rows of a batch. The UPDATE's row count does not identify them."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ListSchema:
+    """The table of a list, the roles of its columns, and the index by which it is sorted."""
+
+    table: Any
+    id: Any
+    sorted_by: Any
+    failed_at: Any
+    index: str
+    listed: ColumnElement[bool] | None = None
+    failed_last_at: Any = None
+
+
 class FailureList(Generic[Letter, Id]):
     """The failed events of one table. Without the condition ``listed``, these are its dead letters.
 
@@ -115,29 +128,17 @@ class FailureList(Generic[Letter, Id]):
     _open_statuses: tuple[str, ...] = (Status.DEAD_LETTER, RETRYING)
     """The statuses in which an operator can act on a row."""
 
-    def __init__(
-        self,
-        database: Database,
-        settings: Settings,
-        *,
-        table: Any,
-        id: Any,
-        sorted_by: Any,
-        failed_at: Any,
-        index: str,
-        audit_prefix: str = "",
-        listed: ColumnElement[bool] | None = None,
-        failed_last_at: Any = None,
-    ) -> None:
+    def __init__(self, database: Database, settings: Settings, schema: ListSchema, *, audit_prefix: str = "") -> None:
         self._db = database
         self._key_prefix = settings.key_prefix
-        self._t = table
-        self._id = id
-        self._sorted_by = sorted_by
-        self._failed_at = failed_at
-        self._failed_last_at = failed_at if failed_last_at is None else failed_last_at
-        self._is_listed = table.c.status == Status.DEAD_LETTER.value if listed is None else listed
-        self._index = index
+        self._t = schema.table
+        self._id = schema.id
+        self._sorted_by = schema.sorted_by
+        self._failed_at = schema.failed_at
+        self._failed_last_at = schema.failed_at if schema.failed_last_at is None else schema.failed_last_at
+        is_dead_letter = schema.table.c.status == Status.DEAD_LETTER.value
+        self._is_listed = is_dead_letter if schema.listed is None else schema.listed
+        self._index = schema.index
         self._audit_prefix = audit_prefix
 
     def page(

@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, Row, select
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
-from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList, ListCursor
+from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList, ListCursor, ListSchema
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 
@@ -55,17 +55,15 @@ class UndoneEventStore(FailureList[UndoneEvent, int]):
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.undone
-        super().__init__(
-            database,
-            settings,
+        schema = ListSchema(
             table=t,
             id=t.c.id,
             sorted_by=t.c.found_at,
             failed_at=t.c.found_at,
             index="status",
-            audit_prefix="undone-",
             listed=t.c.status == UNDONE,
         )
+        super().__init__(database, settings, schema, audit_prefix="undone-")
 
     def position(self, id: int) -> ListCursor:
         """The cursor of an event. A discarded one keeps it, so that you can discard a page before you read the next."""
