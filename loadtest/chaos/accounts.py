@@ -1,4 +1,8 @@
-"""Verification coverage: per reader, how many events were verified ("judged") or are allowed anomalies ("excused")."""
+"""Verification coverage: per reader, how many events were verified ("judged") or are allowed anomalies ("excused").
+
+Recorded events go through the outbox, and direct events straight to Redis. An event is undone if the database has lost
+its commit.
+"""
 
 from __future__ import annotations
 

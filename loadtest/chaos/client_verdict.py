@@ -6,6 +6,11 @@ gets nothing old. The same holds for a player and the taps of its room.
 
 A setback (a lossy failover or restore) changes little here. Within a span (from one load to the next), the sequences
 follow each other without a gap, whether the database has kept these events or not.
+
+Recorded events go through the outbox, and direct events straight to Redis. A tap is a message that a client publishes.
+An event is undone if the database has lost its commit. A setback is settled once the relay has reconciled Redis with
+the database. A new event "slips in" if Redis accepts it as the successor of an undone one, ahead of earlier new events.
+An epoch identifies the history in which a client's offsets are valid. An excuse is an anomaly that the manual allows.
 """
 
 from __future__ import annotations
@@ -90,7 +95,10 @@ class _ClientVerifier:
         yield from self._never_got()
 
     def _as_player(self) -> Iterator[Finding]:
-        """The acknowledged taps of each player keep their order. In the end, presence names exactly who is there."""
+        """Verify the order of taps, and presence.
+
+        The acknowledged taps of each player keep their order. In the end, presence names exactly who is there.
+        """
         client = self._client
         sent = self._evidence.sent
         for span in client.spans:
@@ -150,7 +158,10 @@ class _ClientVerifier:
         return count
 
     def _may_be_ahead_of_database(self, span: Span) -> bool:
-        """An undone entry can lead a client or its hub ahead, until the channel is past the lost sequences."""
+        """Whether the client's offset may exceed the database's last sequence.
+
+        An undone entry can lead a client or its hub ahead, until the channel is past the lost sequences.
+        """
         position = max([span.after or 0, *(got.offset for got in span.events)])
         last_lost = self._history.last_lost_sequence(self._client.channel)
         return last_lost > 0 and position <= last_lost
@@ -194,7 +205,9 @@ class _ClientVerifier:
         return any(time_of(row.first_entry_id) < began and over < span.began for began, over in self._evidence.lossy)
 
     def _undone(self, span: Span, version: Version) -> Remark:
-        """A client may get an undone event until the relay has reconciled the setback.
+        """Verify the delivery of an undone event.
+
+        A client may get an undone event until the relay has reconciled the setback.
 
         Then it must load its room again.
         """
@@ -236,7 +249,10 @@ class _ClientVerifier:
             kept |= of_span
 
     def _goes_on_after_setback(self, span: Span) -> bool:
-        """If Redis has lost a channel's last sequence, it takes the new events until the relay notices the setback."""
+        """Whether sequences may legitimately restart lower within this span.
+
+        If Redis has lost a channel's last sequence, it takes the new events until the relay notices the setback.
+        """
         evidence = self._evidence
         is_told_later = span.began < self._last_load and not self._client.durable
         unsettled = [one for one in evidence.setbacks if span.began <= evidence.settled_at(one)]
@@ -278,7 +294,10 @@ class _ClientVerifier:
         yield from direct_in_order(self._evidence, self._path, self._client.name, arrivals(got))
 
     def _entries_in_order(self, span: Span) -> Iterator[Finding]:
-        """A span of an ordinary stream has no loss in it, so it has the order of the stream."""
+        """Check that entry ids never decrease.
+
+        A span of an ordinary stream has no loss in it, so it has the order of the stream.
+        """
         reached = "0-0"
         for got in span.events:
             if not got.entry_id:
@@ -324,7 +343,9 @@ class _ClientVerifier:
         return version.created > span.began or span.began < first_sent < math.inf
 
     def _was_sent_before(self, span: Span, version: Version, previous: Got) -> bool:
-        """A client without a snapshot does not get an event that was first sent before it came.
+        """Whether a skipped event was sent before the client joined.
+
+        A client without a snapshot does not get an event that was first sent before it came.
 
         That makes a gap only if the event before it was sent later.
         """
@@ -335,14 +356,20 @@ class _ClientVerifier:
         )
 
     def _skipped(self, span: Span, version: Version, following: Version) -> Remark:
-        """An event that has slipped in comes ahead of this one. The client must then load its room again."""
+        """Classify a skipped sequence as lost, or as the following allowed anomaly.
+
+        An event that has slipped in comes ahead of this one. The client must then load its room again.
+        """
         slip = self._history.slip_ahead_of(following, version)
         if slip and span.began < self._last_load and span.began <= self._evidence.settled_at(slip.setback):
             return self._case(version.event_id, Excuse.SLIPPED_IN)
         return self._fault(span, "lost", version.event_id, f"never got {version}")
 
     def _missed_entries(self, span: Span) -> Iterator[Remark]:
-        """Also those that Redis lost: then the client must be told to load the room before it gets a later event."""
+        """Find the stream entries that the span lacks.
+
+        Also those that Redis lost: then the client must be told to load the room before it gets a later event.
+        """
         have = {got.event_id for got in span.events}
         with_entry = [got for got in span.events if got.entry_id]
         of_direct = [got.entry_id for got in with_entry if got.event_id in self._evidence.sent]
@@ -371,7 +398,10 @@ class _ClientVerifier:
                     yield self._lacks(span, version.event_id, str(version), sent, sent)
 
     def _lacks(self, span: Span, event_id: str, what: str, since: float, until: float) -> Remark:
-        """With two servers, a client gets the entries of one. Another client of its epoch has read the same one."""
+        """Classify a missing event as lost, or as sent to another Redis.
+
+        With two servers, a client gets the entries of one. Another client of its epoch has read the same one.
+        """
         was_in_reach = span.epoch in self._peers.entries[event_id] or self._is_on_redis_of(span, event_id)
         if during(self._evidence.split, since, until) and not was_in_reach:
             return self._case(event_id, Excuse.OTHER_REDIS)

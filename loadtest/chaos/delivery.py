@@ -1,4 +1,10 @@
-"""The delivery rules for every reader: a stream, a consumer, a subscription, a projection or a client."""
+"""The delivery rules for every reader: a stream, a consumer, a subscription, a projection or a client.
+
+Recorded events go through the outbox, and direct events straight to Redis. An excuse is an anomaly that the manual
+allows. ``path`` names the kind of reader, and a "side" is one of two Redis servers in use at once. An event is undone
+if the database has lost its commit. A new event "slips in" if Redis accepts it as the successor of an undone one, ahead
+of earlier new events.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +81,10 @@ class Order:
         return lateness
 
     def _excuse(self, ahead: str, ahead_entry_id: str, late: str, late_entry_id: str) -> Excuse | None:
-        """Both limits of order in docs/guarantees.md need that the stream itself had the two events in this order."""
+        """The allowed anomaly by which ``ahead`` overtook ``late``, if any.
+
+        Both limits of order in docs/guarantees.md need that the stream itself had the two events in this order.
+        """
         if self._has_slipped_in(ahead, late):
             return Excuse.SLIPPED_IN
         # A stream keeps an entry until the webhook has posted it, and only the first arrival counts.
@@ -148,7 +157,10 @@ def repeat_of(evidence: Evidence, path: str, who: str, event_id: str, copies: Se
 
 
 def _may_be_added_again(evidence: Evidence, direct: Direct, copies: Sequence[str]) -> bool:
-    """Redis forgets a direct event's id together with its entry. So each loss allows one more entry."""
+    """Whether the sender's retry explains the duplicate.
+
+    Redis forgets a direct event's id together with its entry. So each loss allows one more entry.
+    """
     losses = during(evidence.lossy, direct.sent, direct.answered)
     # One fault may restore a copy twice, or go to another Redis and back.
     twice = [one for one in losses if one in evidence.copies or one in evidence.split]
@@ -191,7 +203,10 @@ def direct_in_order(evidence: Evidence, path: str, who: str, got: Iterable[Arriv
 
 
 def _excuse_for_position(evidence: Evidence, path: str, ahead: Arrival, late: Arrival) -> Excuse | None:
-    """Entry ids say nothing about the order of two entries that no stream has had together."""
+    """The allowed anomaly for an arrival out of entry id order, if any.
+
+    Entry ids say nothing about the order of two entries that no stream has had together.
+    """
     if path == "consumer" and _is_back_after_lost_handling(evidence, late.event_id, time_of(ahead.earliest)):
         return Excuse.OLDER_COPY
     if _may_have_come_from_another_redis(evidence, ahead, late):

@@ -1,4 +1,8 @@
-"""Collects what a run leaves behind: rows, stream entries, and the logs of its processes."""
+"""Collects what a run leaves behind: rows, stream entries, and the logs of its processes.
+
+Recorded events go through the outbox, and direct events straight to Redis. An event is undone if the database has lost
+its commit.
+"""
 
 from __future__ import annotations
 

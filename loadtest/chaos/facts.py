@@ -1,4 +1,8 @@
-"""The data model of a run's evidence and of the verdict's findings. Times are Unix seconds."""
+"""The data model of a run's evidence and of the verdict's findings. Times are Unix seconds.
+
+Recorded events go through the outbox, and direct events straight to Redis. An event is undone if the database has lost
+its commit. A tap is a message that a client publishes.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A *version* is an event with its sequence. Most events have one. A scheduled event has two if the database has lost
 its row, and it was recorded again with another sequence.
+
+An event is undone if the database has lost its commit. A setback is settled once the relay has reconciled Redis with
+the database. A new event "slips in" if Redis accepts it as the successor of an undone one, ahead of earlier new events.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ class Version(NamedTuple):
 
 
 class Slip(NamedTuple):
-    """A new event got into the stream right behind an undone one, before the relay had reconciled the ``setback``.
+    """A new event got into the stream right after an undone one, before the relay had reconciled the ``setback``.
 
     If it ``stays``, Redis may have lost the undone one before the relay's scan, so nothing is sent again.
     """
@@ -51,7 +54,10 @@ class History:
         return [one for one in setbacks if event_id in one.lost and one.lost[event_id].sequence == sequence]
 
     def is_undone(self, event_id: str, sequence: int | None) -> bool:
-        """An event that was recorded again with the same sequence is not undone."""
+        """Whether the database has lost this version for good.
+
+        An event that was recorded again with the same sequence is not undone.
+        """
         row = self.evidence.rows.get(event_id)
         has_row = row is not None and row.sequence == sequence
         return not has_row and bool(self.lost_in(event_id, sequence))
@@ -107,7 +113,7 @@ class History:
     def slips(self) -> dict[tuple[str, int], list[Slip]]:
         """By (event id, sequence), the new events that continued the sequence of undone ones.
 
-        An event can slip in behind several setbacks, if no worker has run between them.
+        An event can slip in after several setbacks, if no worker has run between them.
         """
         evidence = self.evidence
         slips: dict[tuple[str, int], list[Slip]] = {}
@@ -129,7 +135,10 @@ class History:
         return slips
 
     def _ends_the_slipping(self, entry: Entry, setback: Setback) -> bool:
-        """When Redis has taken a new event with an undone sequence, it has the new numbers. A loss can undo that."""
+        """Whether no event can slip in after this entry.
+
+        When Redis has taken a new event with an undone sequence, it has the new numbers. A loss can undo that.
+        """
         evidence = self.evidence
         row = evidence.rows.get(entry.event_id)
         is_new = row is not None and entry.event_id not in setback.lost and row.created > setback.began
@@ -176,7 +185,7 @@ class History:
     def was_sending_forgotten(self, event_id: str, entry_id: str, former_entry_id: str) -> bool:
         """Whether the database knew of no sending before this entry, and Redis may have lost the former one.
 
-        A setback has taken the row's marking, or the sender was killed before it had marked the row.
+        A setback has reverted the row to unsent, or the sender was killed before it had marked the row.
         ``former_entry_id`` is empty if it is unknown.
         """
         evidence = self.evidence

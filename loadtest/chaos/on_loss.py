@@ -1,4 +1,8 @@
-"""Checks that the subscription was notified of a loss in time: for the right shard, and before any later entry."""
+"""Checks that the subscription was notified of a loss in time: for the right shard, and before any later entry.
+
+A setback is a database failover or restore that loses commits. A setback is settled once the relay has reconciled Redis
+with the database. An event is undone if the database has lost its commit. A direct event bypasses the outbox.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,20 @@ class OnLoss:
         self._history = history
 
     def was_notified_of_direct(self, direct: Direct, losses: Iterable[Period]) -> bool:
-        """One of the ``losses`` has taken this event. The call must come before the next entry of its channel."""
+        """Whether ``on_loss`` was called in time for a lost direct event.
+
+        One of the ``losses`` has taken this event. The call must come before the next entry of its channel.
+        """
         sent = time_of(direct.entry_id)
         first_loss, _ = min(losses)
         until = self._first_delivery(direct.channel, lambda entry: time_of(entry.id) > sent)
         return self._was_notified(direct.channel, sent, max(sent, first_loss), until)
 
     def was_notified_of_undone(self, undone: Entry, setback: Setback) -> bool:
-        """The call must come before the new event with this sequence, and before all that follows the relay's scan."""
+        """Whether ``on_loss`` was called in time for an undone entry.
+
+        The call must come before the new event with this sequence, and before all that follows the relay's scan.
+        """
         evidence = self._evidence
         sent = time_of(undone.id)
         since = max(sent, setback.began)

@@ -1,4 +1,7 @@
-"""What happens in a chaos run, and when. The seed decides it."""
+"""What happens in a chaos run, and when. The seed decides it.
+
+A setback is a database failover or restore that loses commits.
+"""
 
 from __future__ import annotations
 

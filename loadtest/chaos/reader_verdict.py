@@ -1,4 +1,9 @@
-"""Verifies what the consumer, the webhook, the subscription and the projection received."""
+"""Verifies what the consumer, the webhook, the subscription and the projection received.
+
+Recorded events go through the outbox, and direct events straight to Redis. A setback is a database failover or restore
+that loses commits. An event is undone if the database has lost its commit. An excuse is an anomaly that the manual
+allows. An event is "owed" if the reader must receive it.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +91,9 @@ def verify_webhook(history: History, posted: Sequence[str]) -> Iterator[Remark]:
 
 
 def _arrivals_at_backend(history: History, first: Iterable[str]) -> Iterator[Arrival]:
-    """A request has no entry ids. Those of direct events are known from their acknowledgements.
+    """Infer the range of entry ids that each webhook request can have come from.
+
+    A request has no entry ids. Those of direct events are known from their acknowledgements.
 
     A recorded event came by one of the entries that it had by then. Around a loss, it may have had an unknown one.
     A deploy hides none, because the run reads each Redis.
@@ -155,7 +162,10 @@ def verify_subscription(history: History, heard: Sequence[tuple[str, str]]) -> I
 
 
 def _was_notified(evidence: Evidence, on_loss: OnLoss, direct: Direct, losses: Sequence[Period]) -> bool:
-    """With two servers, later entries can come from one while the event is on the other."""
+    """Whether ``on_loss`` was called in time for this lost event.
+
+    With two servers, later entries can come from one while the event is on the other.
+    """
     first_loss = min(losses)
     if first_loss in evidence.split:
         began, _ = first_loss
@@ -164,7 +174,10 @@ def _was_notified(evidence: Evidence, on_loss: OnLoss, direct: Direct, losses: S
 
 
 def _passed_in_shard(evidence: Evidence, heard: Iterable[tuple[str, str]]) -> set[str]:
-    """A subscription reads a shard in order. So it has passed all that the shard had before an entry that it got."""
+    """The ids of the direct events that the subscription has read past.
+
+    A subscription reads a shard in order. So it has passed all that the shard had before an entry that it got.
+    """
     furthest: dict[float, tuple[int, int]] = {}
     for entry_id, event_id in heard:
         order = entry_order(entry_id)

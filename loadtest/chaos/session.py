@@ -1,4 +1,7 @@
-"""Runs the chaos, lets everything finish, and verifies it."""
+"""Runs the chaos, lets everything finish, and verifies it.
+
+A setback is a database failover or restore that loses commits. An excuse is an anomaly that the manual allows.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Setbacks: failovers and restores that lose commits.
 
 Each records the loss by reading the database before and after.
+
+An event is undone if the database has lost its commit. The timeline is the relay's stored record of the setbacks it has
+detected, and of how far it has reconciled Redis with the database.
 """
 
 from __future__ import annotations
@@ -162,7 +165,10 @@ class DatabaseSetbacks:
         self._setbacks.append(setback)
 
     def _has_no_other_sessions(self) -> bool:
-        """A session that was cut may still finish its commit."""
+        """Whether all other database sessions of the application have ended.
+
+        A session that was cut may still finish its commit.
+        """
         with self._engine(self._database.primary).connect() as connection:
             return bool(connection.scalar(_APPLICATION_SESSIONS) == 1)
 

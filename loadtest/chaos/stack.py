@@ -1,4 +1,8 @@
-"""Starts the servers and processes of a chaos run."""
+"""Starts the servers and processes of a chaos run.
+
+A setback is a database failover or restore that loses commits. The plan's ``activities`` are the workloads, and its
+``silences`` are network faults without an error: a blackhole ("blackout") or half-open connections ("forget").
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ _SETTINGS = {
 _ENDS_SILENT_SESSIONS = ("wait-timeout=10",)
 """As the manual advises, but shorter. Otherwise a vanished producer or consumer would keep its locks for hours."""
 _STRAY = 98
-"""The number of the stray producer. Those with even numbers have a worker."""
+"""The number of the stray producer, which has a wrong Redis URL. Producers with even numbers have a worker."""
 
 
 class Stack:
@@ -108,7 +112,11 @@ class Stack:
         return create_engine(url, poolclass=NullPool)
 
     def must_wait(self, fault: str) -> bool:
-        """Delay data loss in Redis until the relay has reconciled a setback, so its undone events must be listed."""
+        """Whether to postpone this fault, because it loses Redis data before the first setback is reconciled.
+
+        The relay finds the events of lost commits by scanning Redis. With those entries intact, the verdict can demand
+        that the relay reports them.
+        """
         if self.setbacks is None or not self._plan.undoes_events:
             return False
         return self._plan.loses_entries(fault) and not self.setbacks.has_reconciled_the_first
@@ -131,6 +139,7 @@ class Stack:
         return f"redis://{HOST}:{to_redis.port}/0"
 
     def _seen_shards(self) -> int:
+        """Count the shards that a worker has checked, which sets their ``kept_from``."""
         time.sleep(0.1)
         with self.engine.connect() as connection:
             return int(connection.scalar(text("SELECT COUNT(*) FROM zzol_relay_shard WHERE kept_from <> ''")))
@@ -151,7 +160,10 @@ class Stack:
         return pair.primary, pair.proxy
 
     def _start_single_redis(self) -> RedisServer:
-        """The faults hit this server from now on."""
+        """Start a standalone Redis.
+
+        The faults hit this server from now on.
+        """
         server = self._exits.enter_context(RedisServer(config=DURABLE))
         losses = RedisLosses(server)
         self.faults |= {
@@ -183,7 +195,10 @@ class Stack:
         _check_exit_codes(codes)
 
     def _deploy_and_roll_back(self, seconds: float) -> None:
-        """Only the subscriber keeps the right URL. It has no worker, so the relay moves all the same."""
+        """Deploy a wrong Redis URL, and roll back ``seconds`` after the relay has switched to it.
+
+        Only the subscriber keeps the right URL. It has no worker, so the relay moves all the same.
+        """
         right = self._current_redis()
         codes = self._deploy(self._wrong_redis_url())
         try:
@@ -195,7 +210,10 @@ class Stack:
         _check_exit_codes(codes)
 
     def _run_stray_process(self, seconds: float) -> None:
-        """Its recorded events must arrive like all others. It publishes no direct ones, because nobody reads there."""
+        """Run a producer with a wrong Redis URL.
+
+        Its recorded events must arrive like all others. It publishes no direct ones, because nobody reads there.
+        """
         plan = dataclasses.replace(self._plan, without=self._plan.without | {"direct"})
         stray = self._program(plan, self._directory, "producer", _STRAY, redis_url=self._wrong_redis_url())
         stray.start()
@@ -220,7 +238,7 @@ class Stack:
         return codes
 
     def _current_redis(self) -> str:
-        """The id of the Redis that the database names. Waits while the database is unavailable."""
+        """The id of the Redis that the database registers as active. Waits while the database is unavailable."""
         deadline = time.monotonic() + 60
         while True:
             time.sleep(0.2)

@@ -3,6 +3,9 @@
 ``verify_undone`` compares the relay's list of undone events with the commits that the database has lost. The other
 functions take single events out of what a reader received, each with its allowed anomaly. The usual rules verify the
 rest.
+
+An event is undone if the database has lost its commit. An entry is replaced if it followed an undone one out of order,
+so the relay sent its event again. An excuse is an anomaly that the manual allows.
 """
 
 from __future__ import annotations
@@ -70,7 +73,10 @@ def _may_follow_undone(listed: Listed, setback: Setback) -> bool:
 
 
 def _not_listed(history: History) -> Iterator[Remark]:
-    """We know that an event was sent if anybody saw its entry, or if its lost row said so."""
+    """Find the undone events that were sent, but are missing from the list.
+
+    We know that an event was sent if anybody saw its entry, or if its lost row said so.
+    """
     evidence = history.evidence
     listed = {(one.event_id, one.sequence) for one in evidence.listed if one.status == "UNDONE"}
     still_there = {(one.id, one.event_id) for one in evidence.entries}
@@ -129,7 +135,9 @@ def void_entries(history: History) -> dict[tuple[str, str], Excuse]:
 
 
 def surviving_deliveries(history: History, heard: Sequence[tuple[str, str]]) -> _Surviving[tuple[str, str]]:
-    """A listener that has received a replaced entry need not get its replacement. No entry is excused twice.
+    """Remove the allowed anomalies from a subscription's deliveries.
+
+    A listener that has received a replaced entry need not get its replacement. No entry is excused twice.
 
     It may get an event once more each time that it was lost and then recorded again, even with the same sequence.
     """
@@ -167,7 +175,7 @@ def surviving_posts(evidence: Evidence, posted: Sequence[str]) -> _Surviving[str
     """The first arrival of each surviving event.
 
     A request has only the event's id. So if the event was lost and recorded again, the arrival that counts is the
-    first one behind the event before it.
+    first one after its predecessor in the channel.
     """
     lost = {event_id for setback in evidence.setbacks for event_id in setback.lost}
     positions = collections.defaultdict(list)
@@ -189,7 +197,9 @@ def surviving_posts(evidence: Evidence, posted: Sequence[str]) -> _Surviving[str
 
 
 def surviving_state(history: History, state: Sequence[tuple[str, Applied]]) -> _Surviving[tuple[str, Applied]]:
-    """A projection keeps what it has applied of undone and replaced entries. Each of them excuses one application.
+    """Remove the allowed anomalies from a projection's state.
+
+    A projection keeps what it has applied of undone and replaced entries. Each of them excuses one application.
 
     ``state`` has all that one process has applied, each with its channel.
     """

@@ -2,6 +2,10 @@
 
 It compares what was committed and sent with what the streams had, and with what each reader received. Nothing that
 happens to Redis justifies a violation for a recorded event.
+
+Recorded events go through the outbox, and direct events straight to Redis. An event is undone if the database has lost
+its commit. An excuse is an anomaly that the manual allows. A ``Remark`` is a violation (``Finding``) or a coverage
+record (``Case``).
 """
 
 from __future__ import annotations

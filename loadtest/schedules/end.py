@@ -1,4 +1,8 @@
-"""The final state of a schedule, as input for the verdict: its history, and what servers and readers hold."""
+"""The final state of a schedule, as input for the verdict: its history, and what servers and readers hold.
+
+A schedule is one simulated interleaving of jobs and faults. An event is undone if the database has lost its commit. The
+relay lists the stream entries of such events in a table.
+"""
 
 from __future__ import annotations
 

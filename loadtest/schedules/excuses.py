@@ -1,6 +1,11 @@
 """Allowed anomalies ("excuses"): violations that the manual documents, and whose cause affected that very event.
 
 Each ``Excuse`` has the page and a quote. Tests check that the quote is there, and plant a violation for each anomaly.
+
+A setback is a database failover or restore that loses commits. An event is undone if the database has lost its commit.
+The relay lists the stream entries of such events in a table. An event's "recording" is the insert of its outbox row,
+and its "marking" the update to PUBLISHED. A new event "slips in" if Redis accepts it as the successor of an undone one,
+ahead of earlier new events.
 """
 
 from __future__ import annotations
@@ -65,7 +70,10 @@ class Excuses:
         return Excuse.CANNOT_TELL if was_raised and without_worker > 2 * end.schedule.retention else None
 
     def dead(self, row: Row) -> Excuse | None:
-        """No event of a schedule crashes its worker, so a poller that was killed is no excuse."""
+        """Explain a dead letter.
+
+        No event of a schedule crashes its worker, so a poller that was killed is no excuse.
+        """
         was_refused = self._ledger.events[row.number].has_poison and row.attempts >= MAX_ATTEMPTS
         return Excuse.REFUSED if was_refused else None
 
@@ -124,7 +132,10 @@ class Excuses:
         return [entry for each in later for entry in self._end.entries_of(each) if entry.added_at <= last]
 
     def _trimmed_and_sent_again(self, event: LedgerEvent) -> Excuse | None:
-        """Both the trimming and the setback came before the repeat."""
+        """Explain an event that was sent again after its entry was trimmed.
+
+        Both the trimming and the setback came before the repeat.
+        """
         for first, repeat in itertools.combinations(self._end.entries_of(event), 2):
             was_trimmed = first.is_trimmed and first.last_seen_at <= repeat.added_at
             if was_trimmed and any(at < repeat.added_at for at in self._ledger.setbacks):
@@ -132,7 +143,10 @@ class Excuses:
         return None
 
     def _forgotten(self, event: LedgerEvent) -> Excuse | None:
-        """The event was repaired in between, so it has had a third entry. Or the database has lost its marking."""
+        """Explain a duplicate sent after the deduplication window.
+
+        The event was repaired in between, so it has had a third entry. Or the database has lost its marking.
+        """
         first, *_, last = (entry for entry in self._end.valid if entry.number == event.number)
         if last.added_at - first.added_at <= _DEDUP_WINDOW:
             return None
@@ -146,14 +160,20 @@ class Excuses:
         return Excuse.FORGOTTEN if was_repaired and sequence_is_forgotten else None
 
     def _replaced_again(self, event: LedgerEvent) -> Excuse | None:
-        """Between the two entries, the database has forgotten that the first of them replaced an earlier one."""
+        """Explain a duplicate from a repeated repair of the order.
+
+        Between the two entries, the database has forgotten that the first of them replaced an earlier one.
+        """
         first, *_, last = (entry for entry in self._end.valid if entry.number == event.number)
         has_lost_repair = any(first.added_at < at < last.added_at for at in event.replacements_undone_at)
         is_forgotten = last.added_at - first.added_at > _DEDUP_WINDOW
         return Excuse.REPLACED_AGAIN if has_lost_repair and is_forgotten else None
 
     def _given_up(self, event: LedgerEvent) -> Excuse | None:
-        """Redis had lost it, and it expired. Then the database reverted to a state in which it was unsent."""
+        """Explain a late event that the relay had stopped waiting for.
+
+        Redis had lost it, and it expired. Then the database reverted to a state in which it was unsent.
+        """
         first, *others = self._end.entries_of(event)
         expired_at = first.added_at + self._end.schedule.retention
         came_again = any(expired_at < at < entry.added_at for at in event.markings_undone_at for entry in others)
@@ -169,7 +189,10 @@ class Excuses:
         return Excuse.UNKNOWN_SERVER if self._is_of_unknown_server(entry) else None
 
     def _was_gone_before_scan(self, entry: Entry) -> bool:
-        """What a worker has listed before the last setback may have been lost with it."""
+        """Whether Redis lost or trimmed the entry before a worker scanned for undone events.
+
+        What a worker has listed before the last setback may have been lost with it.
+        """
         last_setback = max(self._ledger.setbacks, default=0.0)
         was_scanned = any(at > last_setback for at in entry.checked_at)
         return (entry.was_lost or entry.is_trimmed) and not was_scanned
@@ -183,11 +206,17 @@ class Excuses:
         return self._end.event_of(entry).lacks_counter and was_passed
 
     def _has_lost(self, entry: Entry) -> bool:
-        """A move to another Redis loses all entries."""
+        """Whether Redis has lost the entry.
+
+        A move to another Redis loses all entries.
+        """
         return entry.was_lost or entry not in self._end.history
 
     def _is_of_unknown_server(self, entry: Entry) -> bool:
-        """Only a fault of Redis explains that."""
+        """Whether the entry comes from a database server that is not registered in Redis.
+
+        Only a fault of Redis explains that.
+        """
         has_failed_twice = len(self._ledger.setbacks) > 1
         is_unknown = entry in self._end.history and entry.origin not in self._end.known_origins
         return has_failed_twice and self._end.redis_has_failed and is_unknown

@@ -1,4 +1,8 @@
-"""The verdict's ground truth: what the application has recorded, and the outcome of its transactions."""
+"""The verdict's ground truth: what the application has recorded, and the outcome of its transactions.
+
+An event is undone if the database has lost its commit. A channel's counter is the row that holds its last sequence.
+Only channels with a key (``room:A``) have one.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Each schedule has only some kinds of faults. With all kinds in each, one fault would mostly wipe out the traces of
 another. Steps come in short scenes, because chance alone seldom puts a fault between two requests of a job.
+
+A schedule is one simulated interleaving of jobs and faults.
 """
 
 from __future__ import annotations

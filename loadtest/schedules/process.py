@@ -1,4 +1,7 @@
-"""A relay whose jobs run only when a step calls them. This is the one file that knows the relay's threads."""
+"""A relay whose jobs run only when a step calls them. This is the one file that knows the relay's threads.
+
+A schedule is one simulated interleaving of jobs and faults. A script is a short-lived process, such as a cron job.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ LOCK_TIMEOUT = 1205
 class Subscriber:
     """The numbers of the events that a subscription has received.
 
-    ``began_behind`` was the last one recorded before it.
+    ``began_behind`` is the number of the last event recorded before the subscription started.
     """
 
     began_behind: int
@@ -81,7 +84,7 @@ class SteppedProcess:
         }
         self._marking: list[Any] = []
         self.on_check: Callable[[float], None] = lambda began: None
-        """Called when this worker has settled the database's state, with the time at which it began to."""
+        """Called with the start time of each completed check of Redis and the database for lost data."""
         self.on_cleanup: Callable[[float], None] = lambda began: None
         self._watch_checks()
         # All of Relay.start() but the threads, and the check of the tables, which would take a tenth of the time.
@@ -99,6 +102,7 @@ class SteppedProcess:
         def watched(*args: Any, **kwargs: Any) -> None:
             began = time.time()
             run(*args, **kwargs)
+            # The check is incomplete on an inactive Redis, or while the repair of replaced entries is pending.
             if detector._has_current_redis and detector._step is not Step.WAIT_FOR_REPLACED:
                 self.on_check(began)
 
@@ -119,7 +123,10 @@ class SteppedProcess:
         return self._frozen is not None and self._frozen.is_frozen
 
     def run(self, job: str) -> None:
-        """Does nothing if the process lacks the job. Raises all errors that no fault of the schedule explains."""
+        """Run a job once.
+
+        Does nothing if the process lacks the job. Raises all errors that no fault of the schedule explains.
+        """
         timer = self._process.scheduler._timers.get(job)
         try:
             if timer is not None and job not in OWN_JOBS:
@@ -141,6 +148,7 @@ class SteppedProcess:
                 self.run(job)
 
     def freeze(self, job: str, request: int) -> None:
+        """Run the job, and suspend it before its n-th ``request`` to a server, counted from 1."""
         self._frozen = FrozenJob(functools.partial(self.run, job), request)
 
     def thaw(self) -> None:
@@ -178,7 +186,7 @@ class SteppedProcess:
                 self._after_commit._dispatch(self._after_commit._next_batch())
 
     def _mark(self) -> None:
-        """Like the settler, it tries the same rows again after an error."""
+        """Mark sent rows as published. Like the relay's own thread, retry the same rows after an error."""
         self._marking = self._marking or after_commit._take(self._after_commit._unmarked, after_commit.BATCH, 0.0)
         if self._marking:
             self._after_commit._delivery.settle(self._process.id, self._marking, "after_commit")

@@ -1,4 +1,8 @@
-"""Plays a schedule to its verdict, and shrinks one that fails."""
+"""Plays a schedule to its verdict, and shrinks one that fails.
+
+A schedule is one simulated interleaving of jobs and faults. A finding is a violated guarantee. It is "excused" if the
+manual allows it.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,8 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
             outcome = _let_it_heal(world)
             if outcome.findings:
                 return outcome
-            # It must stay right, and new events must go on. An earlier one could have shown the relay what it missed.
+            # The guarantees must keep holding, also for a new event. That is recorded only now, because it could have
+            # revealed a loss that the relay must detect by itself.
             world.play([Wait(_SECOND_LOOKUP_SECONDS), Record(min(world.processes), "room:A")])
             return _let_it_heal(world)
         except Exception as error:

@@ -1,4 +1,7 @@
-"""The private database and Redis of the schedules, with their copies and their faults."""
+"""The private database and Redis of the schedules, with their copies and their faults.
+
+A schedule is one simulated interleaving of jobs and faults.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Compares the end of a schedule with the promises of the README. Each check looks at single events."""
+"""Compares the end of a schedule with the promises of the README. Each check looks at single events.
+
+A schedule is one simulated interleaving of jobs and faults. An event is undone if the database has lost its commit. The
+relay lists the stream entries of such events in a table. An excuse is an anomaly that the manual allows.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +78,10 @@ class Verdict:
             yield Finding("out of order in the stream", event.number, self._why.overtaken(event))
 
     def _of_trimming(self) -> Iterator[Finding]:
-        """A script must leave nothing behind."""
+        """Check that Redis stores the deployment's retention.
+
+        The settings of a short-lived process must not outlast it.
+        """
         schedule = self._end.schedule
         expected = "0" if schedule.readers else str(schedule.retention * 1000)
         for found in sorted(set(self._end.retentions_ms) - {expected}):
@@ -122,7 +129,10 @@ class Verdict:
     # Delivery violations among the surviving events
 
     def _missing(self, numbers: Iterable[int]) -> list[LedgerEvent]:
-        """A dead letter has a finding of its own."""
+        """The surviving events that are not among ``numbers``.
+
+        A dead letter has a finding of its own.
+        """
         dead = {row.number for row in self._end.rows.values() if row.status == "DEAD_LETTER"}
         accounted_for = dead.union(numbers)
         return [event for event in self._alive if event.number not in accounted_for]
@@ -132,7 +142,10 @@ class Verdict:
         return [event for event in self._alive if counts[event.number] > 1]
 
     def _overtaken(self, numbers: Sequence[int]) -> Iterator[LedgerEvent]:
-        """An event whose first recording was undone overtakes none: the reader may have received that recording."""
+        """The events that arrived after a later event of their channel.
+
+        An event whose first recording was undone overtakes none: the reader may have received that recording.
+        """
         came: list[LedgerEvent] = []
         for event in (self._events[number] for number in dict.fromkeys(numbers)):
             if not (event.is_alive and event.has_key):

@@ -1,4 +1,8 @@
-"""Plays the steps of one schedule."""
+"""Plays the steps of one schedule.
+
+A schedule is one simulated interleaving of jobs and faults. A script is a short-lived process, and a trap is a
+failpoint.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ class World:
                 self._scan_streams()
 
     def end_faults(self) -> None:
-        """Only processes with the last Redis stay, in each role that is needed."""
+        """Heal all faults, stop the processes that do not use the final Redis, and start any missing role."""
         redis = self.schedule.ends_on
         self.faults_ended_at = self._clock.now()
         self.play([RedisFault(0, "is up"), RedisFault(1, "is up")])
@@ -275,7 +279,7 @@ class World:
             return
         written = process.relay.record_all(session, events)
         if recorded[0].has_poison:
-            # The script fails when it reads this key as a string.
+            # The Lua script that publishes fails when it reads this key as a string.
             memories = [ShardKeys(key).seen(str(event.event_id)) for event in written for key in self._keys]
             for memory in memories:
                 self.servers.redises[process.redis].client.lpush(memory, "poison")
