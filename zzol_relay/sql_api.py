@@ -124,7 +124,7 @@ def find_faults(engine: Engine | AsyncEngine | str, streams: Iterable[Stream], s
 
 
 def check(settings: Settings, running: Iterable[Stream], engine: Engine | None = None) -> Check:
-    """The line of ``zzol-relay check``. ``running`` are the streams of the processes that run."""
+    """Check the procedures for ``zzol-relay check``. ``running`` are the streams of the running processes."""
     source = engine or settings.database_url
     running = _with_deployed_shards(source, settings, running, LayoutStore.shards)
     with _procedures(source, settings) as procedures:

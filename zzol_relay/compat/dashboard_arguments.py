@@ -1,4 +1,7 @@
-"""Old spellings of ``zzol_relay.dashboard``."""
+"""Old spellings of ``zzol_relay.dashboard``.
+
+An adapter's argument ``today`` is the current implementation that it wraps.
+"""
 
 from __future__ import annotations
 

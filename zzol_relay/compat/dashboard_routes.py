@@ -1,4 +1,7 @@
-"""The dashboard's ``/inbox``, which is ``/consumer-dead-letters`` today."""
+"""The dashboard's ``/inbox``, which is ``/consumer-dead-letters`` today.
+
+An adapter's argument ``today`` is the current implementation that it wraps.
+"""
 
 from __future__ import annotations
 

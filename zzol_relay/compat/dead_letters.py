@@ -1,4 +1,7 @@
-"""The old methods of ``relay.dead_letters``, and ``relay.inbox_dead_letters``."""
+"""The old methods of ``relay.dead_letters``, and ``relay.inbox_dead_letters``.
+
+An adapter's argument ``today`` is the current implementation that it wraps.
+"""
 
 from __future__ import annotations
 

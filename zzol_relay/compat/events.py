@@ -1,4 +1,7 @@
-"""Events with a stream and an aggregate in place of a channel, and the old arguments of the calls that take events."""
+"""Events with a stream and an aggregate in place of a channel, and the old arguments of the calls that take events.
+
+An adapter's argument ``today`` is the current implementation that it wraps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``DeadLetterFilter`` with a stream and an aggregate in place of a channel."""
+"""``DeadLetterFilter`` with a stream and an aggregate in place of a channel.
+
+An adapter's argument ``today`` is the current implementation that it wraps.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The metrics of 676a3a6 and 0.1, which ``ZZOL_OLD_METRICS=true`` adds to a scrape, and ``Watched``."""
+"""The metrics of 676a3a6 and 0.1, which ``ZZOL_OLD_METRICS=true`` adds to a scrape, and ``Watched``.
+
+676a3a6 is the commit of the version before release 0.1. An adapter's argument ``today`` is the current implementation
+that it wraps.
+"""
 
 from __future__ import annotations
 

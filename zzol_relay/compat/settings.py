@@ -1,4 +1,7 @@
-"""The settings of 676a3a6, as arguments, variables and attributes."""
+"""The settings of 676a3a6, as arguments, variables and attributes.
+
+676a3a6 is the commit of the version before release 0.1.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``with_hub``: an ASGI application that serves the hub beside Django's own."""
+"""``with_hub``: an ASGI application that serves the hub beside Django's own.
+
+The hub is the relay's WebSocket gateway.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from zzol_relay.django.replicas import CHECK_ID, find_replica_reads
 _SERVERS = ("database", "redis")
 """The lines of the report that fail if a server cannot be reached."""
 _ADVISORY_CHECKS = ("settings",)
-"""A sound rollout gets a warning in these lines. That must not stop it at ``check --fail-level WARNING``."""
+"""The checks that warn during a normal rollout. They must not fail ``check --fail-level WARNING``."""
 _NEVER_FAILS = checks.DEBUG - 1
 """Django prints a message of this level, but it is below every ``--fail-level``."""
 _servers: ContextVar[Literal["not asked", "optional", "required"]] = ContextVar("servers", default="not asked")
@@ -57,7 +57,7 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
         for alias, relay in relays.items():
             report = check_all(relay.settings, engine=engine_of(alias))
             messages += _messages(alias, report)
-            # Django would wait without a limit for a server that is silent.
+            # Django would wait forever for an unresponsive server.
             is_unavailable = any(line.name == "database" and line.verdict == "fail" for line in report)
             if router.routers and not is_unavailable:
                 messages += _check_routers(alias)
@@ -67,7 +67,7 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
 
 
 def _check_consumers() -> list[checks.CheckMessage]:
-    """Declare them as ``zzol_consumers`` does, so that a mistake shows before that command is deployed."""
+    """Declare the consumers as ``zzol_consumers`` does, so that a mistake shows before that command is deployed."""
     try:
         autodiscover_modules("consumers")
     except (ConfigurationError, UnknownStreamError) as error:

@@ -73,8 +73,8 @@ def alias_of(using: str | None, stream: str | None = None) -> str:
 
 @functools.cache
 def _configs(testing: bool, *database_names: object) -> dict[str, Config]:
-    given: Any = getattr(django_settings, SETTING, None)
-    parts: Sequence[Any] = given if isinstance(given, list | tuple) else [given]
+    configured: Any = getattr(django_settings, SETTING, None)
+    parts: Sequence[Any] = configured if isinstance(configured, list | tuple) else [configured]
     if not parts or not all(isinstance(part, Mapping) for part in parts):
         raise ConfigurationError(f'add a dict to your settings, such as {SETTING} = {{"streams": ["room"]}}')
     found: dict[str, Config] = {}
@@ -108,16 +108,16 @@ def _config(values: dict[str, Any], testing: bool) -> Config:
     )
 
 
-def _listed(key: str, given: Any) -> list[Any]:
-    if isinstance(given, str) or not isinstance(given, Iterable):
+def _listed(key: str, configured: Any) -> list[Any]:
+    if isinstance(configured, str) or not isinstance(configured, Iterable):
         raise ConfigurationError(f"{key} must be a list; put [ and ] around its value")
-    return list(given)
+    return list(configured)
 
 
-def _streams(given: Any) -> list[Stream]:
-    if isinstance(given, Mapping):
-        return [_stream(name, options) for name, options in given.items()]
-    return [each if isinstance(each, Stream) else _stream(each, {}) for each in _listed("streams", given)]
+def _streams(configured: Any) -> list[Stream]:
+    if isinstance(configured, Mapping):
+        return [_stream(name, options) for name, options in configured.items()]
+    return [each if isinstance(each, Stream) else _stream(each, {}) for each in _listed("streams", configured)]
 
 
 def _stream(name: Any, options: Any) -> Stream:
@@ -131,13 +131,13 @@ def _stream(name: Any, options: Any) -> Stream:
     return Stream(name=name, **values)
 
 
-def _observer(given: Any) -> Observer:
+def _observer(configured: Any) -> Observer:
     try:
-        observer: Observer = import_string(given) if isinstance(given, str) else given
+        observer: Observer = import_string(configured) if isinstance(configured, str) else configured
     except ImportError as error:
-        raise ConfigurationError(f"observers: cannot import {given!r}: {error}") from None
+        raise ConfigurationError(f"observers: cannot import {configured!r}: {error}") from None
     if not callable(observer):
-        raise ConfigurationError(f"observers: {given!r} is not a function")
+        raise ConfigurationError(f"observers: {configured!r} is not a function")
     return observer
 
 

@@ -73,9 +73,9 @@ def _new_engine(alias: str) -> Engine:
 
     def as_django(dialect: object, entry: object, arguments: list[Any], keywords: dict[str, Any]) -> None:
         # Ask each time: a backend may make a new password for each connection.
-        given = type(wrapper)(values, alias).get_connection_params()
+        django_params = type(wrapper)(values, alias).get_connection_params()
         keywords.clear()
-        keywords.update({name: value for name, value in given.items() if name not in _ONLY_FOR_DJANGO})
+        keywords.update({name: value for name, value in django_params.items() if name not in _ONLY_FOR_DJANGO})
 
     event.listen(engine, "do_connect", as_django)
     return engine

@@ -68,13 +68,13 @@ def record_all(events: Iterable[Event], *, using: str | None = None) -> list[Eve
 
     Use it for events of several channels: single calls of ``record()`` could deadlock with another transaction.
     """
-    given = [_event(event, "", None) for event in listed_events(events)]
-    if not given:
+    input_events = [_event(event, "", None) for event in listed_events(events)]
+    if not input_events:
         return []
-    alias = alias_of(using, given[0].stream)
+    alias = alias_of(using, input_events[0].stream)
     with statements(alias) as wrapper:
         recorder = process_of(running_relay(alias)).outbox.recorder
-        return recorder.record_all(joined(wrapper, recorder), given)
+        return recorder.record_all(joined(wrapper, recorder), input_events)
 
 
 def record_at_commit(channel: str | Event, type: str = "", data: Any = None, *, using: str | None = None) -> Event:

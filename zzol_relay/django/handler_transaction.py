@@ -1,4 +1,7 @@
-"""The transaction of a consumer: Django's ``atomic()``, with the inbox on the same connection."""
+"""The transaction of a consumer: Django's ``atomic()``, with the inbox on the same connection.
+
+The inbox is the consumer's deduplication state. It commits atomically with the handler's changes.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ def handler_transaction(alias: str, handler: Callable[[InboundEvent], object]) -
                 ]
         except Exception as error:
             if is_outage(error):
-                # It may still work, but lead to a server that has become read-only.
+                # The connection may still work, but lead to a server that has become read-only.
                 close(wrapper)
             raise
 
@@ -133,7 +136,7 @@ class _Scope:
             with transaction.atomic(using=wrapper.alias), _leaving_no_block_open(wrapper):
                 handler()
                 if wrapper.needs_rollback:
-                    # Django would undo its changes in silence, and the event would count as applied.
+                    # Django would silently roll back the handler's changes, and the event would count as applied.
                     raise RelayError(_MARKED) from wrapper.rollback_exc
                 returned = True
         except Exception as raised:
@@ -144,7 +147,7 @@ class _Scope:
         if wrapper.closed_in_transaction:
             raise RolledBackError(_ROLLED_BACK) from error
         if not returned:
-            # Undo what it wrote after that.
+            # Undo what the handler wrote after that.
             self.connection.exec_driver_sql("ROLLBACK")
             del wrapper.run_on_commit[callbacks:]
         if not was_committed():

@@ -1,4 +1,7 @@
-"""A WebSocket or an HTTP transport's request, checked with Django's settings."""
+"""A WebSocket or an HTTP transport's request, checked with Django's settings.
+
+The hub is the relay's WebSocket gateway.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The users of a hub's clients, and the callbacks that get them. Whatever uses the ORM runs on threads."""
+"""The users of a hub's clients, and the callbacks that get them. Whatever uses the ORM runs on threads.
+
+The hub is the relay's WebSocket gateway.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ T = TypeVar("T")
 _THREADS = 8
 _SESSION_BATCH_SIZE = 50
 _MAX_RECHECK_DUTY_CYCLE = 0.1
-"""Checking the sessions again takes at most this share of the time."""
+"""The maximum fraction of time spent on revalidating sessions."""
 
 
 class Users:

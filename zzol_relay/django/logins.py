@@ -1,4 +1,7 @@
-"""Notifies hubs when a login has ended. No error here may break the logout or the ``save()`` that has caused it."""
+"""Notifies hubs when a login has ended. No error here may break the logout or the ``save()`` that has caused it.
+
+The hub is the relay's WebSocket gateway.
+"""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ def _require_available(store: Any, session_key: str) -> None:
         # No session can have this key.
         return
     except Exception as error:
-        # Its text may have the key, which is a secret.
+        # The error's text may contain the session key, which is a secret.
         raise SessionStoreError(f"the store of the sessions does not answer: {type(error).__name__}") from None
     if is_silent:
         raise SessionStoreError("the cache of the sessions does not answer")
@@ -109,6 +109,6 @@ def _cache_hides_an_outage() -> bool:
     try:
         cache.set(_PROBE, True)
     except Exception:
-        # It is full or read-only. But it reports its errors, and so its reads were answered.
+        # The cache is full or read-only. But it reports its errors, and so its reads were answered.
         return False
     return not cache.get(_PROBE)

@@ -1,4 +1,4 @@
-"""Lets the recorder write in Django's transaction, and tells it how that transaction ends.
+"""Lets the recorder (the outbox writer) use Django's transaction, and notifies it of the commit or rollback.
 
 ``transaction.on_commit()`` would not do. Django runs those hooks although the server has rolled back after a deadlock
 that the application caught, skips them if an earlier hook raises, and does not run them with ``AUTOCOMMIT = False``.
@@ -60,7 +60,7 @@ def joined(wrapper: Any, recorder: Recorder) -> OpenTransaction:
 def after_commit(wrapper: Any, callback: Callable[[list[Any]], None], item: Hashable) -> None:
     """Call ``callback([item, ...])`` when this connection commits, once for all its items. Without a transaction, now.
 
-    The callback must not raise. A savepoint that is rolled back does not take the item back.
+    The callback must not raise. A savepoint that is rolled back does not remove the item.
     """
     is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
     if is_manual or _outermost_own_block(wrapper) is not None:

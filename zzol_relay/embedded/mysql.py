@@ -1,4 +1,4 @@
-"""A private MariaDB or MySQL, and SQLite if neither is installed."""
+"""Runs an embedded MariaDB or MySQL as a child process, or uses SQLite if neither is installed."""
 
 from __future__ import annotations
 
@@ -203,7 +203,7 @@ class DatabaseServer(Server):
         return "".join(f"{statement};\n" for statement in statements)
 
     def _save(self) -> None:
-        """Every commit is on disk already."""
+        """Do nothing, because every commit is on disk already."""
 
     def _delete_data(self) -> None:
         (self.directory / "initialised").unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""A private Redis or Valkey."""
+"""Runs an embedded Redis or Valkey as a child process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the private database and Redis servers have in common: port, directory, start and stop."""
+"""The base of the embedded database and Redis servers (local child processes): port, directory, start and stop."""
 
 from __future__ import annotations
 
@@ -57,14 +57,14 @@ class Server(ABC):
     """
 
     name = "server"
-    """Its name in error messages."""
+    """The server's name in error messages."""
     start_timeout = 40.0
     """How many seconds ``start()`` waits for it."""
 
     def __init__(self, directory: str | os.PathLike[str] | None = None, *, port: int | None = None) -> None:
         if os.name != "posix":
             raise EmbeddedServiceError(f"a private {self.name} needs a POSIX system; use a server of your own")
-        self._given = None if directory is None else Path(directory).absolute()
+        self._explicit_directory = None if directory is None else Path(directory).absolute()
         self._port = port or free_port()
         self._port_may_change = port is None
         self._resources = _Resources()
@@ -87,7 +87,7 @@ class Server(ABC):
     @property
     def directory(self) -> Path:
         """Where its files are. Raises ``EmbeddedServiceError`` if it is not started."""
-        directory = self._given or self._resources.directory
+        directory = self._explicit_directory or self._resources.directory
         if directory is None:
             raise EmbeddedServiceError(f"this {self.name} has no directory before it is started")
         return directory
@@ -105,8 +105,8 @@ class Server(ABC):
         if self.running:
             return self
         self._resources.end_process()
-        if self._given is not None:
-            self._given.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if self._explicit_directory is not None:
+            self._explicit_directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         elif self._resources.directory is None:
             self._resources.directory = self._make_directory()
             self._resources.watchdog = Watchdog(self._resources.directory)
@@ -137,7 +137,7 @@ class Server(ABC):
     def restart(self, *, empty: bool = False) -> None:
         """Stop it and start it again, with its data or ``empty``."""
         self.stop(keep_data=True)
-        if empty and (self._given is not None or self._resources.directory is not None):
+        if empty and (self._explicit_directory is not None or self._resources.directory is not None):
             self._delete_data()
         self.start()
 
@@ -161,7 +161,7 @@ class Server(ABC):
 
     @abstractmethod
     def _answers(self) -> bool:
-        """Whether it is ready."""
+        """Whether the server accepts requests."""
 
     @abstractmethod
     def _save(self) -> None:

@@ -1,4 +1,7 @@
-"""The players of the load test, on the user's ASGI application. It needs the extra loadtest."""
+"""The players of the load test, on the user's ASGI application. It needs the extra loadtest.
+
+A player is a simulated user with an HTTP client and a WebSocket connection.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The statements of the test helpers."""
+"""The statements of the test helpers.
+
+A timer is a scheduled event that has not fired yet.
+"""
 
 from __future__ import annotations
 

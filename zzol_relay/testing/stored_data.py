@@ -53,7 +53,7 @@ class StoredData:
 
     @property
     def shown(self) -> object:
-        """For the message of a failed test."""
+        """The data as an assertion message shows it."""
         return self.given if self.stored == self._written else self.stored
 
     def matches(self, wanted: object) -> bool:

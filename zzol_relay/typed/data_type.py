@@ -111,10 +111,10 @@ class DataType:
         return _problem(path, f"is invalid ({problem['type']})" if may_quote_data else problem["msg"])
 
     def _validation_error(self, problems: list[str]) -> InvalidEventError:
-        shown = [each[:_MAX_PROBLEM_LENGTH] for each in problems[:_MAX_PROBLEMS]]
+        listed_problems = [each[:_MAX_PROBLEM_LENGTH] for each in problems[:_MAX_PROBLEMS]]
         if len(problems) > _MAX_PROBLEMS:
-            shown.append(f"and {len(problems) - _MAX_PROBLEMS} more")
-        return InvalidEventError("data", f"does not fit {self.name}: {'; '.join(shown)}")
+            listed_problems.append(f"and {len(problems) - _MAX_PROBLEMS} more")
+        return InvalidEventError("data", f"does not fit {self.name}: {'; '.join(listed_problems)}")
 
 
 def _problem(path: tuple[int | str, ...], message: str) -> str:

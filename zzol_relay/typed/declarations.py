@@ -1,4 +1,8 @@
-"""``EventTypes``: what a relay has declared, and the checks against it."""
+"""``EventTypes``: what a relay has declared, and the checks against it.
+
+A declaration maps each event type of a stream to a Pydantic model. An input is a message that a client publishes to the
+hub (the WebSocket gateway).
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class EventTypes:
         """By stream, a consumer or hub that a later declaration could not check any more."""
 
     def declare(self, stream: str, models: Mapping[str, Any]) -> None:
-        """See ``Relay.declare``."""
+        """Register the model of each event type of a stream. Implements ``Relay.declare``."""
         is_new = stream not in self.events
         self._declare(stream, models)
         if is_new:
@@ -91,7 +95,7 @@ class EventTypes:
                 raise ConfigurationError(f"consumer {name!r}: {self._undeclared(stream, each)}")
 
     def check_per_user(self, stream: str, field: str) -> str | None:
-        """See ``check_private_field``. A stream without declared types passes."""
+        """Check that the rule ``per_user`` hides the field. A stream without declared types passes."""
         if stream not in self.events:
             self._first_readers.setdefault(stream, "its hub")
             return None
@@ -110,13 +114,13 @@ class EventTypes:
         _add_once(self.inputs.setdefault(stream, []), data_type)
         return data_type.read_input
 
-    def _forwarded_input(self, stream: str, given: DataType | None, event_type: str) -> DataType | None:
+    def _forwarded_input(self, stream: str, input_type: DataType | None, event_type: str) -> DataType | None:
         """Forwarded inputs are events too, but do not pass ``check``. So their model must fit the declaration."""
         if stream not in self.events:
             self._first_readers.setdefault(stream, "its hub")
         declared = self.events.get(stream, {}).get(event_type)
         where = f"Forward({event_type!r}) in {stream!r}"
-        if given is None:
+        if input_type is None:
             if declared is None and stream in self.events:
                 raise ConfigurationError(
                     f"{where}: clients could publish anything. Give the hub inputs for this stream, declare the type"
@@ -124,13 +128,13 @@ class EventTypes:
                 )
             return declared
         if declared is None:
-            check_aliases(given.fields, where)
-            _add_once(self.forwarded.setdefault(stream, {}).setdefault(event_type, []), given)
-        elif not set(given.members) <= set(declared.members):
+            check_aliases(input_type.fields, where)
+            _add_once(self.forwarded.setdefault(stream, {}).setdefault(event_type, []), input_type)
+        elif not set(input_type.members) <= set(declared.members):
             raise ConfigurationError(
-                f"{where}: the inputs are {given.name}, but the type is declared as {declared.name}"
+                f"{where}: the inputs are {input_type.name}, but the type is declared as {declared.name}"
             )
-        return given
+        return input_type
 
     def _undeclared(self, stream: str, name: str) -> str:
         declared = self.events[stream]

@@ -121,8 +121,8 @@ def _parts_of(value: Any, except_in: Fields) -> list[object]:
 
 def _given_fields(value: Any) -> dict[str, object]:
     if is_model(value):
-        given = {name: each for name, each in value.__dict__.items() if name in value.model_fields_set}
-        return given | {EXTRAS: value.model_extra}
+        set_fields = {name: each for name, each in value.__dict__.items() if name in value.model_fields_set}
+        return set_fields | {EXTRAS: value.model_extra}
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         pairs = [(field, getattr(value, field.name, None)) for field in dataclasses.fields(value)]
         return {field.name: each for field, each in pairs if each is not field.default}

@@ -169,11 +169,11 @@ def _alias_target(annotation: Any) -> Any:
     alias: Any = typing.get_origin(annotation)
     if type(alias).__name__ != "TypeAliasType":
         return None
-    given = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
+    type_arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
     value = alias.__value__
     if value in alias.__type_params__:
-        return given[value]
-    arguments = tuple(given[each] for each in getattr(value, "__parameters__", ()))
+        return type_arguments[value]
+    arguments = tuple(type_arguments[each] for each in getattr(value, "__parameters__", ()))
     return value[arguments] if arguments else value
 
 

@@ -3,6 +3,8 @@
 Pydantic tries each member of a union to its end. If two members contain the union again, each level of an input doubles
 the work: 300 bytes can then stop a hub for minutes. So a member is chosen by its tag where that gives the same result,
 and a recursive union remembers what it has refused. What still doubles after that is stopped.
+
+An input is a message that a client publishes to the hub (the WebSocket gateway). A tag is a discriminator field.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _WORK_PER_ATTEMPT = 200
 """Work is counted in the bytes of the values that recursive unions try. A try also costs this much by itself."""
 _MAX_WORK = 4_000_000
 _MAX_WORK_PER_BYTE = 256
-"""More than an input needs of which each value is tried once."""
+"""The work budget. It is enough for an input in which each value is tried once."""
 
 
 class TooAmbiguousError(Exception):

@@ -1,4 +1,7 @@
-"""``InputReader``: reads what a client has sent as a model. It runs on the hub's event loop, and trusts nothing."""
+"""``InputReader``: reads what a client has sent as a model. It runs on the hub's event loop, and trusts nothing.
+
+An input is a message that a client publishes to the hub (the WebSocket gateway).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class InputReader:
         self._allowing = schema.allowing_non_finite
 
     def read(self, text: bytes) -> Any:
-        """The model, or a ``InvalidInput``."""
+        """Return the validated model, or an ``InvalidInput``."""
         if problems := outline_problems(self._schema, text):
             return InvalidInput(problems)
         result = self._read(self._finite, text)
@@ -95,8 +98,8 @@ class InputReader:
             if error.error_count() > _MAX_ERRORS:
                 return InvalidInput([Problem((), f"more than {_MAX_ERRORS} fields are unknown, missing or wrong")])
             errors = error.errors(include_url=False, include_context=False, include_input=False)
-        shown = [each for each in errors if each["type"] != HIDDEN]
-        return InvalidInput([_problem(each) for each in shown or errors])
+        visible_errors = [each for each in errors if each["type"] != HIDDEN]
+        return InvalidInput([_problem(each) for each in visible_errors or errors])
 
 
 def _problem(error: ErrorDetails) -> Problem:

@@ -1,4 +1,8 @@
-"""The models, rows and dataclasses in an event's data, and the class that is declared at the position of each."""
+"""The models, rows and dataclasses in an event's data, and the class that is declared at the position of each.
+
+A shape (see ``shapes``) is the JSON structure of a declared type. A record is the shape of a class with fields, and its
+slots are those fields by JSON key. A row is an ORM object.
+"""
 
 from __future__ import annotations
 

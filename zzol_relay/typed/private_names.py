@@ -1,4 +1,8 @@
-"""Compares the name in a hub's rule ``per_user`` with the declared types of its stream."""
+"""Compares the name in a hub's rule ``per_user`` with the declared types of its stream.
+
+``per_user`` names a field that maps user ids to private values. The hub (the WebSocket gateway) sends each user only
+their own value, so a wrong name would send all values to everyone.
+"""
 
 from __future__ import annotations
 

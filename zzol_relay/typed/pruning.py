@@ -5,6 +5,9 @@ The result depends on the Python type of the data. With ``User(name)`` declared:
     a row or a subclass with name and pin       {"name":"ann"}
     the dict {"name": "ann", "pin": 1}          {"name":"ann","pin":1}, unless User has extra="forbid"
     the dict {"friend": row}, for friend: User  {"friend":{"name":"ann"}}
+
+A shape (see ``shapes``) is the JSON structure of a declared type. A record is the shape of a class with fields, and its
+slots are those fields by JSON key. A row is an ORM object.
 """
 
 from __future__ import annotations
@@ -69,13 +72,13 @@ class _Mode(NamedTuple):
     removes: bool = False
     """Whether undeclared keys are removed: the value is inside an object, or in a model with ``extra="forbid"``."""
     is_own: bool = False
-    """The declared class has written it, so its serializers have run."""
-    given: SerializerInput | None = None
-    """The input of the outermost serializer that has written it. That may have made keys of its own."""
+    """Whether the declared class has serialized the value, so its serializers have run."""
+    serializer_args: SerializerInput | None = None
+    """The input of the outermost serializer that has written the value. That serializer may have added keys."""
     holder: Match | None = None
     """The ``self`` of its field serializer."""
     in_row: bool = False
-    """The nearest object around it is not an instance of its declared class."""
+    """Whether the nearest enclosing object is not an instance of its declared class."""
 
 
 class Pruning:
@@ -152,7 +155,7 @@ class Pruning:
             case Entries() if opening == _OBJECT:
                 return self._entries(shape, original, text, mode)
             case Serialized() if mode.is_own and not _is_written_unchanged(original, text):
-                # It may have sorted or filtered the values, so they are not compared with the original ones.
+                # The serializer may have sorted or filtered the values, so they are not compared with the originals.
                 return self._value(shape.inner, None, text, self._in_serializer(shape, original, mode))
             case Quoted() if opening == _STRING:
                 return self._quoted(shape, original, text, mode)
@@ -178,7 +181,7 @@ class Pruning:
                 pruned = self._value(slot.shape, field_value(record, original, key), value, in_field)
             elif is_unknown and record.extra == "allow":
                 pruned = self._value(record.extra_values, stored_value(original, key, key), value, mode)
-            elif mode.given is not None and not mode.given.may_be_private(key, record):
+            elif mode.serializer_args is not None and not mode.serializer_args.may_be_private(key, record):
                 pruned = self._in_unknown_form(value, mode)
             elif is_unknown and self._is_added_by_model_dump(key, record, original):
                 pruned = self._in_unknown_form(value, self._in_serializer(record, original, mode))
@@ -196,11 +199,11 @@ class Pruning:
     def _track_ambiguous(
         self, record: Record | None, text: Raw, changes: Mapping[str, Raw | None], mode: _Mode
     ) -> None:
-        if mode.given is None or not changes:
+        if mode.serializer_args is None or not changes:
             return
         whole = bytes(text)
         for key, change in changes.items():
-            if change is None and not mode.given.is_private(key, whole, record):
+            if change is None and not mode.serializer_args.is_private(key, whole, record):
                 self.ambiguous[key, whole] = (record.cls.__name__ if record else "", key)
 
     def _in_record(self, record: Record, original: Any, keys: Collection[str], mode: _Mode) -> _Mode:
@@ -279,7 +282,7 @@ class Pruning:
         return None if pruned is None else Raw(_encode(bytes(pruned).decode()))
 
     def _in_serializer(self, shape: Shape, original: Any, mode: _Mode) -> _Mode:
-        if mode.given is not None:
+        if mode.serializer_args is not None:
             # The input of the outer serializer includes this one's.
             return mode
         matches = matches_in(shape, original)
@@ -288,13 +291,17 @@ class Pruning:
         # An object in a field of the type Any has no declared class to compare it with.
         declared = {key for record in self._shapes.records for key in record.slots}
         declared_nowhere = set(keys_of_objects(original, self._shapes.classes)) - declared
-        return mode._replace(given=SerializerInput(matches, declared_nowhere))
+        return mode._replace(serializer_args=SerializerInput(matches, declared_nowhere))
 
     def _in_unknown_form(self, text: Raw, mode: _Mode) -> Raw | None:
         """Prune a serializer's output of unknown shape, which may have the fields of a subclass anywhere."""
         opening = memoryview(text)[0]
-        given = mode.given
-        if given is None or not (given.undeclared_keys or given.has_unknown_keys) or opening not in (_OBJECT, _ARRAY):
+        serializer_args = mode.serializer_args
+        if (
+            serializer_args is None
+            or not (serializer_args.undeclared_keys or serializer_args.has_unknown_keys)
+            or opening not in (_OBJECT, _ARRAY)
+        ):
             return None
         if opening == _ARRAY:
             items = _decode_array(text)
@@ -302,7 +309,7 @@ class Pruning:
         values = _decode_object(text)
         changes: dict[str, Raw | None] = {}
         for key, value in values.items():
-            if given.may_be_private(key) and self._removes(("", key), value, mode):
+            if serializer_args.may_be_private(key) and self._removes(("", key), value, mode):
                 changes[key] = None
             elif (pruned := self._in_unknown_form(value, mode)) is not None:
                 changes[key] = pruned
@@ -440,19 +447,19 @@ def _resolved(shape: Shape | None, original: Any, text: Raw, mode: _Mode) -> Sha
         elif mode.is_own and is_plain(original) and shape.choose_dict(bytes(text)) is not None:
             # The model holds it as a dict, although a reader may take it for another member.
             return None
-        elif mode.given is not None and mode.given.extended_classes:
-            shape = _member_in_serializer(shape, mode.given, text)
+        elif mode.serializer_args is not None and mode.serializer_args.extended_classes:
+            shape = _member_in_serializer(shape, mode.serializer_args, text)
         else:
             shape = _member_of_class(shape, original) or _member_of_contents(shape, original, text)
     return shape
 
 
-def _member_in_serializer(choice: Choice, given: SerializerInput, text: Raw) -> Shape | None:
+def _member_in_serializer(choice: Choice, serializer_args: SerializerInput, text: Raw) -> Shape | None:
     """JSON that may be that of a subclass is pruned as its base class, unless it is exactly that of another object."""
-    if member := _member_of_class(choice, given.by_json.get(bytes(text))):
+    if member := _member_of_class(choice, serializer_args.by_json.get(bytes(text))):
         return member
     for candidate in _fitting_members(choice, text):
-        if not given.extended_classes.isdisjoint(classes_in(candidate)):
+        if not serializer_args.extended_classes.isdisjoint(classes_in(candidate)):
             return candidate
     return _member_for_reader(choice, text)
 

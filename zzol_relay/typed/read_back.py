@@ -1,4 +1,7 @@
-"""Finds the values that a reader would not get as they were recorded, such as a ``SecretStr``."""
+"""Finds the values that a reader would not get as they were recorded, such as a ``SecretStr``.
+
+This is a round-trip check: it compares the producer's object with the model that a consumer parses from its JSON.
+"""
 
 from __future__ import annotations
 

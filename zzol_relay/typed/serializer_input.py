@@ -1,4 +1,8 @@
-"""``SerializerInput``: the objects that a serializer of the application could write, and their undeclared keys."""
+"""``SerializerInput``: the objects that a serializer of the application could write, and their undeclared keys.
+
+A record describes the fields of a declared class. Undeclared keys are those that an object has beyond them, for example
+from a subclass. They may hold secrets, so ``pruning`` removes them from the event's JSON.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class SerializerInput:
         self.has_unknown_keys = False
         """Whether ``undeclared_keys`` may be incomplete."""
         self.extended_classes: set[type] = set()
-        """The declared classes of which it may have got a subclass with undeclared keys."""
+        """The declared classes of which the serializer may have received a subclass with undeclared keys."""
         for match in matches:
             if match.value is UNKNOWN:
                 self._add_unknown(match.record)

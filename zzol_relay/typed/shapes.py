@@ -108,9 +108,9 @@ class Choice:
     members: Sequence[Shape | None]
     choose: Callable[[bytes], int | None]
     choose_dict: Callable[[bytes], int | None] = lambda text: None
-    """The same among the members that take objects with any keys, as in ``User | dict[str, str]``."""
+    """Like ``choose``, among the members that accept objects with any keys, as in ``User | dict[str, str]``."""
     choose_alone: Sequence[Callable[[bytes], int | None]] = ()
-    """The same for each member alone. Empty if the JSON can be of only one member."""
+    """Like ``choose``, for each member alone. Empty if the JSON can be of only one member."""
 
 
 @dataclasses.dataclass(eq=False)

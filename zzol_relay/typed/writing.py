@@ -1,4 +1,9 @@
-"""``TypeWriter``: checks the data of one declared type, and removes the keys that were not declared."""
+"""``TypeWriter``: checks the data of one declared type, and removes the keys that were not declared.
+
+Removing them is called pruning. It keeps the extra fields of a subclass or an ORM row from leaking to clients. Here, to
+write is to serialize to JSON, and to read is to validate JSON as a consumer would. A record describes the fields of a
+declared class.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +89,7 @@ class TypeWriter:
                 )
 
     def write(self, data: object, text: bytes) -> bytes:
-        """The JSON to send for ``data``, whose own is ``text``. Raises ``InvalidEventError`` if that does not fit."""
+        """Validate and prune ``text``, the JSON of ``data``. Raises ``InvalidEventError`` if it is invalid."""
         if type(data) is EncodedData:
             data = data.made_of
         if isinstance(data, _Pruned) and data.text == text and data.writer == self._name:
@@ -242,7 +247,7 @@ class TypeWriter:
             return None
         # It is read again, because a field that is an Iterable can be written only once.
         rewritten = self._own_json(self._try_read(text)) or b""
-        # It may also copy keys that it knows into a dict. They must not leave that way.
+        # A validator may also copy removed keys into a dict. They must not leak through it.
         declared = {key for record in self._shapes.records for key in record.slots.keys() - record.excluded}
         has_removed_key = any(encode_data(key, sys.maxsize) in rewritten for _, key in removed if key not in declared)
         return None if has_removed_key else rewritten or None

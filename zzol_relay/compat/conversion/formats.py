@@ -1,4 +1,7 @@
-"""Converts the keys, entries and entry ids of 676a3a6. Pure functions."""
+"""Converts the keys, entries and entry ids of 676a3a6. Pure functions.
+
+676a3a6 is the commit of the version before release 0.1.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def converted_fields(stream: str, fields: Sequence[bytes]) -> list[bytes]:
     else:
         return list(fields)
     pairs = [pair for pair in pairs if pair[0] not in (b"subject", b"partitionkey")]
-    # Behind specversion, id, type and source, as in today's entries.
+    # After specversion, id, type and source, as in today's entries.
     pairs.insert(4, (b"subject", channel.encode()))
     return [part for pair in pairs for part in pair]
 

@@ -1,4 +1,7 @@
-"""Entries of 676a3a6 that were not converted, because their tables were dropped. Consumers can still read them."""
+"""Entries of 676a3a6 that were not converted, because their tables were dropped. Consumers can still read them.
+
+676a3a6 is the commit of the version before release 0.1.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Sends commands to one Redis or to a cluster. Replies are bytes, because other programs may have written anything."""
+"""Sends commands to one Redis or to a cluster. Replies are bytes, because other programs may have written anything.
+
+676a3a6 is the commit of the version before release 0.1.
+"""
 
 from __future__ import annotations
 

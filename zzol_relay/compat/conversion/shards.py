@@ -3,6 +3,8 @@
 676a3a6 chose the shard by the aggregate's id, and today the channel chooses it. The old shards are renamed, merged into
 staging streams ("drafts"), and deleted when the drafts have replaced them. A key in Redis says which of these steps is
 next.
+
+676a3a6 is the commit of the version before release 0.1.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ end
 redis.call('RENAME', KEYS[4], KEYS[3])
 redis.call('RENAME', KEYS[2], KEYS[1])
 """
-"""KEYS: the stream, its draft, the hash, its draft. Entries that were added meanwhile come behind the others."""
+"""KEYS: the stream, its draft, the hash, its draft. Entries that were added meanwhile come after the others."""
 
 
 def by_name(reply: Sequence[Any]) -> dict[bytes, Any]:
@@ -44,7 +46,7 @@ def by_name(reply: Sequence[Any]) -> dict[bytes, Any]:
 
 
 class _Source(NamedTuple):
-    """A shard that was put aside. ``groups`` has the last id that each group has read, and whether it holds entries."""
+    """A shard that was put aside. ``groups`` has the last id that each group has read, and whether any is pending."""
 
     shard: Shard
     info: dict[bytes, Any]
@@ -80,7 +82,7 @@ class _Draft:
             self.positions.setdefault(group, (self.last, self.length))
         self.last, self.length = max(entry.order, (self.last[0], self.last[1] + 1)), self.length + 1
         yield ("XADD", self.key, id_text(self.last), *entry.fields)
-        # A group gets all entries behind its position, also those that it had in another shard. The inbox knows them.
+        # A group gets all entries after its position, also those that it had in another shard. Its inbox skips them.
         for group, (member, idle, deliveries) in entry.held.items():
             if group not in self.positions:
                 claim = (group, member, 0, id_text(self.last), "IDLE", idle, "RETRYCOUNT", deliveries)

@@ -1,4 +1,7 @@
-"""The conversion from beginning to end. It changes nothing before it knows that it has the right Redis to itself."""
+"""The conversion from beginning to end. It changes nothing before it knows that it has the right Redis to itself.
+
+676a3a6 is the commit of the version before release 0.1.
+"""
 
 from __future__ import annotations
 

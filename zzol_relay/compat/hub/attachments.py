@@ -1,4 +1,7 @@
-"""Lets old connections into the rooms of today's hub, and watches them."""
+"""Lets old connections into the rooms of today's hub, and watches them.
+
+``attach`` is the legacy protocol of the hub (the WebSocket gateway).
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ SnapshotSource = Callable[[str], Snapshot | Awaitable[Snapshot | None] | None]
 
 _MAX_ATTEMPTS = 3
 _DURABLE = "durable"
-"""The epoch for clients of a durable stream. Its positions are no entry ids, so they must never match."""
+"""The epoch (stream generation) for a durable stream. Its positions are not entry ids, so they must never match."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -141,7 +144,7 @@ class Attachments:
             self._forget_if_unused(client)
 
     def admit(self, client: AttachClient, grant: Grant) -> None:
-        """Register the client under its user, so that directives for the user reach it."""
+        """Register the client under its user, so that directives (control commands) for the user reach it."""
         client.grant = grant
         self.hub._by_server.by_user.setdefault(client.user, {})[client] = None
 

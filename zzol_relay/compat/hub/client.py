@@ -1,4 +1,7 @@
-"""An ``attach`` client, as today's hub and its rooms see it."""
+"""An ``attach`` client, as today's hub and its rooms see it.
+
+``attach`` is the legacy protocol of the hub (the WebSocket gateway).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The close codes of the ``attach`` protocol, and the errors that carry them."""
+"""The close codes of the ``attach`` protocol, and the errors that carry them.
+
+``attach`` is the legacy protocol of the hub (the WebSocket gateway).
+"""
 
 from __future__ import annotations
 

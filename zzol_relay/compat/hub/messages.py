@@ -1,4 +1,7 @@
-"""The messages of the ``attach`` protocol, and the codec that writes today's publications in it."""
+"""The messages of the ``attach`` protocol, and the codec that writes today's publications in it.
+
+``attach`` is the legacy protocol of the hub (the WebSocket gateway).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The session of an ``attach`` client: its first message and its token are checked, then ``play`` gets the others."""
+"""The session of an ``attach`` client: its first message and its token are checked, then ``play`` gets the others.
+
+``attach`` is the legacy protocol of the hub (the WebSocket gateway).
+"""
 
 from __future__ import annotations
 

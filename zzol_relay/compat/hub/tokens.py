@@ -1,4 +1,7 @@
-"""Tokens of the old form. They name one ``room``, and no stream."""
+"""Tokens of the old form. They name one ``room``, and no stream.
+
+An adapter's argument ``today`` is the current implementation that it wraps.
+"""
 
 from __future__ import annotations
 

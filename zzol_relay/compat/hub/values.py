@@ -1,4 +1,7 @@
-"""The old fields of ``Limits`` and ``Snapshot``."""
+"""The old fields of ``Limits`` and ``Snapshot``.
+
+An adapter's argument ``today`` is the current implementation that it wraps.
+"""
 
 from __future__ import annotations
 
