@@ -102,7 +102,7 @@ class SteppedProcess:
         def watched(*args: Any, **kwargs: Any) -> None:
             began = time.time()
             run(*args, **kwargs)
-            # The check is incomplete on an inactive Redis, or while the repair of replaced entries is pending.
+            # The check is incomplete on an inactive Redis, or while the old primary database may still accept writes.
             if detector._has_current_redis and detector._step is not Step.WAIT_FOR_REPLACED:
                 self.on_check(began)
 
