@@ -145,7 +145,7 @@ class Endpoint:
         url = checked_url(name, url)
         parts = urlsplit(url)
         self.host = parts.netloc.rpartition("@")[2]
-        """For logs. The rest of the URL may hold a secret."""
+        """The host and port, for logs. The rest of the URL may hold a secret."""
         self._url = url.replace(parts.netloc, self.host, 1)
         self._headers = {"User-Agent": f"zzol-relay/{__version__}", "Accept-Encoding": "identity"}
         if parts.username or parts.password:

@@ -1,4 +1,7 @@
-"""Declares, starts and stops the consumers of a relay."""
+"""Declares, starts and stops the consumers of a relay.
+
+A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
+"""
 
 from __future__ import annotations
 

@@ -98,7 +98,7 @@ class HandlerCalls:
         return not is_slice_used_up
 
     def apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
-        """Run the handler. Returns its error if only its own changes were undone."""
+        """Run the handler. Returns its error if only its own changes were rolled back."""
         connection = self._scope.connection
         self._inbox.mark(connection, progress)
         error, self.was_committed = self._scope.run_in_savepoint(

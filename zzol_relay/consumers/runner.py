@@ -2,6 +2,8 @@
 
 If the process dies between the commit and the acknowledgement, the entry is delivered again, and the inbox recognises
 it. All loops run as asyncio tasks. A loop that fails is logged and restarts with backoff.
+
+A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
 """
 
 from __future__ import annotations
@@ -235,9 +237,9 @@ class ConsumerRunner:
         return asyncio.create_task(restart(run, self._health(name)), name=f"zzol-relay-{name}")
 
     def _health(self, loop: str) -> LoopHealth:
-        pauses = self._settings.reconnect_delay, self._settings.reconnect_delay_max
+        retry_delays = self._settings.reconnect_delay, self._settings.reconnect_delay_max
         # No tracebacks: for an error of the application's engine, they would show the parameters of the statement.
-        return LoopHealth(loop, _log, self._observe, retry_delays=pauses, explain=repr)
+        return LoopHealth(loop, _log, self._observe, retry_delays=retry_delays, explain=repr)
 
     async def _wait_while_paused(self) -> None:
         if not self._pauses.were_read:

@@ -20,7 +20,7 @@ from zzol_relay.consumers.transactions.sharing import Sharing
 SessionClass = type[Session] | type[AsyncSession]
 
 _MAX_FLUSHES = 100
-"""As in ``Session.commit()``."""
+"""Maximum number of flushes in a row, as in ``Session.commit()``."""
 
 
 class Scope(Protocol):
@@ -38,7 +38,7 @@ class Scope(Protocol):
         ...
 
     def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
-        """See the function in ``savepoint``."""
+        """Run the handler in a savepoint, and report what became of the transaction."""
         ...
 
     def prepare_for_next(self) -> bool:
@@ -46,7 +46,7 @@ class Scope(Protocol):
         ...
 
     def may_commit_after_failure(self) -> bool:
-        """After a handler has failed: whether its savepoint has undone all that a commit would show."""
+        """After a handler has failed: whether its savepoint has rolled back all that a commit would show."""
         ...
 
 

@@ -7,6 +7,8 @@ channel's checkpoint and the inbox make sure that no event is handled twice.
 
 When Redis may have lost data, the lease ends. The process forgets what it has read, and begins like any other process.
 The same happens when the database may have lost the consumer's work: see ``bookmark``.
+
+A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
 """
 
 from __future__ import annotations
@@ -302,8 +304,12 @@ class ShardReader:
 
     async def _take_name(self) -> None:
         """Take a member name that no other running process uses."""
-        given = self._settings.consumer_name
-        names = [given] if given else [f"{socket.gethostname()}:{number}" for number in range(_MAX_MEMBERS)]
+        configured_name = self._settings.consumer_name
+        names = (
+            [configured_name]
+            if configured_name
+            else [f"{socket.gethostname()}:{number}" for number in range(_MAX_MEMBERS)]
+        )
         while True:
             for name in names:
                 if await self.group.take_name(name, self._token):

@@ -1,6 +1,8 @@
 """Trims the shards that have a consumer group, although no running process declares their stream with ``groups``.
 
 Publishers do not trim such a shard, and no consumer of the relay does. Without this, it would fill Redis.
+
+A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.errors import SchemaError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import logical_stream
-from zzol_relay.consumers.redis.trimming import trim_behind_groups
+from zzol_relay.consumers.redis.trimming import trim_consumed
 from zzol_relay.consumers.sql.groups import GroupStore
 
 
@@ -33,4 +35,4 @@ class UndeclaredGroups:
                 store = GroupStore(self._database, logical_stream(key))
                 self._known[key] = (store.known(key).groups, store.bookmarks(key))
         for key in retentions.keys() & self._known.keys():
-            trim_behind_groups(self._redis, key, retentions[key], *self._known[key])
+            trim_consumed(self._redis, key, retentions[key], *self._known[key])

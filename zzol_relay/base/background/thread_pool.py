@@ -1,7 +1,7 @@
 """Threads for the blocking calls of code that runs on the application's event loop.
 
 ``asyncio.to_thread`` will not do. The loop's default executor is the application's, and has six threads on two cores.
-Calls that wait for a silent server would take them all, and then the application could not even look up a name.
+Calls that wait for an unresponsive server would take them all, and block even the application's DNS lookups.
 """
 
 from __future__ import annotations
@@ -38,26 +38,26 @@ class ThreadPool:
         """Like ``asyncio.to_thread``. If the task is cancelled, a call that has begun keeps its thread."""
         if self._pid != os.getpid():
             self._reset()
-        outcome: Future[T] = Future()
-        with self._changed:
-            self._waiting[outcome] = functools.partial(contextvars.copy_context().run, work, *args, **kwargs)
-            self._changed.notify()
+        future: Future[T] = Future()
+        with self._condition:
+            self._waiting[future] = functools.partial(contextvars.copy_context().run, work, *args, **kwargs)
+            self._condition.notify()
         try:
             self._add_thread_if_needed()
-            return await asyncio.wrap_future(outcome)
+            return await asyncio.wrap_future(future)
         finally:
-            with self._changed:
-                self._waiting.pop(outcome, None)
+            with self._condition:
+                self._waiting.pop(future, None)
 
     def _reset(self) -> None:
-        self._changed = threading.Condition()
+        self._condition = threading.Condition()
         self._waiting: dict[Future[Any], Callable[[], Any]] = {}
         self._threads = 0
         self._busy = 0
         self._pid = os.getpid()
 
     def _add_thread_if_needed(self) -> None:
-        with self._changed:
+        with self._condition:
             free = self._threads - self._busy
             if len(self._waiting) > free and self._threads < self._max_threads:
                 threading.Thread(target=self._serve, name=self._name, daemon=True).start()
@@ -65,30 +65,30 @@ class ThreadPool:
 
     def _serve(self) -> None:
         while True:
-            with self._changed:
-                if not self._changed.wait_for(lambda: self._waiting, _IDLE_TIMEOUT_SECONDS):
+            with self._condition:
+                if not self._condition.wait_for(lambda: self._waiting, _IDLE_TIMEOUT_SECONDS):
                     self._threads -= 1
                     return
-                outcome = next(iter(self._waiting))
-                work = self._waiting.pop(outcome)
+                future = next(iter(self._waiting))
+                work = self._waiting.pop(future)
                 self._busy += 1
-            _call(work, outcome)
-            with self._changed:
+            _call(work, future)
+            with self._condition:
                 self._busy -= 1
 
 
-def _call(work: Callable[[], T], outcome: Future[T]) -> None:
-    if not outcome.set_running_or_notify_cancel():
+def _call(work: Callable[[], T], future: Future[T]) -> None:
+    if not future.set_running_or_notify_cancel():
         return
     try:
-        outcome.set_result(work())
+        future.set_result(work())
     except BaseException as error:
-        outcome.set_exception(error)
+        future.set_exception(error)
 
 
 async def run_to_completion(name: str, work: Callable[[], T]) -> T:
-    """Run a start or a stop on a new thread. Python waits for it before it exits, even if the task was cancelled."""
+    """Run startup or shutdown code on a new thread. Python joins it at exit, even if the task was cancelled."""
     thread = ThreadPoolExecutor(1, f"zzol-relay-{name}")
-    outcome = thread.submit(contextvars.copy_context().run, work)
+    future = thread.submit(contextvars.copy_context().run, work)
     thread.shutdown(wait=False)
-    return await asyncio.shield(asyncio.wrap_future(outcome))
+    return await asyncio.shield(asyncio.wrap_future(future))

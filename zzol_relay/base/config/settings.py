@@ -84,16 +84,18 @@ TimeOfDay = Annotated[
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """A stream: ``Stream(name="room", shards=4)`` holds the events of all channels ``room:...``.
 
-    ``shards``: how many Redis keys share the load. Each channel is in one of them. To change the number later, run
-    ``zzol-relay reshard``.
+    ``shards``: how many Redis keys (partitions) share the load. Each channel is in one of them. To change the number
+    later, run ``zzol-relay reshard``.
 
     ``retention``: events are deleted from Redis after about this many seconds. 0 keeps them.
 
     ``groups``: set this if consumers read the stream. Events then stay until all consumers have handled them.
 
-    ``durable``: the positions of WebSocket clients are those of the outbox, so a loss in Redis does not end them.
+    ``durable``: WebSocket clients get their positions (offsets) from the outbox, so they can resume after Redis has
+    lost data.
 
-    ``keep``: the outbox keeps the events for this many seconds, if that is longer than the setting ``retention``.
+    ``keep``: retention in the database. The outbox keeps the events for this many seconds, if that is longer than the
+    setting ``retention``.
 
     The database remembers ``durable``, ``keep`` and ``retention``, and a process that leaves them out does not change
     them. To go back to the defaults, say ``durable=False``, ``keep=0`` and ``retention=600``. ``groups`` holds while a
@@ -159,7 +161,7 @@ def by_name(streams: Iterable[Stream]) -> dict[str, Stream]:
 
 class _WithOldNames(msgspec.StructMeta):  # compat: a Struct cannot have a constructor of its own
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return super().__call__(*args, **_todays(kwargs))
+        return super().__call__(*args, **_with_current_names(kwargs))
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, metaclass=_WithOldNames):
@@ -169,7 +171,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """URL of the database that holds the outbox, for the command line. ``Relay`` takes an engine or a URL as its first
     argument."""
     redis_url: str = "redis://127.0.0.1:6379/0"
-    """Where Redis is: ``redis://``, ``valkey://``, ``unix://``, ``sentinel://host:port,host:port/service/db`` or
+    """URL of Redis: ``redis://``, ``valkey://``, ``unix://``, ``sentinel://host:port,host:port/service/db`` or
     ``cluster://host:port,host:port``. Each but ``unix`` takes an ``s`` for TLS, as in ``rediss://``."""
 
     table_prefix: TablePrefix = "zzol_"
@@ -182,50 +184,57 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The CloudEvents attribute ``source`` of all events."""
 
     mode: Literal["hybrid", "polling"] = "hybrid"
-    """``hybrid`` publishes events right after the commit, and polls for those that are left. ``polling`` only polls."""
+    """``hybrid`` publishes events right after the commit, for low latency, and polls for those that are left.
+    ``polling`` only polls."""
     on_dead_letter: Literal["skip", "block"] = LEFT_OUT["on_dead_letter"]
     """What happens to a channel with a dead letter: ``skip`` publishes its later events, ``block`` lets them wait until
     an operator has replayed or discarded it. It belongs to the deployment."""
     max_payload_bytes: Annotated[int, Meta(gt=0, lt=1 << 24, extra={"unit": "bytes"})] = 256 * 1024
-    """The largest data of one event, as JSON. The database column takes less than 16 MiB."""
+    """Maximum payload size of one event, as JSON. The database column takes less than 16 MiB."""
     tracing: bool = False
     """Add the current OpenTelemetry span to events, as ``traceparent``. Needs the extra ``otel``."""
 
     commit_wait: SecondsOrZero = 0.25
-    """``commit()`` waits at most this long until its events are published. They are published in any case."""
+    """Timeout for publishing after a commit. ``commit()`` waits at most this long until its events are published. They
+    are published in any case."""
     poller_delay: Seconds = 2.0
-    """A new event belongs to the process that recorded it for this long. Then the poller publishes it instead."""
+    """Grace period in which the process that recorded an event publishes it. Then the poller does, so this adds to the
+    latency after a crash."""
     poll_interval: Seconds = 0.5
-    """The poller pauses this long when there is nothing to publish."""
+    """Time between two polls of the outbox when there is nothing to publish. A shorter one lowers the latency of polled
+    events, and costs more queries."""
     wake: Literal["probe", "binlog", "off"] = "probe"
-    """How the poller notices events of ``CALL zzol_record`` and scheduled events early. ``probe`` runs the wake query.
-    ``binlog`` also reads the binary log. With ``off``, in the mode ``polling`` and on SQLite, they wait for the next
-    poll."""
+    """How the poller notices events of ``CALL zzol_record`` and scheduled events with low latency. ``probe`` runs the
+    wake query, a frequent check for due events. ``binlog`` also reads the binary log. With ``off``, in the mode
+    ``polling`` and on SQLite, they wait for the next poll."""
     wake_interval: Seconds = DEFAULT_WAKE_INTERVAL
-    """A fixed pause between two wake queries. Without it, the pause is 25 ms, and shorter while events of
-    ``zzol_record`` flow. Keep it below ``poll_interval``."""
+    """A fixed interval between two wake queries, which trades latency for database load. By default it is 25 ms, and
+    shorter while events of ``zzol_record`` flow. Keep it below ``poll_interval``."""
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
-    """The poller claims at most this many events at a time."""
+    """Maximum batch size. The poller claims at most this many events at a time."""
     batch_bytes: Bytes = 4 * 1024 * 1024
-    """The poller claims at most this much data at a time. A single larger event is claimed alone."""
+    """Maximum batch size in bytes. The poller claims at most this much data at a time. A single larger event is claimed
+    alone."""
     claim_lease: Seconds = 30.0
-    """A poller must finish the events that it has claimed within this time. If it hangs for longer, another process
-    takes over. If its process dies, the next poller takes its events at once."""
+    """Visibility timeout of claimed events. A poller must finish the events that it has claimed within this time. If it
+    hangs for longer, another process takes over. If its process dies, the next poller takes its events at once."""
     poller_lease: Seconds = 3.0
-    """One process at a time runs the poller. If it dies, another one takes over after this time."""
+    """Failover timeout of the poller's leader election. One process at a time runs the poller. If it dies, another one
+    takes over after this time."""
     recovery_interval: Seconds = 10.0
-    """How often to look for claims that have expired."""
+    """How often to scan for expired claims, and requeue their events."""
 
     max_attempts: Count = 10
-    """After this many failed attempts to publish or to consume it, an event becomes a dead letter. Outages do not
-    count."""
+    """Retry limit. After this many failed attempts to publish or to consume it, an event becomes a dead letter. Outages
+    do not count."""
     retry_delay: Seconds = 0.5
-    """The wait after the first failed attempt. It doubles with each further failure."""
+    """Initial delay of the exponential backoff between retries. It doubles with each further failure, up to
+    ``retry_delay_max``. Random jitter removes up to half of each delay."""
     retry_delay_max: Seconds = 60.0
-    """The longest wait between two attempts."""
+    """Maximum backoff between two attempts, before jitter."""
     predecessor_wait: Seconds = 0.2
-    """How long to wait before looking again, if an earlier event of the same channel is not published yet. New
-    events wait less."""
+    """Delay before an event is checked again, if an earlier event of the same channel is not published yet. New events
+    wait less."""
 
     retention: Seconds = LEFT_OUT["retention"]
     """The outbox keeps published and discarded events for this long. Then the next daily cleanup deletes them,
@@ -239,10 +248,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     cleanup_batch: Annotated[int, Meta(ge=1, le=10_000)] = 200
     """The cleanup deletes this many rows per transaction. Larger transactions delay your commits."""
     cleanup_share: Annotated[float, Meta(gt=0, le=1)] = 0.25
-    """The cleanup spends at most this share of its time deleting, and pauses for the rest."""
+    """Throttles the cleanup: it spends at most this fraction of its time deleting, and sleeps for the rest."""
 
     dedup_window: Seconds = 600.0
-    """Redis ignores an event that is sent again within this time."""
+    """Deduplication window. Redis ignores an event that is sent again within this time."""
     sequence_ttl: Seconds = 24 * 3600.0
     """Redis remembers the last sequence of each channel for this long."""
     restore: Literal["auto", "manual"] = "auto"
@@ -253,24 +262,26 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     and then the newest events. You are alerted for the rest."""
 
     redis_timeout: Seconds = 1.0
-    """Redis has to answer within this time."""
+    """Timeout for a response from Redis."""
     reconnect_delay: Seconds = 0.1
-    """The pause before the second attempt to reach Redis. It doubles with each further attempt."""
+    """Initial delay of the exponential backoff between attempts to reconnect to Redis. It doubles with each further
+    attempt."""
     reconnect_delay_max: Seconds = 2.0
-    """The longest pause between two attempts to reach Redis."""
+    """Maximum backoff between two attempts to reconnect to Redis."""
     direct_queue: Count = 20_000
-    """At most this many events of ``publish()`` may wait for Redis. Further ones are refused."""
+    """Queue size limit (backpressure). At most this many events of ``publish()`` may wait for Redis. Further ones are
+    refused."""
     direct_queue_bytes: Bytes = 32 * 1024 * 1024
     """At most this much data of ``publish()`` may wait for Redis. Events that exceed it are refused."""
     request_limit: Count = 1_000
-    """At most this many requests may wait for their answers. Further ones are refused."""
+    """Maximum number of requests in flight, which wait for their replies. Further ones are refused."""
     subscription_timeout: Seconds = 10.0
     """If Redis has not answered a subscription for this long, the subscription counts as broken in metrics and
     ``relay.subscriptions()``. Redis answers an idle subscription every 2 s."""
     guard_lease: Seconds = 5.0
-    """If a process dies in ``relay.guard()``, another one may run the effect after this time."""
+    """Lock timeout. If a process dies in ``relay.guard()``, another one may run the effect after this time."""
     guard_retention: Seconds = 600.0
-    """``relay.guard()`` remembers for this long that an effect has succeeded."""
+    """Idempotency window. ``relay.guard()`` remembers for this long that an effect has succeeded."""
     http_transports: bool = False
     """Clients may also connect without a WebSocket: with the fallbacks of centrifuge-js, or with a plain
     ``EventSource``. ``zzol-relay serve --dev`` turns it on."""
@@ -286,11 +297,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     api_key: Secret = ""
     """Key of the HTTP API of ``zzol-relay serve`` (``X-API-Key``). At least 20 characters."""
     second_api_key: Secret = ""
-    """It is accepted too, while you change ``api_key``."""
+    """For key rotation: a second key that is accepted while you change ``api_key``."""
     token_key: Secret = ""
-    """``zzol-relay serve`` checks the clients' tokens with it: a secret of at least 32 bytes, or a public key (PEM)."""
+    """``zzol-relay serve`` checks the clients' tokens (JWT) with this key: a secret of at least 32 bytes, or a public
+    key (PEM)."""
     second_token_key: Secret = ""
-    """It is accepted too, while you change ``token_key``."""
+    """For key rotation: a second key that is accepted while you change ``token_key``."""
     token_jwks_url: str = ""
     """``zzol-relay serve`` also checks tokens with the public keys at this URL (a JSON Web Key Set)."""
     token_audience: str = ""
@@ -298,52 +310,53 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     token_issuer: str = ""
     """If you set it, ``zzol-relay serve`` accepts only tokens that have it as ``iss``."""
     token_leeway: SecondsOrZero = 5.0
-    """The clock of the service that signs tokens may differ by this much."""
+    """Allowed clock skew. The clock of the service that signs tokens may differ by this much."""
     token_subscriptions: bool = False
     """``zzol-relay serve`` subscribes a client to the channels of its token's claims ``channels`` and ``subs``."""
     backend_secret: Secret = ""
     """``zzol-relay serve`` sends it with each call to your backend (``X-Zzol-Secret``). At least 20 characters."""
 
     database_pool: Count = 4
-    """How many database connections the relay may use. They are separate from your engine's. The wake query, a
-    dashboard and consumers have their own."""
+    """Connection pool size: how many database connections the relay may use. They are separate from your engine's. The
+    wake query, a dashboard and consumers have their own."""
     database_timeout: Seconds = 30.0
-    """MySQL has to answer the relay within this time."""
+    """Timeout for MySQL's response to a query of the relay."""
     heartbeat_interval: Seconds = 5.0
-    """How often each process reports its state to the table ``zzol_relay_instance``. It reads the pauses five times as
-    often."""
+    """How often each process reports its state to the table ``zzol_relay_instance``. It checks for operators' pauses
+    five times as often."""
     liveness_grace: Seconds = 120.0
-    """A process counts as hung if a background loop is late by more than this time. Keep it longer than
-    ``database_timeout``, so that a slow database does not restart your processes."""
+    """Timeout of the liveness check. A process counts as hung if a background loop is late by more than this time. Keep
+    it longer than ``database_timeout``, so that a slow database does not restart your processes."""
     shutdown_timeout: Seconds = 8.0
-    """``stop()`` waits at most this long for work in progress."""
+    """Timeout of a graceful shutdown. ``stop()`` waits at most this long for work in progress."""
 
     consumer_name: str = ""
     """A fixed name for this process in its consumer groups. By default, the host name and a number."""
     consumer_lease: Seconds = 10.0
-    """If a consumer process dies, another one takes over its shards after this time."""
+    """Failover timeout of consumers. If a consumer process dies, another one takes over its shards after this time."""
     consumer_idle: Seconds = 30.0
-    """Entries that were read but not finished are taken over after this time."""
+    """Idle timeout of pending entries. Entries that were read but not finished are taken over after this time."""
     consumer_concurrency: Count = 4
     """How many channels a consumer handles at the same time."""
     consumer_capacity: Count = 1000
-    """How many entries a consumer may hold in memory."""
+    """Prefetch limit (backpressure): how many entries a consumer may hold in memory."""
     consumer_channel_capacity: Count = 64
-    """How many of these may belong to one channel."""
+    """How many of the entries in a consumer's memory may belong to one channel."""
     consumer_batch: Count = 50
-    """How many entries of one channel a consumer handles in one transaction. A webhook sends at most so many events in
-    one request."""
+    """Maximum batch size: how many entries of one channel a consumer handles in one transaction. A webhook sends at
+    most so many events in one request."""
     consumer_gap_wait: Seconds = 10.0
-    """How long an event waits for missing earlier ones, if the consumer has ``on_gap="wait"``."""
+    """Timeout for a sequence gap: how long an event waits for missing earlier ones, if the consumer has
+    ``on_gap="wait"``."""
     webhook_secret: Secret = ""
     """Signs the requests of webhooks: at least 24 bytes in Base64, with or without ``whsec_`` before them."""
     second_webhook_secret: Secret = ""
-    """It signs them too, while you change ``webhook_secret``."""
+    """For key rotation: a second secret that also signs webhook requests while you change ``webhook_secret``."""
     inbox_retention: Seconds = LEFT_OUT["inbox_retention"]
-    """Consumers remember for this long which events they have handled. Keep it longer than events stay in a stream,
-    much longer than ``heartbeat_interval``, and longer than any outage. If the cleanup deletes a consumer's last events
-    from the inbox, the consumer can conclude that the database has lost them, and handle them again. It belongs to
-    the deployment."""
+    """Deduplication window of consumers. Consumers remember for this long which events they have handled. Keep it
+    longer than events stay in a stream, much longer than ``heartbeat_interval``, and longer than any outage. If the
+    cleanup deletes a consumer's last events from the inbox, the consumer can conclude that the database has lost them,
+    and handle them again. It belongs to the deployment."""
     checkpoint_retention: Seconds = LEFT_OUT["checkpoint_retention"]
     """Consumers remember the last sequence of an inactive channel for this long. It belongs to the deployment."""
 
@@ -394,7 +407,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             if name in given:
                 _log.warning("two variables name one setting", extra={"used": variable, "ignored": given[name][0]})
             given[name] = (f"{name} ({variable})", _value(name, variable, value))
-        for name, argument in _todays(arguments).items():
+        for name, argument in _with_current_names(arguments).items():
             _check_name(name, known, name)
             given[name] = (name, argument)
         kinds = _kinds(cls)
@@ -428,7 +441,7 @@ def server_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return {name: _value(name, *rest) for name, *rest in _named(environ) if name in _SERVER_VARIABLES}
 
 
-def _todays(arguments: dict[str, Any]) -> dict[str, Any]:
+def _with_current_names(arguments: dict[str, Any]) -> dict[str, Any]:
     return load("settings.arguments")(arguments) if OLD_SETTINGS.keys() & arguments else arguments  # compat
 
 
@@ -469,8 +482,8 @@ def _named(environ: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
             if name not in known:
                 name = name.removesuffix("_file")
             if name in OLD_SETTINGS:  # compat
-                if today := load("settings.variable")(name, variable, environ):
-                    yield today, variable, value
+                if current_name := load("settings.variable")(name, variable, environ):
+                    yield current_name, variable, value
             elif variable not in (OLD_METRICS, OLD_ROOMS):
                 _check_name(name, known, variable)
                 yield name, variable, value

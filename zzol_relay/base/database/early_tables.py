@@ -1,6 +1,6 @@
 """Recognises the tables of commit 676a3a6, which ``zzol_relay.compat.conversion`` converts.
 
-Their revisions have the same numbers as today's, so only their columns tell them apart.
+Their revisions have the same numbers as the current ones, so only their columns tell them apart.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class LeaseStore:
         return all(is_available for _, is_available in self._db.read("take_duty", available))
 
     def extend(self, name: str, holder: bytes, seconds: float) -> bool:
-        """As ``take`` by the holder, in one statement. False if it has lost the lease, or the clock was set back."""
+        """Renew the lease in one statement. False if ``holder`` has lost it, or the clock was set back."""
         extend = self._to_extend(name, holder, seconds)
         return self._db.run_autocommit("take_duty", lambda connection: connection.execute(extend).rowcount == 1)
 

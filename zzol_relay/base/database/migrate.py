@@ -34,7 +34,7 @@ from zzol_relay.base.errors import SchemaError
 _IN_ALEMBIC = threading.RLock()
 _LOCK_WAIT_SECONDS = 60
 _STATEMENT_TIMEOUT_SECONDS = 24 * 3600.0
-"""For one ``ALTER TABLE`` of a large table."""
+"""Timeout of one ``ALTER TABLE`` of a large table."""
 
 
 def upgrade(

@@ -1,4 +1,7 @@
-"""The relay's tables. The migrations in ``migrations/relay`` create the same ones; a test compares them."""
+"""The relay's tables. The migrations in ``migrations/relay`` create the same ones; a test compares them.
+
+An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +163,7 @@ class Tables:
             Column("correlation_id", unicode_name(MAX_TYPE)),
             Column("causation_id", unicode_name(MAX_TYPE)),
             Column("occurred_at", utc_datetime(), nullable=False),
-            # UNDONE, until an operator makes it DISCARDED. REPLACED is for an entry that stood behind an undone one,
+            # UNDONE, until an operator makes it DISCARDED. REPLACED is for an entry that came after an undone one,
             # and whose event the outbox has sent again.
             Column("status", ascii_name(16), nullable=False),
             Column("found_at", utc_datetime(), nullable=False),

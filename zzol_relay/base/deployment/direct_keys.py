@@ -1,4 +1,7 @@
-"""Chooses the shards of direct events, also in a process that cannot query the database."""
+"""Chooses the shards of direct events, also in a process that cannot query the database.
+
+A *direct* event goes straight to Redis, and bypasses the outbox.
+"""
 
 from __future__ import annotations
 

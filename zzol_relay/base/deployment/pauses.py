@@ -1,4 +1,4 @@
-"""What a pause is, and which pauses a process has to respect."""
+"""Pauses, with which an operator suspends work, and which of them apply to a process."""
 
 from __future__ import annotations
 

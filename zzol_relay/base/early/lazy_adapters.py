@@ -1,7 +1,8 @@
-"""Attaches adapters of ``zzol_relay.compat`` to today's modules, classes and functions, without importing them.
+"""Attaches adapters of ``zzol_relay.compat`` to current modules, classes and functions, without importing them.
 
 ``zzol_relay.old_names`` is the list of what is attached. An adapter is named by its path in ``compat``, such as
 ``"events.OldEvent"``, and is imported on its first use. Type checkers and the API pages see none of this.
+``advice`` is the part of a deprecation warning that says what to use instead.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, TypeVar
 C = TypeVar("C", bound=type)
 
 
-_came_first: dict[str, Any] = {}
+_pending_registrations: dict[str, Any] = {}
 """By the path of a class: the class, or the function that adapts it. Whichever comes second does the work.
 
 A thread may define the class while another still imports ``old_names``. ``setdefault`` is atomic, and needs no lock.
@@ -32,14 +33,14 @@ def load(adapter: str) -> Any:
 
 def when_defined(path: str, adapt: Callable[[Any], None]) -> None:
     """Call ``adapt(cls)`` for a class that is not imported yet. It needs the decorator ``with_old_names``."""
-    first = _came_first.setdefault(path, adapt)
+    first = _pending_registrations.setdefault(path, adapt)
     if isinstance(first, type):
         adapt(first)
 
 
 def with_old_names(cls: C) -> C:
     """Adapt a class as ``when_defined`` has asked, before anybody can use it."""
-    first = _came_first.setdefault(f"{cls.__module__}.{cls.__name__}", cls)
+    first = _pending_registrations.setdefault(f"{cls.__module__}.{cls.__name__}", cls)
     if not isinstance(first, type):
         first(cls)
     return cls
@@ -80,10 +81,10 @@ def add_members(owner: type, adapter: str, /, **advice: str) -> None:
     """Give ``owner`` these methods and properties of the class ``adapter``. Each use warns, with its advice."""
     for name, text in advice.items():
         setattr(owner, name, OldMember(f"{owner.__name__}.{name}", adapter, text))
-    setattr(owner, "__dir__", _todays_names)  # noqa: B010
+    setattr(owner, "__dir__", _current_names)  # noqa: B010
 
 
-def _todays_names(self: object) -> list[str]:
+def _current_names(self: object) -> list[str]:
     """``dir()`` without the old names.
 
     ``Mock(spec=hub)`` and debuggers read all that ``dir()`` lists. That must neither warn nor start an adapter.
@@ -117,28 +118,30 @@ class OldMember:
 def add_arguments(owner: object, name: str, adapter: str, when: Callable[..., bool] | None = None) -> None:
     """Let the function ``name`` of a class or module take its old arguments too.
 
-    A call that does not fit today's parameters goes to ``adapter(todays_function, *args, **kwargs)``, which warns. If
-    it does not fit there either, the caller gets today's ``TypeError``. ``when(*args, **kwargs)`` picks out old calls
-    that would fit today's parameters.
+    A call that does not fit the current parameters goes to ``adapter(current_function, *args, **kwargs)``, which warns.
+    If that does not fit either, the caller gets the current ``TypeError``. ``when(*args, **kwargs)`` picks out old
+    calls that would fit the current parameters.
     """
-    today = getattr(owner, name)
+    current_function = getattr(owner, name)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if when is not None and when(*args, **kwargs):
-            return load(adapter)(today, *args, **kwargs)
+            return load(adapter)(current_function, *args, **kwargs)
         try:
-            return today(*args, **kwargs)
+            return current_function(*args, **kwargs)
         except TypeError as error:
             if not _is_old_call(error, adapter, args, kwargs):
                 raise
-        return load(adapter)(today, *args, **kwargs)
+        return load(adapter)(current_function, *args, **kwargs)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         return await call(*args, **kwargs)
 
-    both: Any = functools.wraps(today)(call_async if inspect.iscoroutinefunction(today) else call)
-    both._adapter = adapter
-    setattr(owner, name, both)
+    wrapper: Any = functools.wraps(current_function)(
+        call_async if inspect.iscoroutinefunction(current_function) else call
+    )
+    wrapper._adapter = adapter
+    setattr(owner, name, wrapper)
 
 
 def add_factory(owner: Any, name: str, adapter: str, when: Callable[..., bool]) -> None:
@@ -148,17 +151,17 @@ def add_factory(owner: Any, name: str, adapter: str, when: Callable[..., bool]) 
     """
     init = owner.__init__
 
-    class Either(functools.partial[Any]):
+    class CompatDispatcher(functools.partial[Any]):
         def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
             return (load(adapter) if when(*args, **kwargs) else self.func)(*self.args, *args, **kwargs)
 
     @functools.wraps(init)
     def init_with_factory(self: object, /, *args: Any, **kwargs: Any) -> None:
         init(self, *args, **kwargs)
-        either = Either(getattr(type(self), name), self)
+        dispatcher = CompatDispatcher(getattr(type(self), name), self)
         for attribute in functools.WRAPPER_ASSIGNMENTS:
-            setattr(either, attribute, getattr(either.func, attribute))
-        setattr(self, name, either)
+            setattr(dispatcher, attribute, getattr(dispatcher.func, attribute))
+        setattr(self, name, dispatcher)
 
     owner.__init__ = init_with_factory
 

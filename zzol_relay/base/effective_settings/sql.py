@@ -78,7 +78,7 @@ class SettingsStore:
         return self._db.run_autocommit("settings", lambda connection: self.read_on(connection, own))
 
     def read_on(self, connection: Connection, own: tuple[bytes, ProcessSettings] | None = None) -> Reading:
-        """As ``read``, in the caller's transaction."""
+        """Read the settings as ``read`` does, but in the caller's transaction."""
         rows = connection.execute(self._all).all()
         times = {bytes(row.id): (float(row.age), float(row.run)) for row in rows if row.kind == "process"}
         layouts = {
@@ -212,7 +212,7 @@ def _all(tables: Tables) -> CompoundSelect[Any]:
     """The processes, the streams and the stored values. It is one statement, because each heartbeat runs it."""
     process = tables.instance.c
     layout = tables.layout.c
-    duty = tables.lease.c
+    lease_columns = tables.lease.c
 
     def rows(kind: str, **columns: Any) -> Select[Any]:
         return select(literal(kind).label("kind"), *(columns.get(name, null()).label(name) for name in _COLUMNS))
@@ -221,10 +221,18 @@ def _all(tables: Tables) -> CompoundSelect[Any]:
     age = func.abs(seconds_since(process.beat_at))
     processes = rows("process", id=process.instance_id, age=age, run=seconds_since(process.started_at))
     streams = rows("stream", **{name: layout[name] for name in ("name", *StreamLayout._fields)})
-    stored = rows("stored", id=duty.holder, progress=duty.progress).where(duty.name == _ROW)
-    pending = rows("pending", id=duty.holder, age=func.abs(seconds_since(duty.last_run_at)), progress=duty.progress)
+    stored = rows("stored", id=lease_columns.holder, progress=lease_columns.progress).where(lease_columns.name == _ROW)
+    pending = rows(
+        "pending",
+        id=lease_columns.holder,
+        age=func.abs(seconds_since(lease_columns.last_run_at)),
+        progress=lease_columns.progress,
+    )
     return union_all(
-        processes.where(age <= _MAX_HEARTBEAT_AGE_SECONDS), streams, stored, pending.where(duty.name == _PENDING_ROW)
+        processes.where(age <= _MAX_HEARTBEAT_AGE_SECONDS),
+        streams,
+        stored,
+        pending.where(lease_columns.name == _PENDING_ROW),
     )
 
 

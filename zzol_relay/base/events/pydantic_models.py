@@ -67,12 +67,12 @@ def names_set_in(model: Any) -> set[str]:
 def _check(original: Any, written: object) -> None:
     """Refuse what is refused outside of models, unless a serializer of the model has made something else of it."""
     if isinstance(written, dict):
-        alike = isinstance(original, dict) and len(original) == len(written)
-        for pair in zip((original if alike else written).values(), written.values(), strict=True):
+        has_same_shape = isinstance(original, dict) and len(original) == len(written)
+        for pair in zip((original if has_same_shape else written).values(), written.values(), strict=True):
             _check(*pair)
     elif isinstance(written, list):
-        alike = isinstance(original, _COLLECTIONS) and len(original) == len(written)
-        for pair in zip(original if alike else written, written, strict=True):
+        has_same_shape = isinstance(original, _COLLECTIONS) and len(original) == len(written)
+        for pair in zip(original if has_same_shape else written, written, strict=True):
             _check(*pair)
     elif isinstance(written, str):
         if isinstance(original, datetime) and original.utcoffset() is None and written == original.isoformat():

@@ -1,4 +1,7 @@
-"""The epoch of a shard changes each time Redis loses entries of it, or may have. Publishers and readers watch it."""
+"""A shard's *epoch* is a generation id that changes whenever Redis may have lost entries of it.
+
+Publishers and readers watch it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Begins a new epoch in a shard on purpose: before its entries move, or because this Redis replaces another."""
+"""Begins a new epoch in a shard on purpose: before its entries move, or because this Redis replaces another.
+
+A shard's *epoch* is a generation id that changes whenever Redis may have lost entries of it.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Every key of a shard begins with the name of its stream, which has a part in braces. So all of them are on the same node
 of a cluster, and one ACL pattern covers them.
+
+A shard's *epoch* is a generation id that changes whenever Redis may have lost entries of it.
 """
 
 from __future__ import annotations
@@ -47,12 +49,12 @@ def _hash_tag(stream: str, shard: int) -> str:
     """The part of the key that chooses the slot in a cluster. Never change this: the keys would lose their events.
 
     Each shard gets a slot in the middle of a large gap between those before it, so that any number of shards is spread
-    evenly over any number of nodes. The number behind the dot is the first one that leads there.
+    evenly over any number of nodes. The number after the dot is the first one that leads there.
     """
     tag = f"{stream}:{shard}"
     if shard == 0:
         return tag
-    # The binary digits of the shard, reversed behind the point: 1/2, 1/4, 3/4, 1/8, 5/8, ...
+    # The binary digits of the shard, reversed after the point: 1/2, 1/4, 3/4, 1/8, 5/8, ...
     position = int(f"{shard:b}"[::-1], 2) / (1 << shard.bit_length())
     wanted = key_slot(f"{stream}:0".encode()) + round(position * SLOTS)
     for number in itertools.count():
@@ -76,7 +78,7 @@ def logical_stream(key: str) -> str:
 
 
 def is_early_shard(key: str) -> bool:
-    """Whether only 676a3a6 has used this key for a shard. It had no number behind a dot."""
+    """Whether only 676a3a6 has used this key for a shard. It had no number after a dot."""
     return re.fullmatch(r"[^{}]+:\{[A-Za-z0-9._-]+:[1-9]\d{0,3}\}", key) is not None
 
 

@@ -1,4 +1,7 @@
-"""Trims what all consumer groups of a shard have handled, for a process that runs none of them."""
+"""Trims what all consumer groups of a shard have handled, for a process that runs none of them.
+
+A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,13 @@ def trim_command(key: str, retention: float, bookmarks: Mapping[str, str]) -> tu
     return ("EVAL", _TRIM, "2", key, ShardKeys(key).shard, str(round(retention * 1000)), *pairs)
 
 
-def trim_behind_groups(
+def trim_consumed(
     servers: Servers, key: str, retention: float, known_groups: Collection[str], bookmarks: Mapping[str, str]
 ) -> None:
-    """The synchronous ``Group.trim``. Ignores Redis errors, because the circuit breaker reports outages."""
+    """Delete the entries past ``retention`` that every group has handled, unless Redis has lost a known group.
+
+    The synchronous form of ``Group.trim``. Ignores Redis errors, because the circuit breaker reports outages.
+    """
     with suppress(RedisError):
         groups: Any = servers.of(key).xinfo_groups(key)
         has_lost_a_group = not {group["name"] for group in groups}.issuperset(known_groups)

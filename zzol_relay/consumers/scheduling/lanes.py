@@ -7,6 +7,8 @@ Retries never get all workers: see ``retry_slots``. A retry without a free slot 
 
 ``take``, ``take_batch``, ``begin`` and ``next_in`` may be called on any thread, the other methods on the event loop
 only.
+
+A lane is *parked* while it waits for a retry slot.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""What the database remembers of consumer groups, because Redis may lose them."""
+"""What the database remembers of consumer groups, because Redis may lose them.
+
+A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
+"""
 
 from __future__ import annotations
 

@@ -344,10 +344,10 @@ def _detecting_held_lane(connection: Connection, lane: str) -> Iterator[None]:
 @contextmanager
 def _short_lock_timeout(connection: Connection) -> Iterator[None]:
     """Lower the lock timeout, and restore it: MySQL sets it per session, and that may be the application's."""
-    former = int(connection.exec_driver_sql("SELECT @@innodb_lock_wait_timeout").scalar_one())
-    connection.exec_driver_sql(f"SET SESSION innodb_lock_wait_timeout = {min(former, _LOCK_TIMEOUT_SECONDS)}")
+    previous_timeout = int(connection.exec_driver_sql("SELECT @@innodb_lock_wait_timeout").scalar_one())
+    connection.exec_driver_sql(f"SET SESSION innodb_lock_wait_timeout = {min(previous_timeout, _LOCK_TIMEOUT_SECONDS)}")
     try:
         yield
     finally:
         if not connection.invalidated:
-            connection.exec_driver_sql(f"SET SESSION innodb_lock_wait_timeout = {former}")
+            connection.exec_driver_sql(f"SET SESSION innodb_lock_wait_timeout = {previous_timeout}")

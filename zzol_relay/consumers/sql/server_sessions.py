@@ -1,4 +1,6 @@
-"""Kills the server's session of an asyncio connection that we have closed. A user needs no privilege for its own.
+"""Kills the server's session of an asyncio connection that we have closed.
+
+A MySQL user can kill its own sessions without any privilege.
 
 After a failover or a restart, or behind a proxy, the same id can belong to another session. So the client's address
 and the server's uptime must match too. Call these functions in SQLAlchemy's greenlet.
@@ -36,7 +38,10 @@ class ServerSession:
 
 
 def identify_session(connection: Connection) -> ServerSession | None:
-    """Costs one query per pooled connection. Returns None behind a proxy that has its own connection ids."""
+    """Identify the connection's session on the server.
+
+    Costs one query per pooled connection. Returns None behind a proxy that has its own connection ids.
+    """
     if _INFO_KEY not in connection.info:
         connection.info[_INFO_KEY] = _read_session(connection)
     session: ServerSession | None = connection.info[_INFO_KEY]
@@ -75,7 +80,10 @@ def _exists(connection: Connection, session: ServerSession) -> bool:
 
 
 def _has_restarted(connection: Connection, session: ServerSession) -> bool:
-    """On a Unix socket, all clients have the same address."""
+    """Whether the server has restarted since the session was seen.
+
+    The address check alone would miss that on a Unix socket, where all clients have the same address.
+    """
     age = time.monotonic() - session.seen_at
     _, uptime = connection.execute(_UPTIME).one()
     # The server counts whole seconds.

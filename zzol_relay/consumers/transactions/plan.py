@@ -1,6 +1,10 @@
 """Plans what a consumer does with the next events of a lane (a channel's queue), from the inbox state. No I/O.
 
 The plan assumes that each handler succeeds. A transaction follows it until one fails, or until its time is over.
+
+An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
+
+A lane's *checkpoint* is the last sequence that the consumer has handled in it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The stores in which a consumer tracks its events."""
+"""The stores in which a consumer tracks its events.
+
+An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Each lane (a channel's queue) has one checkpoint. The handlers' changes, the inbox rows and the checkpoints commit
 together or not at all. So each event has its effect once, even if its entry is delivered again.
+
+An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class Handlers(Protocol):
     def can_continue(self) -> bool: ...
 
     def apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
-        """Returns the handler's error if only its own changes were undone."""
+        """Returns the handler's error if only its own changes were rolled back."""
         ...
 
 
@@ -122,7 +124,7 @@ class Transaction(Generic[H]):
             return result
         for step in plan(self._consumer, self._stores, decoded.arrivals, progress):
             if not self.can_continue or must_stop():
-                # The entries that are left need not wait, even if one behind them has to.
+                # The entries that are left need not wait, even if a later one has to.
                 result.retry_in = 0.0
                 return result
             if step.decision is Decision.APPLY and (error := self.handlers.apply(step.event, progress)) is not None:

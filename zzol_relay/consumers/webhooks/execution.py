@@ -10,6 +10,8 @@ A relay that dies costs the events that it had read an attempt, but only a failu
 
 ``Retry-After`` stops all requests if it comes with 429, or if the health probes fail with it. Otherwise only the lanes
 of the request wait, and a refused input does not wait at all. After 502, 503 or 504, the request's lanes back off.
+
+An *input* is an event that a client has sent.
 """
 
 from __future__ import annotations
@@ -219,7 +221,7 @@ class WebhookExecution:
 
     def _flood_in(self, sent: list[_Part]) -> list[Received]:
         """The inputs in this request of players who flood its lane."""
-        # With "block", the first dead letter stops the lane, and the inputs behind it wait.
+        # With "block", the first dead letter stops the lane, and the later inputs wait.
         if len(sent) > 1 or self._consumer.on_dead_letter == "block":
             return []
         batch = sent[0].result.batch

@@ -7,6 +7,8 @@ request become dead letters together.
 
 A single refused input is sent a second time, and becomes a dead letter if the health probes succeed. An anonymous
 client counts as a new player with each connection.
+
+An *input* is an event that a client has sent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sends the events of a webhook, and finds out whether a failure is theirs or the backend's.
+"""Sends the events of a webhook, and finds out whether a poison message or the backend has caused a failure.
 
 A status code does not distinguish a bad event from a wrong secret or a broken server. An empty list of events cannot be
 bad, so it serves as a health *probe*. But one URL may be several servers: with round-robin between a healthy and an
@@ -14,6 +14,8 @@ good event fails 12 times in a row once in 4,096 cases.
 
 While the backend is flaky, a failed request is repeated at once, so that another server gets it. One that gets no
 response, 502 or 504 is not repeated at once, and counts only if all probes are accepted.
+
+A *send* is one HTTP request. An *attempt*, which counts towards ``max_attempts``, includes its immediate resends.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _PROBE_COUNTS = (2, 3)
 """How many probes follow a failure, alternating. With a fixed number, each retry could reach the same server."""
 _PROBES_BEFORE_DEAD_LETTER = 8
 _HEALTHY_TTL_SECONDS = 10.0
-"""For this many seconds after the long series was accepted, a short one is enough."""
+"""For this many seconds after the long series of probes was accepted, a short series is enough."""
 _REMEMBERED_REQUESTS = 1000
 
 
@@ -46,9 +48,11 @@ class Penalty(Enum):
     NOTHING = auto()
     """They are sent again in smaller requests."""
     ATTEMPT = auto()
+    """The failure counts towards ``max_attempts``."""
     INPUT = auto()
-    """A client's input is a dead letter if the backend refuses its content."""
+    """The event is an input (a message from a client). It is a dead letter if the backend refuses its content."""
     LAST_ATTEMPT = auto()
+    """The event becomes a dead letter."""
 
     def is_dead_letter(self, error: WebhookError) -> bool:
         return self is Penalty.LAST_ATTEMPT or (self is Penalty.INPUT and error.refuses_content)
@@ -62,9 +66,9 @@ class Cause(Enum):
     DOWN = auto()
     """The backend accepts no request at all. One of the events may have made it so."""
     LATER = auto()
-    """The backend accepts some requests. It wants these events later, or it is not clear why it has failed."""
+    """A transient failure. The backend accepts some requests, but defers these events or fails for no clear reason."""
     EVENTS = auto()
-    """The backend works, and fails on one of these events."""
+    """The backend works, and fails on one of these events: a poison message."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -90,13 +94,13 @@ class WebhookSender:
     async def send(self, events: Sequence[InboundEvent], penalty: Penalty) -> Failure | None:
         """Send the events together. Returns why the backend has not accepted them."""
         was_down = self._is_down
-        errors = await self._try(Request.of(events), penalty)
+        errors = await self._send_with_resends(Request.of(events), penalty)
         if not errors:
             return None
         error = errors[-1]
         if not error.reached:
             return Failure(error, Cause.UNREACHED)
-        fails_always = len(errors) >= _tries_if_flaky(errors, penalty)
+        fails_always = len(errors) >= _max_sends_if_flaky(errors, penalty)
         if fails_always:
             # Some of the responses may be those of an unhealthy server.
             error = max(errors, key=lambda each: (each.refuses_content, not each.is_overload))
@@ -110,7 +114,7 @@ class WebhookSender:
         is_proven = accepted == probes or (fails_always and 2 * accepted >= probes)
         return Failure(error, Cause.EVENTS if is_proven else Cause.LATER)
 
-    async def _try(self, request: Request, penalty: Penalty) -> list[WebhookError]:
+    async def _send_with_resends(self, request: Request, penalty: Penalty) -> list[WebhookError]:
         """Send the request, and repeat it if another server may accept it. Returns no errors if one has."""
         errors: list[WebhookError] = []
         deadline = time.monotonic() + self._timeout
@@ -129,15 +133,15 @@ class WebhookSender:
             if is_overloaded or not error.allows_more:
                 return errors
             self._record_failed(request)
-            if len(errors) >= self._tries(errors, penalty) or time.monotonic() >= deadline:
+            if len(errors) >= self._max_sends(errors, penalty) or time.monotonic() >= deadline:
                 return errors
 
     def _is_flaky(self) -> bool:
         return time.monotonic() < self._flaky_until and not self._is_down
 
-    def _tries(self, errors: Sequence[WebhookError], penalty: Penalty) -> int:
+    def _max_sends(self, errors: Sequence[WebhookError], penalty: Penalty) -> int:
         if self._is_flaky():
-            return _tries_if_flaky(errors, penalty)
+            return _max_sends_if_flaky(errors, penalty)
         # A refused input has no further attempt. One server alone must not decide that.
         is_refused_input = penalty is Penalty.INPUT and errors[0].refuses_content
         return 2 if is_refused_input else 1
@@ -154,7 +158,7 @@ class WebhookSender:
     async def _send_probes(self, count: int) -> int:
         """Returns how many probes succeeded. Continues past ``count`` until one does, or the backend is down."""
         # One failure may be an unhealthy server. If we know of one, there may be more.
-        failures_of_outage = _MAX_SENDS if self._is_flaky() else 2
+        outage_threshold = _MAX_SENDS if self._is_flaky() else 2
         accepted = 0
         errors: list[WebhookError] = []
         while accepted + len(errors) < count or not accepted:
@@ -163,7 +167,7 @@ class WebhookSender:
                 accepted += 1
                 continue
             errors.append(error)
-            if not error.allows_more or (not accepted and len(errors) == failures_of_outage):
+            if not error.allows_more or (not accepted and len(errors) == outage_threshold):
                 break
         self._is_down = not accepted
         if not accepted:
@@ -192,6 +196,6 @@ class WebhookSender:
         self._healthy_until = 0.0
 
 
-def _tries_if_flaky(errors: Sequence[WebhookError], penalty: Penalty) -> int:
+def _max_sends_if_flaky(errors: Sequence[WebhookError], penalty: Penalty) -> int:
     would_be_dead_letter = any(map(penalty.is_dead_letter, errors))
     return _MAX_SENDS_BEFORE_DEAD_LETTER if would_be_dead_letter else _MAX_SENDS

@@ -156,7 +156,7 @@ class Database:
         return self._retry(operation, work, autocommit=False)
 
     def run_autocommit(self, operation: str, work: Callable[[Connection], T]) -> T:
-        """As ``run``, for statements that need no transaction around them: plain reads, or one write.
+        """Run statements that need no transaction around them: plain reads, or one write.
 
         Each may be committed at once, which saves a round trip.
         """

@@ -47,8 +47,10 @@ def in_autocommit(connection: Connection) -> bool:
     get_autocommit = getattr(dbapi, "get_autocommit", None) or getattr(
         getattr(dbapi, "driver_connection", None), "get_autocommit", None
     )
-    asked = connection.get_execution_options().get("isolation_level")
-    return asked == "AUTOCOMMIT" or (asked is None and get_autocommit is not None and get_autocommit() is True)
+    requested_level = connection.get_execution_options().get("isolation_level")
+    return requested_level == "AUTOCOMMIT" or (
+        requested_level is None and get_autocommit is not None and get_autocommit() is True
+    )
 
 
 def switch_level(connection: Connection, level: str) -> None:

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, event
 
 _MAX_LOCK_WAIT_SECONDS = 5
 _LOCK_WAITS = ("innodb_lock_wait_timeout", "lock_wait_timeout")
-"""For rows, and for tables."""
+"""The variables for the lock wait timeouts of rows and of tables."""
 _IDLE_TIMEOUT_SECONDS = 70
 """Seconds until the server ends a silent session. The pool does not use connections that are this old."""
 _MAX_TIMEOUT_SECONDS = 30 * 24 * 3600

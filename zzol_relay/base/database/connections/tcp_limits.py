@@ -83,16 +83,16 @@ def _on_checkin(connection: Any, entry: ConnectionPoolEntry) -> None:
 def _tighten(connection: Any, timeout: float) -> _Options:
     """Lower the socket's timeouts.
 
-    Returns the former values of the options that it has changed. Stricter ones stay; 0 means no limit.
+    Returns the previous values of the options that it has changed. Stricter ones stay; 0 means no limit.
     """
     before = {}
     # A Unix socket refuses the options of TCP.
     with suppress(OSError), _socket_of(connection) as found:
         for option, value in _limits(timeout).items():
-            former = found.getsockopt(*option)
-            if not 0 < former <= value:
+            previous_value = found.getsockopt(*option)
+            if not 0 < previous_value <= value:
                 found.setsockopt(*option, value)
-                before[option] = former
+                before[option] = previous_value
     return before
 
 

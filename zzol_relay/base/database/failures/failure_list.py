@@ -1,6 +1,8 @@
 """The queries that all lists of failed events share: filter, page, count, group by error, and act in batches.
 
 The lists are in ``dead_letters``, ``retries`` and ``undone``.
+
+An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
 """
 
 from __future__ import annotations
@@ -241,7 +243,7 @@ class FailureList(Generic[Letter, Id]):
         return self.summary(wanted, limit=limit, scan_limit=scan_limit).groups
 
     def summary(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> ErrorSummary:
-        """As ``groups``, with the numbers of events that the groups leave out."""
+        """Group the matching events by error, and count those that the groups leave out."""
         rows, is_complete = self._searched(wanted, "newest", scan_limit)
 
         def read(connection: Connection) -> ErrorSummary:

@@ -1,4 +1,8 @@
-"""The epoch of each durable stream, and how long the outbox keeps each stream's rows."""
+"""The epoch of each durable stream, and how long the outbox keeps each stream's rows.
+
+The clients of a *durable* stream get their offsets from the outbox. Its *epoch* is the generation id of these offsets,
+and its ``keep`` is its retention in the outbox.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ class RedisRole(StrEnum):
 
     CURRENT = "current"
     NEXT = "next"
-    """It has never been the current one."""
+    """This Redis has never been the deployment's current one."""
     RETIRED = "retired"
     """The deployment has left it. It can become the current one again, by the same rules as ``NEXT``."""
 
@@ -66,7 +66,7 @@ class Activity(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ReportedHealth(msgspec.Struct, frozen=True):
-    """See ``Health``."""
+    """The process's ``Health``, as its heartbeat stores it."""
 
     live: bool = True
     ready: bool = True
@@ -115,7 +115,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     named: Mapping[str, float | bool | str] | None = None
     """The explicit settings: see ``base/effective_settings``. None for a release that does not report them."""
     settings: Mapping[str, float | bool | str] = {}
-    """See ``operations/compared_settings.py``."""
+    """The settings that are compared between processes, by ``operations/compared_settings.py``."""
     per_user: Mapping[str, Sequence[str]] = {}
     """By stream, that rule of each running hub. '' for a hub without it."""
     interval: float = 0.0
@@ -149,7 +149,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     setback_waits: str = ""
     """Why the worker cannot handle a lossy failover of the database (a "setback") yet."""
     redis_url: str = ""
-    """For operators, without the password."""
+    """The URL of the process's Redis, for operators, without the password."""
 
     @classmethod
     def read(cls, stored: Mapping[str, Any]) -> Heartbeat:

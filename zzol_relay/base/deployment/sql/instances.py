@@ -121,7 +121,7 @@ class InstanceStore:
 
 
 def read_instances(connection: Connection, tables: Tables) -> list[Instance]:
-    """As ``InstanceStore.all``, in the caller's transaction."""
+    """Read the heartbeats of all processes, in the caller's transaction."""
     return _instances(connection.execute(_all(tables)))
 
 

@@ -26,7 +26,7 @@ class StreamLayout(NamedTuple):
 
     @property
     def trim_ms(self) -> int:
-        """See ``Stream.trim_ms``."""
+        """The age in milliseconds beyond which adding an entry trims older ones. 0: publishers do not trim."""
         return 0 if self.has_groups else self.retention_ms
 
 

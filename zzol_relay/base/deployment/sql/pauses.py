@@ -1,4 +1,4 @@
-"""Reads and writes ``relay_pause``."""
+"""Reads and writes ``relay_pause``: the pauses with which operators suspend work."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class NodeClients:
         return found
 
     async def run(self, node: Address | None, *commands: Command, wait: float = 0.0) -> list[Any]:
-        """See ``AsyncClient.run``."""
+        """Send the commands to ``node``, and return their replies. An error reply raises ``BrokerError``."""
         try:
             return await self._client(node).run(*commands, wait=wait)
         except BrokerError:
