@@ -1,6 +1,8 @@
 """The two baselines of ``bench taps``, as a program: ``tap_baselines.py floor|asgi PORT REDIS_URL``.
 
 It imports nothing of this project, so that their processes hold only what they need.
+
+A tap is a message that a client publishes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The load generator of ``bench taps``: players who tap, and callers of the HTTP API.
 
 A latency begins when its tap was due. So if this process falls behind, that shows in the figures too.
+
+A tap is a message that a client publishes.
 """
 
 from __future__ import annotations

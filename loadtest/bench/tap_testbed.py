@@ -1,4 +1,7 @@
-"""A server on a core of its own with players who tap, and what can be measured with them."""
+"""A server on a core of its own with players who tap, and what can be measured with them.
+
+A tap is a message that a client publishes.
+"""
 
 from __future__ import annotations
 

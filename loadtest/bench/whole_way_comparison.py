@@ -1,6 +1,8 @@
 """Compares the relay's end-to-end latency and CPU time with those of the floor, at one steady rate.
 
 Each measurement starts a new deployment on empty tables, so that no variant pays for another's background work.
+
+The floor is the baseline: a minimal outbox and inbox, without ordering, leases or loss recovery.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ Each is in one ordinary and one durable channel. They come at different times, a
 server subscribes some of them, because their tokens name the channels.
 ``players`` has the clients that tap. One more client speaks the protocol ``attach`` of release 0.1.
 Some clients go through the ``http_bridge``, and ``pages`` has those without a library.
+
+``calm`` is a marker file that appears when the faults have ended.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 ``python -m loadtest.chaos.hub DIRECTORY NAME SEED [ACTIVITY ...]``
 
 All hubs listen on the ports ``CHAOS_PORT`` and ``CHAOS_HTTP_PORT``, so each new connection may come to another one.
+
+A hub is the WebSocket gateway. A tap is a message that a client publishes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The simulated web pages of a chaos run: each has a plain ``EventSource`` for one ordinary and one durable channel."""
+"""The simulated web pages of a chaos run: each has a plain ``EventSource`` for one ordinary and one durable channel.
+
+``calm`` is a marker file that appears when the faults have ended.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """What happens in a chaos run, and when. The seed decides it.
 
-A setback is a database failover or restore that loses commits.
+A setback is a database failover or restore that loses commits. ``Plan.setbacks`` adds a move to another Redis too.
 """
 
 from __future__ import annotations
@@ -127,7 +127,10 @@ class Plan:
 
     @property
     def activities(self) -> list[str]:
-        """Any four seeds in a row have the four combinations of short retention and snapshots."""
+        """The enabled workloads.
+
+        Any four seeds in a row have the four combinations of short retention and snapshots.
+        """
         unchosen = {name for bit, name in enumerate(("short-retention", "snapshots")) if not self.seed >> bit & 1}
         chosen = sorted(ACTIVITIES.keys() - self.without - unchosen)
         return [*chosen, "setbacks"] if self.undoes_events else chosen
@@ -139,7 +142,10 @@ class Plan:
 
     @property
     def reshards_first(self) -> bool:
-        """Among the faults a change of shards seldom ends. So two of three seeds make one before they begin."""
+        """Whether to reshard before the faults.
+
+        Among the faults a change of shards seldom ends. So two of three seeds make one before they begin.
+        """
         return "reshard" not in self.without and self.seed % 3 != 2
 
     def loses_entries(self, kind: str) -> bool:
@@ -239,7 +245,10 @@ def _database_pair(rng: random.Random, last: float) -> Iterator[Fault]:
 
 
 def _with_setbacks(plan: Plan, rng: random.Random, last: float, of_redis: Sequence[Fault]) -> list[Fault]:
-    """Even a short run has both kinds of setback and the move. Odd seeds begin with the failover."""
+    """Add the setbacks to the faults of Redis.
+
+    Even a short run has both kinds of setback and the move. Odd seeds begin with the failover.
+    """
     kinds = list(UNDOING)
     if plan.seed % 2 == 0:
         kinds.reverse()
@@ -260,7 +269,10 @@ def _with_setbacks(plan: Plan, rng: random.Random, last: float, of_redis: Sequen
 
 
 def _mistakes(plan: Plan, rng: random.Random, move_at: float) -> Iterator[Fault]:
-    """The stray process comes before the move, and the wrong deploy after it."""
+    """Schedule the misconfigurations.
+
+    The stray process comes before the move, and the wrong deploy after it.
+    """
     yield Fault("stray-redis-process", round(rng.uniform(0.0, 0.9) * move_at, 1), round(rng.uniform(2.0, 6.0), 1))
     # The rollback restores only what the streams must still keep. The subscriber would lack the rest, and rightly so.
     if "short-retention" not in plan.activities:
@@ -268,7 +280,10 @@ def _mistakes(plan: Plan, rng: random.Random, move_at: float) -> Iterator[Fault]
 
 
 def _silences(rng: random.Random, last: float) -> Iterator[Fault]:
-    """Each server has at least one of each kind, however short the run is."""
+    """Schedule the blackholed connections.
+
+    Each server has at least one of each kind, however short the run is.
+    """
     for kinds in (("mysql-blackout", "forget-mysql"), ("redis-blackout", "forget-redis")):
         count = max(2, round(last / 12))
         for index, kind in zip(range(count), _shuffled_cycle(rng, kinds), strict=False):

@@ -1,4 +1,7 @@
-"""The players of a chaos run: clients that tap, log each reply, and query presence."""
+"""The players of a chaos run: clients that tap, log each reply, and query presence.
+
+A tap is a message that a client publishes. ``calm`` is a marker file that appears when the faults have ended.
+"""
 
 from __future__ import annotations
 

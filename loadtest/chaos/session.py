@@ -1,6 +1,8 @@
 """Runs the chaos, lets everything finish, and verifies it.
 
 A setback is a database failover or restore that loses commits. An excuse is an anomaly that the manual allows.
+
+Two marker files control the processes: ``GENTLE`` lowers the load, and ``CALM`` signals that the faults have ended.
 """
 
 from __future__ import annotations
@@ -289,7 +291,10 @@ def _commands(plan: Plan, stack: Stack, operator: Operator, kind: str, began: fl
 
 
 def _wait_for_each_kind(faults: _Faults, kinds: set[str]) -> None:
-    """On a slow machine the faults are late. A run must not end before each of these has happened."""
+    """Wait until a fault of each kind has ended.
+
+    On a slow machine the faults are late. A run must not end before each of these has happened.
+    """
     deadline = time.monotonic() + 300.0
     while kinds - {one.fault.kind for one in faults.occurrences if one.over} and time.monotonic() < deadline:
         time.sleep(0.2)
@@ -389,7 +394,10 @@ def _wait_for_calm_events(plan: Plan, directory: Path) -> None:
 
 
 def _wait_for_coverage(plan: Plan, gather: Callable[[], Evidence]) -> None:
-    """On a busy machine the readers are behind, so each loss takes many of their events. Let the producers go on."""
+    """Wait until enough events of each reader can be verified.
+
+    On a busy machine the readers are behind, so each loss takes many of their events. Let the producers go on.
+    """
     # More events add nothing to the list of undone ones.
     topics = [(path, events) for path, events in _topics(plan) if path != "undone"]
     deadline = time.monotonic() + _MAX_WAIT_FACTOR * plan.patience
@@ -407,7 +415,10 @@ def _sleep_after_check(began: float, *, minimum: float) -> None:
 
 
 def _wait_for_a_deadlock(directory: Path) -> None:
-    """Deadlocks happen by chance. In a short run on a slow machine, the producers may need more time for one."""
+    """Wait until a producer has caught a deadlock.
+
+    Deadlocks happen by chance. In a short run on a slow machine, the producers may need more time for one.
+    """
     deadline = time.monotonic() + 60.0
     while not count_actions(directory)["deadlock caught, then committed"] and time.monotonic() < deadline:
         time.sleep(0.2)

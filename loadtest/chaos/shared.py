@@ -1,4 +1,7 @@
-"""What the processes of a chaos run share: the streams, the ground-truth tables, and a log of their actions."""
+"""What the processes of a chaos run share: the streams, the ground-truth tables, and a log of their actions.
+
+A setback is a database failover or restore that loses commits. A tap is a message that a client publishes.
+"""
 
 from __future__ import annotations
 

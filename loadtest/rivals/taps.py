@@ -1,4 +1,7 @@
-"""From a player through Redis to the room: the work of ``bench taps`` on ``zzol-relay serve`` and on its rivals."""
+"""From a player through Redis to the room: the work of ``bench taps`` on ``zzol-relay serve`` and on its rivals.
+
+A tap is a message that a client publishes.
+"""
 
 from __future__ import annotations
 

@@ -48,7 +48,10 @@ end
 
 
 def _fastest_engine(url: str) -> Engine:
-    """The relay's connections are made like this engine's. With TLS, each would load all certificates."""
+    """Create an engine without TLS, with the C driver if it is installed.
+
+    The relay's connections are made like this engine's. With TLS, each would load all certificates.
+    """
     # Nobody could end another transaction while a step waits for its lock.
     short_lock_timeout = {"init_command": "SET innodb_lock_wait_timeout = 1"}
     if importlib.util.find_spec("MySQLdb"):
@@ -81,7 +84,10 @@ class Database:
 
     @contextmanager
     def with_own_start_time(self) -> Iterator[None]:
-        """The relay knows a server by its start time. It reads that from a table now, so a restart is one UPDATE."""
+        """Fake the server's start time.
+
+        The relay knows a server by its start time. It reads that from a table now, so a restart is one UPDATE.
+        """
         started = f"SELECT started FROM {self._name_of_copy}.server"
         with mock.patch.multiple(store, _STARTED=started, _UPTIME=f"UNIX_TIMESTAMP() - ({started})"):
             yield
@@ -123,7 +129,10 @@ class Database:
         self._connection.close()
 
     def _renew_outbox(self) -> None:
-        """A deleted row would linger in the unique keys. A new row with its sequence would then lock its neighbours."""
+        """Truncate the outbox tables.
+
+        A deleted row would linger in the unique keys. A new row with its sequence would then lock its neighbours.
+        """
         self._run(*(f"TRUNCATE zzol_outbox_{table}" for table in ("event", "scheduled")))
 
     def _set_start_time(self, at: float) -> None:
@@ -228,7 +237,7 @@ class Redis:
         self._revert_to([])
 
     def restart(self) -> None:
-        """Each shard remembers the id of the server that it was last seen in."""
+        """Simulate a restart: change the server id stored with each shard, and close the relay's connections."""
         for shard in self.client.keys("*:shard"):
             self.client.hset(shard, "server", next(self._server_ids))
         self.client.client_kill_filter(user=self._user)
