@@ -1,4 +1,10 @@
-"""Stores the streams that a process declares, so that workers and tools know them."""
+"""Stores the streams that a process declares, so that workers and tools know them.
+
+Terms:
+
+- setback: a lossy failover or a restore, in which the database has lost commits.
+- layout: a stream's shard count.
+"""
 
 from __future__ import annotations
 

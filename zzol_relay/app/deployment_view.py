@@ -6,6 +6,13 @@ process that has missed the reshard, however long it was frozen, and whatever Re
 
 Before it uses an epoch, it also writes the time of the database's last lossy failover (setback) to the shard, because
 an older copy of Redis lacks it.
+
+Terms:
+
+- setback: a lossy failover or a restore, in which the database has lost commits.
+- undone: in Redis, although the database has lost its commit.
+- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
+- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
 """
 
 from __future__ import annotations
@@ -158,7 +165,7 @@ class DeploymentView(Part):
         self.publisher.learn(catch_up=has_database)
 
     def update_redis_cache(self) -> None:
-        """See ``ShardCounts.update_redis_cache``."""
+        """Cache the shard counts in Redis, for processes that cannot reach the database."""
         self.shards.update_redis_cache(self.publisher.epochs())
 
     def _use(self, epochs: Mapping[str, str], timeline: Timeline | None) -> None:

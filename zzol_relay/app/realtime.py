@@ -1,4 +1,10 @@
-"""``RealTime``: the parts of a relay that run on an event loop."""
+"""``RealTime``: the parts of a relay that run on an event loop.
+
+Terms:
+
+- direct event: an event that goes straight to Redis, without an outbox row.
+- input: a message that a WebSocket client publishes.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +119,7 @@ class RealTime(Part):
     def subscribe(
         self, stream: str, listeners: Sequence[Listener], on_loss: Callable[[Loss], None] = lambda loss: None
     ) -> Subscription:
-        """See ``Relay.subscribe``. All subscriptions share one connection, or one for each shard in a cluster."""
+        """Create a subscription. All subscriptions share one connection, or one for each shard in a cluster."""
         subscription = Subscription(self._feed(stream), listeners, on_loss)
         self._subscriptions.add(subscription)
         return subscription

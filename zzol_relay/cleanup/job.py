@@ -1,4 +1,10 @@
-"""Deletes old rows, once a day."""
+"""Deletes old rows, once a day.
+
+Terms:
+
+- undone: in Redis, although the database has lost its commit.
+- pace: the cleanup's measured duty cycle.
+"""
 
 from __future__ import annotations
 

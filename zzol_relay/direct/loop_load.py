@@ -1,4 +1,9 @@
-"""Whether the event loop is so busy that inputs should be batched."""
+"""Whether the event loop is so busy that inputs should be batched.
+
+Terms:
+
+- input: a message that a WebSocket client publishes.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,12 @@ the rows of many commits as published in one UPDATE, as often as ``mark_throttle
 
 The thread that commits also publishes, because a hand-over to another thread costs more than the call.
 ``mode="polling"`` leaves all events to the poller.
+
+Terms:
+
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
+- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
+- HEAD, NEXT: the order is proven by the database (HEAD), or by the channel's last sequence in Redis (NEXT).
 """
 
 from __future__ import annotations
@@ -124,7 +130,7 @@ class AfterCommit:
         self._dispatcher.start()
 
     def stop(self, deadline: float) -> None:
-        """Publish and settle what is queued, until ``deadline`` (``time.monotonic()``)."""
+        """Publish the queued events and mark their rows, until ``deadline`` (``time.monotonic()``)."""
         self._stopping = True
         self._queue.put(None)
         if self._dispatcher.is_alive():
@@ -374,7 +380,7 @@ class AfterCommit:
 
 
 def _take(source: queue.SimpleQueue[T | None], max_items: int, timeout: float) -> list[T]:
-    """Wait for an item, and take those behind it too. A None in the queue only ends the wait."""
+    """Wait for an item, and take those after it too. A None in the queue only ends the wait."""
     items = []
     with suppress(queue.Empty):
         items.append(source.get(timeout=max(0.0, timeout)))

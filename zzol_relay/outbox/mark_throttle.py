@@ -28,7 +28,7 @@ _MAX_BURST_UPDATES = 10
 
 
 class MarkThrottle:
-    """A token bucket for the settler's UPDATEs. Only the settler calls ``wait``; the rest is thread-safe."""
+    """A token bucket for these UPDATEs. Only the thread that runs them calls ``wait``; the rest is thread-safe."""
 
     def __init__(self, is_durable: Callable[[str], bool], poller_delay: float) -> None:
         self._is_durable = is_durable

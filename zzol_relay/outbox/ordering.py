@@ -1,8 +1,12 @@
 """Decides which claimed events may be published now, so that each channel stays in order.
 
-An event may be sent when the event before it in its channel (``prev_sequence``) is settled, deleted, or, with the
-policy ``skip``, a dead letter. Having claimed an event proves nothing, because another poller may hold the event before
-it.
+An event may be sent when the event before it in its channel (``prev_sequence``) is published, discarded, deleted, or,
+with the policy ``skip``, a dead letter. Having claimed an event proves nothing, because another poller may have
+claimed its predecessor.
+
+Terms:
+
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
 """
 
 from __future__ import annotations
@@ -127,7 +131,7 @@ def plan_batch(
     may be out of date. All events of a batch have failed equally often, and there are at most ``limit(attempts)`` of
     them (see ``batch_limit``). The batch ends at ``max_bytes``, but holds at least one event.
 
-    ``in_delivery`` are the positions of the batch that the same poller is still sending. Its followers may go next. But
+    ``in_delivery`` are the positions of the batch that the same poller is still sending. Its successors may go. But
     if the oldest event has failed before, this batch must wait: it may crash the process, or the other batch may, and
     each would cost the events of the other an attempt.
 
@@ -180,7 +184,7 @@ def _mode(
 ) -> Mode | None:
     """The mode to publish a row in, or None if nothing outside its batch proves its order."""
     if row.replays and policy == "skip":
-        # If Redis has lost a replay, it comes back behind the events that were before it.
+        # If Redis has lost a replay, it comes back after the events that were before it.
         return None if row.former_entry_ids and not predecessor_done(predecessor, policy) else Mode.REPLAY
     if not row.event.ordered:
         return Mode.UNORDERED

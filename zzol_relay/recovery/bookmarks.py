@@ -1,4 +1,9 @@
-"""Recovery's access to the consumers' committed offsets. Consumers are a higher layer, so the process injects it."""
+"""Recovery's access to the consumers' committed offsets. Consumers are a higher layer, so the process injects it.
+
+Terms:
+
+- bookmark: a consumer group's committed offset, stored in the database.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""``Recovery``: detects that Redis or the database has lost data. It plugs into the outbox as its ``Safeguards``."""
+"""``Recovery``: detects that Redis or the database has lost data. It plugs into the outbox as its ``Safeguards``.
+
+Terms:
+
+- setback: a lossy failover or a restore, in which the database has lost commits.
+- undone: in Redis, although the database has lost its commit.
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
+- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
+- bookmark: a consumer group's committed offset, stored in the database.
+"""
 
 from __future__ import annotations
 
@@ -153,7 +162,7 @@ class Recovery(Part, Safeguards):
         self.detector.run_once()
 
     def update_fallback_counter(self, published: int) -> None:
-        """See ``FallbackCounter``. This process has ``published`` this many events after their commits."""
+        """Advance the failover detection counter if no worker does. ``published`` counts our after-commit events."""
         if not self._outbox.circuit.is_open:
             self._fallback_counter.run_once(published)
 

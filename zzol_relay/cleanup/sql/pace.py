@@ -1,4 +1,9 @@
-"""Keeps the ``Pace`` in the ``progress`` of the cleanup's lease, beside the cutoffs of the sweeps."""
+"""Keeps the ``Pace`` in the ``progress`` of the cleanup's lease, beside the cutoffs of the sweeps.
+
+Terms:
+
+- pace: the cleanup's measured duty cycle.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Deletes old rows."""
+"""Deletes old rows.
+
+Terms:
+
+- undone: in Redis, although the database has lost its commit.
+- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
+- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
+- keep: a durable stream's retention in the database.
+"""
 
 from __future__ import annotations
 

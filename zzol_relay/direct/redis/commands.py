@@ -1,4 +1,9 @@
-"""Turns direct events into Redis commands, for both direct publishers, and reads the replies."""
+"""Turns direct events into Redis commands, for both direct publishers, and reads the replies.
+
+Terms:
+
+- direct event: an event that goes straight to Redis, without an outbox row.
+"""
 
 from __future__ import annotations
 
@@ -161,7 +166,7 @@ class DirectCommands:
         fields += more
         fields += ("data", data)
         size = len(data)
-        # A client and a user are short: two names and two values. What may come behind them is not.
+        # A client and a user are short: two names and two values. Further fields may be large.
         if len(more) > 4:
             size += sum(map(len, more))
         key = key_among(self.keys.by_stream[stream.name], channel)
@@ -186,7 +191,7 @@ class DirectCommands:
     def trim_if_due(self, prepared: Prepared) -> tuple[Any, ...] | None:
         """A trim command for the same pipeline, if one is due. Pass its reply to ``on_trim_reply``.
 
-        It is a script, because only Redis knows for sure whether the deployment wants to keep them.
+        It is a script, because only Redis knows for sure whether the deployment still needs the old entries.
         """
         retention = prepared.stream.trim_ms
         if prepared.once or not retention or not self._is_time_to_trim(prepared.key, retention):

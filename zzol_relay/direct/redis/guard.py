@@ -77,7 +77,7 @@ class Guards:
     def guard(
         self, name: str, event_id: uuid.UUID | str, *, wait: float | None = None
     ) -> AbstractAsyncContextManager[bool]:
-        """See ``Relay.guard``."""
+        """Return a context manager that locks the effect and yields True, or yields False if it has already run."""
         validate_name("guard", name)
         text = str(event_id)
         validate_text("event_id", text)

@@ -27,7 +27,7 @@ watermark alone.
 - *Close* stops this origin's events in each affected shard, and begins a new epoch there. That notifies the readers,
   and refuses all that was prepared before.
 - *List* copies the undone entries to ``outbox_undone``, oldest first. An event of the new history that has slipped in
-  behind one is listed as replaced, and its row becomes pending again.
+  after one is listed as replaced, and its row becomes pending again.
 - *Save* advances the timeline. Each durable stream that has had the lossy failover gets a new epoch.
 - *Open* makes Redis forget the last sequence of every channel in the streams that have had the lossy failover. The
   first event of each then needs the database to confirm its order, as after a loss. Until a channel is past its old

@@ -1,4 +1,11 @@
-"""Decides whether the database has lost the commit of an entry that is in Redis. Pure functions."""
+"""Decides whether the database has lost the commit of an entry that is in Redis. Pure functions.
+
+Terms:
+
+- setback: a lossy failover or a restore, in which the database has lost commits.
+- undone: in Redis, although the database has lost its commit.
+- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +94,7 @@ def seems_recorded_again(entry_id: str, row_created_at: datetime) -> bool:
     """Whether the row is younger than its entry. That compares the clocks of two servers, so it proves no setback.
 
     The database has lost a scheduled event, and has recorded it again with the same sequence and time. Its entry stays
-    valid. But a client that has loaded its state in between lacks the event, and reads on behind that entry.
+    valid. But a client that has loaded its state in between lacks the event, and reads on after that entry.
     """
     return row_created_at > added_at(entry_id) + _MAX_CLOCK_SKEW
 
@@ -100,7 +107,7 @@ class Verdict(Enum):
     """It has survived, but its row does not say that it was sent."""
     UNDONE = auto()
     REPLACED = auto()
-    """Its event has a row, and has to be sent again: the entry stands behind an undone one of its channel."""
+    """Its event has a row, and has to be sent again: the entry comes after an undone one of its channel."""
 
 
 def verdict_of(entry: SentEntry, row: RecordedRow | None, *, was_lost: bool, follows_undone: bool) -> Verdict:
@@ -177,7 +184,7 @@ def in_order_of_time(entries: Iterable[T], event_of: Callable[[T], InboundEvent]
     """Sort entries, which come in the order of their sending, by when they occurred. Each channel keeps its order.
 
     If a channel's event 5 occurred at 12:00:02, and its event 6 says 12:00:01, then 6 counts as 12:00:02 too. At most
-    ``room`` bytes wait here, so an event that was sent after more than that of newer ones stays behind some of them.
+    ``room`` bytes wait here, so an event that was sent after more than that of newer ones stays after some of them.
     """
     latest: dict[str, datetime] = {}
     waiting: list[tuple[datetime, int, T]] = []

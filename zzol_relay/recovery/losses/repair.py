@@ -1,4 +1,12 @@
-"""Decides what happens to events whose entries are missing: the poller sends them again, or the operator is alerted."""
+"""Decides what happens to events whose entries are missing: the poller sends them again, or the operator is alerted.
+
+Terms:
+
+- setback: a lossy failover or a restore, in which the database has lost commits.
+- undone: in Redis, although the database has lost its commit.
+- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
+- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
+"""
 
 from __future__ import annotations
 
@@ -255,5 +263,5 @@ def _has_had(memory: DedupState, event: MissingEvent) -> bool:
     if memory.entry_id:
         # With another entry id, it was sent once more before its row was marked. The row has to learn that id.
         return memory.entry_id == event.row.entry_id
-    # A replay stands behind later events in any case.
+    # A replay comes after later events in any case.
     return event.sequence is not None and not event.replays and event.sequence <= memory.last_sequence

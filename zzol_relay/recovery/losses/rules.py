@@ -1,7 +1,15 @@
-"""The decisions of the loss check about a shard, as pure functions. The package's docstring defines the terms.
+"""The decisions of the loss check about a shard, as pure functions.
 
 Entry ids carry the time of Redis, and rows that of the database. The two clocks are never compared: each only measures
 how long ago something was.
+
+Terms:
+
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
+- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
+- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
+- marking: one UPDATE that sets rows to PUBLISHED.
+- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
 """
 
 from __future__ import annotations
@@ -106,7 +114,7 @@ def shows_start_of_loss(state: ShardState, loss: EntryRange, entry_id: str, *, i
 def part_with_rows(loss: EntryRange, holdings: Holdings, rows_are_kept: timedelta) -> EntryRange | None:
     """The entries of the loss that are too young for the cleanup, or else its newest one. None if all are too young.
 
-    A loss begins behind the newest entry that has survived. So if Redis has one of these, no lost row was deleted.
+    A loss begins after the newest entry that has survived. So if Redis has one of these, no lost row was deleted.
     """
     if holdings.age_of(loss.oldest) <= rows_are_kept:
         return None

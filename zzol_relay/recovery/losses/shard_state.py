@@ -1,4 +1,11 @@
-"""What the database knows of a shard in Redis, and which published events Redis therefore has to have."""
+"""What the database knows of a shard in Redis, and which published events Redis therefore has to have.
+
+Terms:
+
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
+- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
+- bookmark: a consumer group's committed offset, stored in the database.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +39,7 @@ class EntryState(Enum):
     PRESENT = "P"
     TRIMMED = "T"
     TRIMMED_OR_LOST = "O"
-    """The shard now begins behind it, but may have lost entries since it was added."""
+    """The shard now begins after this entry, but may have lost entries since it was added."""
     ABSENT = "A"
     """It is gone, and trimming does not explain that."""
 
@@ -109,7 +116,7 @@ class Holdings(NamedTuple):
     def kept_from(self, retention_ms: int, before: str = "") -> str:
         """The id below which no entry is needed any more. A ``retention_ms`` of 0 is unknown or unlimited.
 
-        A search for lost events reads the rows from that time on. So it must not stay behind in an idle
+        A search for lost events reads the rows from that time on. So it must not lag in an idle
         shard. But mostly it stays what it was ``before``, so that it need not be written.
         """
         end = behind(self.last_id)

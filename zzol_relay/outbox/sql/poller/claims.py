@@ -4,8 +4,13 @@ Every change is an UPDATE by primary key that repeats the expected status and cl
 row count. A poller whose claim has expired therefore changes nothing.
 
 A row's id alone means nothing in a later transaction: a database that has lost commits may give it to another event.
-The token of a claim is random, so it tells the two apart. But all rows that a process records have the same token, so
-there the event's id has to.
+A claim's token is random, so it distinguishes the two events. But all rows that one process inserts share a token, so
+those rows are also matched by event id.
+
+Terms:
+
+- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
+- settle: mark a sent event's row as PUBLISHED.
 """
 
 from __future__ import annotations
@@ -54,8 +59,8 @@ class Claim:
     ``waiting`` are the events that have to wait for the event before them. ``more``: claim again at once, there may be
     other rows.
 
-    ``probably_sent`` has the ids of events that are not marked yet, by position. The rows behind such an event may be
-    sent only if Redis has it.
+    ``probably_sent`` has the event ids of unconfirmed predecessors, by channel and sequence: the process that inserted
+    them has probably sent them, but not yet marked their rows. Their successors may be sent only if Redis has them.
     """
 
     token: bytes
@@ -117,14 +122,14 @@ class ClaimStore:
         self._due_rows.search_from_start()
 
     def expect_rows(self) -> None:
-        """The wake query has found rows, so the next claim can skip its non-locking read."""
+        """Let the next claim skip its non-locking read, because the waker's frequent query has just found due rows."""
         self._due_rows.expect_rows()
 
     def claim(self, in_delivery: Collection[ChannelPosition] = (), holds: Collection[Hold] = ()) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
         ``in_delivery`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
-        ``holds`` cover stay where they are.
+        ``holds`` cover are not claimed.
         """
         token = self._process[:_TOKEN_PREFIX_BYTES] + os.urandom(_TOKEN_PREFIX_BYTES)
         return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery, holds))
@@ -182,7 +187,7 @@ class ClaimStore:
             connection.execute(update(t).where(t.c.id.in_(moved)).values(values))
 
     def predecessors(self, rows: Sequence[OutgoingEvent]) -> dict[uuid.UUID, Predecessor | None]:
-        """See ``predecessors_of_recorded``."""
+        """Read the predecessor of each newly committed event, by event id. Omits events whose own rows are gone."""
         return self._db.run("predecessors", lambda connection: predecessors_of_recorded(connection, self._t, rows))
 
     def payloads(self, token: bytes, ids: Sequence[int]) -> dict[int, bytes]:
@@ -201,8 +206,8 @@ class ClaimStore:
     ) -> frozenset[int]:
         """Mark rows PUBLISHED. ``entries`` are pairs of row id and stream entry id.
 
-        ``source`` is IN_PROGRESS for claimed rows, and PENDING for rows that this process published after the commit.
-        Those need ``events``: the id of each row's event.
+        ``source`` is IN_PROGRESS for claimed rows, and PENDING for rows that this process published after
+        the commit. Those need ``events``: the id of each row's event.
         """
         # In id order, like every other writer of these rows, to avoid deadlocks.
         by_id = dict(sorted(entries))
@@ -249,8 +254,10 @@ class ClaimStore:
     ) -> frozenset[int]:
         """Return rows to PENDING without counting an attempt. They are due after ``delay`` seconds.
 
-        With ``in_front`` they are due before all other rows instead. Behind the next events of their channels, they
-        would hold those up. ``source`` is PENDING for rows that this process recorded and will not publish itself.
+        With ``in_front`` they are due before all other rows instead. Otherwise their successors would be claimed
+        first, only to be postponed.
+
+        ``source`` is PENDING for rows that this process inserted and will not publish itself.
         (If another event has such a row's id by now, the poller sends that one too, which does no harm.)
         ``error`` tells operators why they wait.
         """
@@ -264,7 +271,7 @@ class ClaimStore:
         return kept
 
     def give_back_all(self) -> None:
-        """Give back all rows that this process has claimed, also those of a claim whose response was lost."""
+        """Release all rows that this process has claimed, also those of a claim whose response was lost."""
         t = self._t
         claimed = select(t.c.claim_token, t.c.id).where(t.c.status == Status.IN_PROGRESS.value, self._of(self._process))
         by_token: dict[bytes, list[int]] = {}
@@ -339,7 +346,7 @@ class ClaimStore:
         return failed
 
     def rewind(self, *, clock_went_back: bool) -> Iterator[int]:
-        """See ``clock.rewind``."""
+        """Correct due times after the database's clock was set back. Yields the row count of each batch."""
         for count in rewind(self._db, self._settings.claim_lease, clock_went_back=clock_went_back):
             self.search_from_start()
             yield count

@@ -1,4 +1,4 @@
-"""Moves rows that cannot be published for now out of the way of all others.
+"""Parks rows that cannot be published for now: moves them out of the index range that claims scan.
 
 A claim reads the index of due rows in its order, and would have to step over each such row. So they get a ``due_at``
 long ago, one for each cause, and claims skip those times in the index. The rows stay due. When the cause is gone
@@ -31,7 +31,7 @@ _MAX_BLOCKED_CHANNELS = 32
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Hold:
-    """Rows that must wait: those of a stream, of a shard, or of a channel behind the sequence ``after``.
+    """Rows that must wait: those of a stream, of a shard, or of a channel above the sequence ``after``.
 
     ``reason`` is reported to observers. ``covers`` and ``applies_to`` are the same rule, in SQL and in Python.
     """
@@ -80,7 +80,7 @@ class ParkingStore:
         self._db = database
 
     def blocked_channels(self, at_least: int) -> frozenset[Hold]:
-        """The channels with the most events behind a dead letter. Each has ``at_least`` that many."""
+        """The channels with the most events blocked by a dead letter. Each has ``at_least`` that many."""
         t = self._db.tables.outbox
         channel = self._db.tables.channel
         chosen = select(t.c.channel, t.c.sequence).where(t.c.status == Status.DEAD_LETTER.value)

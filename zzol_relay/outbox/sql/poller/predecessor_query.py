@@ -122,7 +122,7 @@ def _select_predecessors(outbox: Table) -> Prepared:
 def predecessors_of_locked(
     connection: Connection, outbox: Table, rows: Sequence[OutgoingEvent], in_delivery: Collection[ChannelPosition]
 ) -> dict[int, Predecessor]:
-    """Like ``read_predecessors``, for rows that this transaction has locked, except those behind ``in_delivery``."""
+    """Like ``read_predecessors``, for rows locked by this transaction, except successors of ``in_delivery``."""
     locked = {row.position for row in rows}
     found: dict[int, Predecessor] = {}
     others = []
@@ -154,7 +154,7 @@ def probably_sent(
 
 
 def short_wait(row: OutgoingEvent, settings: Settings) -> float:
-    """Seconds to wait behind a pending event, which may be published at any moment. The newer the row, the shorter."""
+    """Seconds to wait for a pending event, which may be published at any moment. The newer the row, the shorter."""
     return min(settings.predecessor_wait, max(_SHORT_STEP_SECONDS, row.age / 4))
 
 
@@ -168,7 +168,7 @@ def postpone(
     """Give locked rows that have to wait for their predecessor a later ``due_at``.
 
     ``rows`` are in sequence order within each channel. A row waits at least as long as its predecessor. With a fixed
-    short delay, rows behind a dead letter would be claimed and postponed five times per second.
+    short delay, rows blocked by a dead letter would be claimed and postponed five times per second.
     """
     delays: dict[ChannelPosition, float] = {}
     by_delay: dict[float, list[int]] = {}

@@ -1,4 +1,10 @@
-"""Compares entries with the outbox, and lists those whose commits the database has lost in ``outbox_undone``."""
+"""Compares entries with the outbox, and lists those whose commits the database has lost in ``outbox_undone``.
+
+Terms:
+
+- undone: in Redis, although the database has lost its commit.
+- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +77,7 @@ class UndoneStore:
         return self._db.run("timeline", lambda connection: self._classify(connection, entries, before.copy()))
 
     def listed(self, event_ids: Sequence[uuid.UUID]) -> defaultdict[bytes, set[str]]:
-        """See ``listed_entries``."""
+        """Look up which entries are listed as undone."""
         ids = [event_id.bytes for event_id in event_ids]
         return self._db.run_autocommit("timeline", lambda connection: listed_entries(connection, self._tables, ids))
 

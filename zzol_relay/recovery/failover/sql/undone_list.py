@@ -1,4 +1,9 @@
-"""The list of events that were sent, and whose commits the database has lost. The worker fills it."""
+"""The list of events that were sent, and whose commits the database has lost. The worker fills it.
+
+Terms:
+
+- undone: in Redis, although the database has lost its commit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The epoch in which the database last saw a shard. Unlike Redis, it still knows that after Redis was emptied."""
+"""The epoch in which the database last saw a shard. Unlike Redis, it still knows that after Redis was emptied.
+
+Terms:
+
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
+"""
 
 from __future__ import annotations
 

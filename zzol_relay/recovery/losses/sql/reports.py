@@ -1,4 +1,9 @@
-"""Remembers what Redis has lost: for an hour if it was repaired, else until an operator has dealt with it."""
+"""Remembers what Redis has lost: for an hour if it was repaired, else until an operator has dealt with it.
+
+Terms:
+
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Reads published rows so that they can be sent again after Redis has lost them."""
+"""Reads published rows so that they can be sent again after Redis has lost them.
+
+Terms:
+
+- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
+"""
 
 from __future__ import annotations
 

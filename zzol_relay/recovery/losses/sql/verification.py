@@ -1,4 +1,11 @@
-"""Reads published rows in the order in which they were marked, and keeps how far they were found in Redis."""
+"""Reads published rows in the order in which they were marked, and keeps how far they were found in Redis.
+
+Terms:
+
+- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
+- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
+- marking: one UPDATE that sets rows to PUBLISHED.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +140,7 @@ class VerificationStore:
         return self._db.run_autocommit("loss_check", lambda connection: read_progress(connection, self._db))
 
     def published(self, after: Cursor, until: datetime, size: int = PAGE) -> Iterator[list[PublishedEntry]]:
-        """The rows that were marked behind ``after`` and up to ``until``, in pages that are not empty."""
+        """The rows that were marked later than ``after`` and up to ``until``, in pages that are not empty."""
         while after.at <= until:
             page = [PublishedEntry(*fields) for fields in self._read_between(self._rows.limit(size), after, until)]
             if page:
