@@ -73,7 +73,7 @@ class Fault(NamedTuple):
 
 
 class LostGrantsError(SchemaError):
-    """See ``Fault.is_lost_grant``."""
+    """The owner may no longer run a procedure. Only an administrator can grant that again."""
 
 
 class _Installed(NamedTuple):

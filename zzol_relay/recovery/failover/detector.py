@@ -4,7 +4,6 @@ The package's docstring has the state machine.
 
 Terms:
 
-- setback: a lossy failover or a restore, in which the database has lost commits.
 - undone: in Redis, although the database has lost its commit.
 - timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
 - origin: the id of the database that an entry was sent from. It changes with each restart and failover.
