@@ -8,7 +8,7 @@ A client's command, file by file:
 
 1. ``wire/``: checks the handshake, adapts the web server's socket, and decodes the message. ``http/`` does the same
    for clients without a WebSocket.
-2. ``session``: applies ``limits``, asks ``overload/``, and scheduler errors into replies by the rules of ``refusals``.
+2. ``session``: applies ``limits``, consults ``overload/``, and turns errors into replies by the rules of ``refusals``.
 3. ``commands``: checks tokens with ``auth/``, and ``client_data``. It calls your ``callbacks`` or your ``backend/``, or
    lets ``forwarding`` pass an input on. ``rules`` says what each stream allows. ``callback_timer`` times callbacks.
 4. ``membership``: lets the client into a room, with what it has missed.

@@ -32,23 +32,23 @@ def with_timers(callbacks: Callbacks, durations: dict[str, Histogram]) -> Callba
 
 def _timed(callback: Callable[..., Any], durations: Histogram) -> Callable[..., Any]:
     def call(*arguments: Any) -> Any:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             return callback(*arguments)
         finally:
-            durations.add(time.monotonic() - began)
+            durations.add(time.monotonic() - started_at)
 
     return call
 
 
 def _timed_async(callback: Callable[..., Any], durations: Histogram) -> Callable[..., Any]:
     async def call(*arguments: Any) -> Any:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             returned = callback(*arguments)
             is_awaitable = returned is not None and inspect.isawaitable(returned)
             return await returned if is_awaitable else returned
         finally:
-            durations.add(time.monotonic() - began)
+            durations.add(time.monotonic() - started_at)
 
     return call

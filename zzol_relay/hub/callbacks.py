@@ -1,4 +1,4 @@
-"""The functions of the application that a hub calls. ``Relay.hub()`` explains them."""
+"""The application's hooks in a hub: they authorize subscriptions, supply snapshots, and handle clients' commands."""
 
 from __future__ import annotations
 
@@ -45,7 +45,8 @@ class Callbacks:
 async def result_of(callback: Callable[..., T | Awaitable[T]], *arguments: Any) -> T:
     """Call a ``def`` or an ``async def``.
 
-    If something that it waits for is cancelled, it has failed. A ``CancelledError`` would end its command in silence.
+    If the callback awaits something that is cancelled, this raises ``RuntimeError``. A ``CancelledError`` would end
+    the client's command without a reply.
     """
     try:
         returned = callback(*arguments)

@@ -1,4 +1,9 @@
-"""A connected client, and its membership in a channel. Your callbacks get these."""
+"""A connected client, and its membership in a channel. Your callbacks get these.
+
+A *room* is a channel with its subscribers (*members*) on this server. A *grant* is the verified claims of a token. A
+*directive* is a control command to all hubs, such as a kick. "Latest only" messages are conflated: a lagging client
+gets only the newest of each *kind* (conflation key).
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,7 @@ class Client:
         self.passed_headers = _NO_HEADERS
         self.backend_meta = b""
         self.connected = False
-        # How it is closed if it is not connected after handshake_timeout. None while its connect runs.
+        # The close code and reason to use when handshake_timeout expires. None while its connect runs.
         self.closing_if_late: Closing | None = SILENT
         self.closed_with: int | None = None
         # Whether it has published since its last history request.
@@ -76,10 +81,10 @@ class Client:
         self._queued_bytes = 0
         self._flush_is_due = False
         self._has_scheduled_flush = False
-        self._waiting: asyncio.Lock | None = None
+        self._backpressure_lock: asyncio.Lock | None = None
         # A single message above this size, such as the presence of a full room, is allowed on top of max_buffered.
-        self._large = limits.max_buffered // 2
-        self._allowed = limits.max_buffered
+        self._large_message_bytes = limits.max_buffered // 2
+        self._max_unsent_bytes = limits.max_buffered
 
     @property
     def user(self) -> str:
@@ -132,7 +137,7 @@ class Client:
         self.write(Frames((self.codec.encode(reply),), self.codec.binary))
 
     def ping(self) -> int:
-        """Send a ping behind all that was written. Returns its number."""
+        """Send a ping after all that was written. Returns its number."""
         self.reply({})
         self.pings += 1
         return self.pings
@@ -159,9 +164,9 @@ class Client:
         await self._scheduler.take(channel, size)
         if self._has_space():
             return
-        self._waiting = self._waiting or asyncio.Lock()
+        self._backpressure_lock = self._backpressure_lock or asyncio.Lock()
         try:
-            async with asyncio.timeout(self._limits.command_timeout / 2), self._waiting:
+            async with asyncio.timeout(self._limits.command_timeout / 2), self._backpressure_lock:
                 backoff = _MIN_BACKOFF_SECONDS
                 while True:
                     if self._has_space():
@@ -188,9 +193,10 @@ class Client:
 
     def write_in_turn(self, channel: str, frames: Frames) -> None:
         """Write when the scheduler serves the channel, or with any earlier flush, so that the order is kept."""
-        if self._queued_bytes > self._large:
+        if self._queued_bytes > self._large_message_bytes:
             self.flush()
-        # One step is enough, also if another write has emptied the queue since. More would pile up in a busy room.
+        # One scheduled flush is enough, even if another write has emptied the queue since.
+        # More would pile up in a busy room.
         if not self._queued and not self._has_scheduled_flush:
             self._scheduler.call(channel, self._scheduled_flush)
             self._has_scheduled_flush = True
@@ -222,17 +228,17 @@ class Client:
         limits = self._limits
         try:
             buffered = connection.buffered
-            if not buffered and self._backlog is None and len(frames.wire) <= self._large:
+            if not buffered and self._backlog is None and len(frames.wire) <= self._large_message_bytes:
                 connection.write(frames)
                 return
-            if self._backlog is None and buffered <= self._large:
-                self._allowed = limits.max_buffered
-            too_slow = buffered > self._allowed
-            if len(frames.wire) > self._large:
+            if self._backlog is None and buffered <= self._large_message_bytes:
+                self._max_unsent_bytes = limits.max_buffered
+            too_slow = buffered > self._max_unsent_bytes
+            if len(frames.wire) > self._large_message_bytes:
                 # With max_buffered = 1 MiB, a message of 3 MiB lets 4 MiB wait, until at most half a MiB is left.
                 largest = max(map(len, frames.messages))
-                if largest > self._large:
-                    self._allowed = max(self._allowed, limits.max_buffered + largest)
+                if largest > self._large_message_bytes:
+                    self._max_unsent_bytes = max(self._max_unsent_bytes, limits.max_buffered + largest)
             if self._backlog is not None or (frames.kinds and buffered > limits.lag_bytes):
                 self._add_to_backlog(frames)
             elif too_slow:
@@ -248,7 +254,7 @@ class Client:
             self._backlog = _Backlog()
             asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL_SECONDS, self._send_backlog)
         self._backlog.add(frames)
-        if self.unsent > self._allowed:
+        if self.unsent > self._max_unsent_bytes:
             self.close(CloseCode.SLOW, "too slow", abort=True)
 
     def _send_backlog(self) -> None:
@@ -318,11 +324,11 @@ class Member:
         # The expiry and the info that the backend or a directive has set. No token overrides them.
         self.terms: Grant | None = None
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
-        # Recorded events up to this one are in the client's snapshot.
+        # Outbox events up to this sequence are in the client's snapshot.
         self.snapshot_sequence = 0
         # The ``time.monotonic()`` at which it has entered the room.
         self.joined_at = math.inf
-        # The offset, if it resumes an earlier subscription.
+        # The offset from which the client resumes an earlier subscription; infinite for a new one.
         self.goes_on_from = math.inf
         self._state = State.OWN
         self.ended = False
@@ -395,6 +401,7 @@ class Member:
         self.snapshot_sequence = sequence
 
     def news(self, publications: Sequence[Publication]) -> list[Publication] | None:
+        # Leaves out the publications that the client's snapshot already includes.
         return news(publications, self._state, self.snapshot_sequence)
 
     def end(self) -> None:

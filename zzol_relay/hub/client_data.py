@@ -1,4 +1,8 @@
-"""The data that a client sends with a command, as the callbacks get it."""
+"""The data that a client sends with a command, as the callbacks get it.
+
+An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``. Its *model* is the type that the
+application has declared to validate it.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ def data_of(request: Request, limit: int, binary: bool | None = False) -> Any:
 
 
 def stored_data_of(request: Request, limit: int, binary: bool | None) -> tuple[bytes, Fields]:
-    """Like ``data_of``, but as an entry has it: see ``stored_form``. ``1.10`` stays ``1.10``."""
+    """The checked data and extra fields for a Redis entry. It is not re-encoded: ``1.10`` stays ``1.10``."""
     if binary:
         return stored_form(_text(request, limit))
     text = _text(request, limit) or b"null"
@@ -34,7 +38,7 @@ def stored_data_of(request: Request, limit: int, binary: bool | None) -> tuple[b
 
 
 def model_of(request: Request, limit: int, read: Callable[[bytes], Any]) -> Any:
-    """Like ``data_of``, for a stream whose inputs have a model."""
+    """The data, parsed into its model by ``read``. Raises ``RefusedError`` if it is too large or invalid."""
     text = _text(request, limit) or b"null"
     # Pydantic accepts more than JSON, such as NaN.
     _read(text, check_json)

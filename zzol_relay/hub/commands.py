@@ -1,4 +1,10 @@
-"""What the hub does for each command of a client. Each method has the name of its command."""
+"""What the hub does for each command of a client. Each method has the name of its command.
+
+A *room* is a channel with its subscribers (*members*) on this server. An *input* is a client's command that has
+effects: ``publish``, ``rpc`` or ``send``. A *grant* is the verified claims of a token. To *forward* a publication is to
+write it straight to Redis, without a callback. The *backend* is the application's HTTP server, which may authorize
+commands.
+"""
 
 from __future__ import annotations
 
@@ -98,9 +104,9 @@ class Commands:
             return
         is_known_by_token = request.token and client.identify is None
         reply = send_reply if is_known_by_token else reply_without_expiry
-        rest = self._admit(client, grant, request, reply)
-        if rest is not None:
-            await rest()
+        finish_connect = self._admit(client, grant, request, reply)
+        if finish_connect is not None:
+            await finish_connect()
 
     def _admit(self, client: Client, grant: Grant, request: Request, send_reply: SendReply) -> Connecting | None:
         result = {
@@ -167,24 +173,24 @@ class Commands:
 
     async def publish(self, client: Client, request: Request, send_reply: SendReply) -> None:
         # The backend may replace the data, and may add what a client must not send.
-        sent = request
+        original = request
         if self._backend_decides(request.channel):
             member = self._publisher(client, request)
             if (read := self._input_reader(member)) is not None:
                 # Only valid inputs are sent to the backend.
                 model_of(request, self._limits.max_data, read)
             request, tags = await self._backend.publish(member, request)
-            # It may have been removed meanwhile, so it is looked up again.
+            # The member may have been removed meanwhile, so it is looked up again.
             if self._forwarder is not None:
-                member = self._publisher(client, sent)
-                request = self._to_forward(member, request, from_backend=request is not sent)
+                member = self._publisher(client, original)
+                request = self._to_forward(member, request, from_backend=request is not original)
                 await self._forwarder.forward_and_wait(member, request, tags)
                 send_reply({})
                 return
         if not callable(self._callbacks.publish):
             raise RefusedError("permission denied: clients may not publish here")
-        member = self._publisher(client, sent)
-        read = self._input_reader(member, from_backend=request is not sent)
+        member = self._publisher(client, original)
+        read = self._input_reader(member, from_backend=request is not original)
         if read is None:
             data = data_of(request, self._limits.max_data, member.rules.binary)
         else:
@@ -233,7 +239,7 @@ class Commands:
             raise RefusedError("this stream has no history", ErrorCode.NOT_AVAILABLE)
         async with self._rooms.visit(member.channel) as room:
             if client.has_published and room.keeps_direct_events:
-                # It expects to find its own publication, which the hub may not have read yet.
+                # The client expects to find its own publication, which the hub may not have read yet.
                 client.has_published = False
                 with suppress(BrokerError):
                     await room.reach_end()
@@ -277,8 +283,12 @@ class Commands:
 
     def _publisher(self, client: Client, request: Request) -> Member:
         member = client.members.get(request.channel) or self._member(client, request, "publish")
-        who = member.rules.publish
-        if who is not None and not is_among(who, member.user, member.granted) and who != "backend":
+        publish_rule = member.rules.publish
+        if (
+            publish_rule is not None
+            and not is_among(publish_rule, member.user, member.granted)
+            and publish_rule != "backend"
+        ):
             raise RefusedError("permission denied")
         if member.rules.per_user is not None:
             per_user.check_input(request.data, member.rules.per_user)

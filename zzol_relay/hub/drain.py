@@ -20,7 +20,10 @@ _POLL_SECONDS = 0.02
 
 
 async def close_all(clients: Collection[Client], *, deadline: float, batch: int, pause: float) -> int:
-    """See ``Hub.drain``. ``clients`` shrinks as they leave."""
+    """Close ``batch`` clients every ``pause`` seconds. After ``deadline`` seconds, abort the rest; returns how many.
+
+    ``clients`` is a live view, which shrinks as they leave.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(deadline):
             for number, client in enumerate(tuple(clients), start=1):
@@ -29,12 +32,12 @@ async def close_all(clients: Collection[Client], *, deadline: float, batch: int,
                     await asyncio.sleep(pause)
             while clients:
                 await asyncio.sleep(_POLL_SECONDS)
-    left = tuple(clients)
-    for client in left:
+    remaining = tuple(clients)
+    for client in remaining:
         client.close(CloseCode.SHUTDOWN, "the server restarts", abort=True)
     # Let their handlers end.
     await asyncio.sleep(0)
-    return len(left)
+    return len(remaining)
 
 
 class DrainSignal:
@@ -60,9 +63,9 @@ class DrainSignal:
 
     def restore(self) -> None:
         """Install the previous signal handlers again, unless somebody has replaced ours."""
-        for number, before in self._before.items():
+        for number, previous_handler in self._before.items():
             if signal.getsignal(number) == self._on_signal:
-                signal.signal(number, before)
+                signal.signal(number, previous_handler)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self._loop.call_soon_threadsafe(self._start, number, frame)
@@ -77,6 +80,6 @@ class DrainSignal:
         finally:
             self._drained.set()
             self.restore()
-            before = self._before[number]
-            if callable(before):
-                before(number, frame)
+            previous_handler = self._before[number]
+            if callable(previous_handler):
+                previous_handler(number, frame)

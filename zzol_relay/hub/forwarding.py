@@ -1,4 +1,7 @@
-"""Passes what clients publish on to their channels, without a task, a timer or a future for each."""
+"""Passes what clients publish on to their channels, without a task, a timer or a future for each.
+
+An *input* is one such publication. A *member* is a client in a channel.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.hub.wire.protocol import Request
 
 PublishJson = Callable[[str, str, bytes, Completion, Fields], None]
-"""``DirectPublisher.forward``."""
+"""Queues an event for Redis, bypassing the outbox: (channel, type, data, completion, extra fields)."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -89,7 +92,7 @@ class Forwarder:
         """
         rules = member.rules
         allow = self._rule.allow
-        data, more = stored_data_of(request, self._limits.max_data, rules.binary)
+        data, extra_fields = stored_data_of(request, self._limits.max_data, rules.binary)
         allowed = True if allow is None else allow(member)
         if allowed is not True:
             if inspect.isawaitable(allowed):
@@ -97,15 +100,15 @@ class Forwarder:
             if not allowed:
                 raise RefusedError("permission denied")
         if rules.show_sender:
-            more += sender_fields(member.sender)
+            extra_fields += sender_fields(member.sender)
         else:
             user = member.user
             if user:
-                more += ("senderclient", member.client.id, "senderuser", user)
+                extra_fields += ("senderclient", member.client.id, "senderuser", user)
             else:
-                more += ("senderclient", member.client.id)
+                extra_fields += ("senderclient", member.client.id)
         forwarded = Forwarded(id_, on_end, self._waiting)
-        self._publish(member.channel, self._rule.type, data, forwarded, more + tags)
+        self._publish(member.channel, self._rule.type, data, forwarded, extra_fields + tags)
         self._waiting[forwarded] = time.monotonic()
         return forwarded
 
@@ -119,6 +122,6 @@ class Forwarder:
 
     async def end_overdue(self) -> None:
         """Fail the inputs that have waited for ``Limits.command_timeout``."""
-        began = time.monotonic() - self._limits.command_timeout
-        for forwarded in [each for each, since in self._waiting.items() if since <= began]:
+        cutoff = time.monotonic() - self._limits.command_timeout
+        for forwarded in [each for each, since in self._waiting.items() if since <= cutoff]:
             forwarded.set_exception(TimeoutError())

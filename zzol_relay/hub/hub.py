@@ -1,4 +1,10 @@
-"""The hub: sends the events of streams to its clients, each once and in order."""
+"""The hub: sends the events of streams to its clients, each once and in order.
+
+A *room* is a channel with its subscribers (*members*) on this server. A *directive* is a control command to all hubs,
+such as a kick. It is *unconfirmed* until the client is known to have received it. A *feed* reads one stream from Redis.
+A *durable* stream serves its history from the outbox, which *direct* events bypass. An *epoch* is a generation of a
+channel's history: offsets are comparable only within one.
+"""
 
 from __future__ import annotations
 
@@ -526,9 +532,9 @@ class Hub:
         channel = self._rules.channel(channel)
         shard = self._rooms.shard_of(channel)
         durable = self._rooms.durable
-        is_surely_ordinary = durable.reader.epochs is not None and durable.epoch(shard.stream) is None
+        is_known_non_durable = durable.reader.epochs is not None and durable.epoch(shard.stream) is None
         known_epoch = shard.known_epoch
-        if is_surely_ordinary and known_epoch:
+        if is_known_non_durable and known_epoch:
             # Fast path without a timer, because the HTTP API calls this for each publication.
             return offset_of(entry_id), known_epoch
         try:

@@ -1,4 +1,8 @@
-"""A hub's periodic tasks: ping clients, end what has expired, and record which rooms are quiet."""
+"""A hub's periodic tasks: ping clients, end what has expired, and record which rooms are quiet.
+
+A *room* is a channel with its subscribers (*members*) on this server. It is *quiet* while its shard advances without
+entries for it.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +18,13 @@ from zzol_relay.hub.rooms.shard import Shard
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode
 
 _CLIENTS_PER_ITERATION = 32
-"""Yield to the event loop after this many. An input needs several loop iterations, and waits in each."""
+"""Yield to the event loop after this many. A command needs several loop iterations, and waits in each."""
 
 
 class Maintenance:
-    """``pong_may_be_lost(client, pinged_at)`` says whether a missing pong may be our own fault.
+    """Enforces the ping, handshake and token timeouts of all clients.
+
+    ``pong_may_be_lost(client, pinged_at)`` says whether a missing pong may be our own fault.
 
     ``pong_may_still_come(client, pinged_at, ping_timeout)`` says whether to go on waiting for one that is late.
     """
@@ -40,22 +46,22 @@ class Maintenance:
         self._checked_at = time.monotonic()
 
     async def check(self) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         # After a process stall, a connect may wait unread. Its client must not be refused permanently.
-        has_stalled = began - self._checked_at > self._limits.handshake_timeout / 2
-        self._checked_at = began
+        has_stalled = started_at - self._checked_at > self._limits.handshake_timeout / 2
+        self._checked_at = started_at
         clients = tuple(self._clients.values())
         for batch in batched(clients, _CLIENTS_PER_ITERATION):
             now = time.monotonic()
-            expired = time.time() - self._limits.refresh_grace
+            expiry_cutoff = time.time() - self._limits.refresh_grace
             for client in batch:
                 if client.connected:
                     self._check_pings(client, now)
                 elif not has_stalled:
                     close_if_late(client, self._limits)
-                _check_tokens(client, expired)
+                _check_tokens(client, expiry_cutoff)
             await asyncio.sleep(0)
-        await self._rooms.remove_unused(began)
+        await self._rooms.remove_unused(started_at)
 
     async def record_quiet_rooms(self) -> None:
         """Record in Redis up to where each room got nothing new. Its clients can then recover at any server, even if
@@ -75,7 +81,7 @@ class Maintenance:
         if client.owes_pong_since is not None and now - client.owes_pong_since > limits.ping_timeout:
             may_still_come = self._pong_may_still_come(client, client.owes_pong_since, limits.ping_timeout)
             if client.unsent and not may_still_come:
-                # The ping waits behind what the client does not read.
+                # The ping is still queued after data that the client has not read.
                 client.close(CloseCode.SLOW, "too slow", abort=True)
             elif self._pong_may_be_lost(client, client.owes_pong_since):
                 # The next pings take the numbers of the unanswered ones, so that pongs count right again.
@@ -98,9 +104,9 @@ def close_if_late(client: Client, limits: Limits) -> None:
         client.close(closing.code, closing.reason)
 
 
-def _check_tokens(client: Client, expired: float) -> None:
-    if client.grant.expires < expired:
+def _check_tokens(client: Client, expiry_cutoff: float) -> None:
+    if client.grant.expires < expiry_cutoff:
         client.close(CloseCode.EXPIRED, "the token has expired")
     for member in tuple(client.members.values()):
-        if member.grant is not None and member.grant.expires < expired:
+        if member.grant is not None and member.grant.expires < expiry_cutoff:
             member.unsubscribe("the token has expired", code=UnsubscribeCode.EXPIRED)

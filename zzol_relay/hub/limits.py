@@ -1,4 +1,8 @@
-"""Limits for clients and rooms. All of them are on by default."""
+"""Limits for clients and rooms. All of them are on by default.
+
+A *room* is a channel with its subscribers (*members*) on this server. An *input* is a client's command that has
+effects: ``publish``, ``rpc`` or ``send``. A *strike* is a command above the rate limit.
+"""
 
 from __future__ import annotations
 
@@ -97,15 +101,15 @@ class TokenBucket:
     def __init__(self, rate: float, burst: float, now: float) -> None:
         self._rate = rate
         self._burst = burst
-        self._left = burst
+        self._tokens = burst
         self._updated = now
 
     def take(self, now: float) -> bool:
-        self._left = min(self._burst, self._left + max(0.0, now - self._updated) * self._rate)
+        self._tokens = min(self._burst, self._tokens + max(0.0, now - self._updated) * self._rate)
         self._updated = now
-        if self._left < 1:
+        if self._tokens < 1:
             return False
-        self._left -= 1
+        self._tokens -= 1
         return True
 
 

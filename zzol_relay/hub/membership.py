@@ -3,6 +3,10 @@
 There is no gap between recovered and live events, because the last step has no ``await``: it replies to the client and
 joins the room before the event loop can read the next entries. Events that arrive while the client waits for that step
 are collected.
+
+A *room* is a channel with its subscribers (*members*) on this server. A *directive* is a control command to all hubs,
+such as a kick. ``Unconfirmed`` has those that a client may have missed. The *backend* is the application's HTTP server,
+which may authorize subscriptions.
 """
 
 from __future__ import annotations
@@ -66,7 +70,7 @@ class Membership:
         self._observe = observe
         self._entering: dict[str, set[Member]] = {}
         """The joins in progress, by channel. A member that is removed from here must subscribe again."""
-        self._of_anonymous: dict[str, set[Member]] = {}
+        self._anonymous_members: dict[str, set[Member]] = {}
         """The members of anonymous clients, by the user of their own token."""
 
     async def enter(self, member: Member, request: Request, send_reply: Callable[[Reply], None]) -> None:
@@ -90,23 +94,23 @@ class Membership:
 
     def anonymous_clients_of(self, user: str) -> set[Client]:
         """The anonymous clients that have subscribed with a token of this user."""
-        return {member.client for member in self._of_anonymous.get(user, ())}
+        return {member.client for member in self._anonymous_members.get(user, ())}
 
     async def _enter(self, member: Member, request: Request, send_reply: Callable[[Reply], None]) -> None:
         subscribe = self._callbacks.subscribe
         await self._wait_for_turn(member)
         self.check_not_barred(member)
         self._check_space(member)
-        by_default: Subscribers = "token" if subscribe is None else "anyone"
-        who = member.rules.subscribe or by_default
-        if who != "backend" and not is_among(who, member.user, member.granted):
+        default_rule: Subscribers = "token" if subscribe is None else "anyone"
+        subscribe_rule = member.rules.subscribe or default_rule
+        if subscribe_rule != "backend" and not is_among(subscribe_rule, member.user, member.granted):
             raise RefusedError("permission denied")
         if subscribe is not None and not await result_of(subscribe, member):
             raise RefusedError("permission denied")
         try:
             async with self._rooms.visit(member.channel, request.epoch) as room:
                 given = None
-                if who == "backend" and not member.by_server:
+                if subscribe_rule == "backend" and not member.by_server:
                     given = await self._backend.subscribe(room, member, request)
                 joining = Joining(
                     member=member,
@@ -165,9 +169,9 @@ class Membership:
             listener.changed(member)
         if member.user != member.client.user:
             if member.subscribed:
-                self._of_anonymous.setdefault(member.user, set()).add(member)
+                self._anonymous_members.setdefault(member.user, set()).add(member)
             else:
-                _discard(self._of_anonymous, member.user, member)
+                _discard(self._anonymous_members, member.user, member)
 
     async def _join(self, room: Room, joining: Joining, send_reply: Callable[[Reply], None]) -> None:
         member = joining.member
@@ -206,10 +210,11 @@ class Membership:
         return snapshot
 
     async def _wait_for_turn(self, member: Member, size: int = 0) -> None:
+        """Throttle a join: wait for the scheduler, and for space in the client's send buffer."""
         if member.client.connected:
             await member.client.wait_for_turn(member.channel, size)
         else:
-            # It can read nothing before the reply to its connect.
+            # No backpressure: the client can read nothing before the reply to its connect.
             await self._rooms.scheduler.take(member.channel, size)
 
     def _check_still_allowed(self, member: Member) -> None:

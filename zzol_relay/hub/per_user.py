@@ -1,5 +1,7 @@
 """The rule ``per_user``: one field of the data is an object by user, and each client gets only its own entry.
 
+A user's entry is called a *share*. A *spectator* is a client that has none.
+
 This module alone decides what a user sees. With ``per_user = "hands"``:
 
     the event     {"hands": {"ann": [7, 9], "bob": [2]}, "turn": 3}
@@ -140,7 +142,7 @@ def check_input(data: Raw, field: str) -> None:
 
 
 def read_input(read: Callable[[bytes], Any], field: str, text: bytes) -> Any:
-    """The model of a client's input. Like ``check_input``, for a model that reads the field by another name too."""
+    """Parse a client's data into its model. Raises ``RefusedError`` if it sets the field, even through an alias."""
     model = read(text)
     if model is not None and field in names_set_in(model):
         raise _set_by_client(field)

@@ -2,6 +2,9 @@
 
 There are two signs: the name in the rule, and the first events and snapshots of the stream. The keys of the data may be
 users, so a warning names a key only if that is the name of the rule in another spelling.
+
+The rule names a top-level field that maps users to private data, so that each client gets only its own entry. With a
+wrong name, everybody gets everything. A ``Suspicion`` is a warning for operators.
 """
 
 from __future__ import annotations
@@ -134,11 +137,15 @@ def _exposed_field(data: object, field: str, has_field: bool) -> str | None:
             continue
         if has_field and key != field:
             continue
-        near = Likeness.SAME_WORD if key == field else likeness(field, key)
+        similarity = Likeness.SAME_WORD if key == field else likeness(field, key)
         # A list cannot be by user. It is a sign only if it has the very name that the top level lacks.
-        is_sign = near > Likeness.NONE if isinstance(value, dict) else near is Likeness.SAME_WORD and not has_field
-        if is_sign:
-            name = f"the field {key!r}" if near >= Likeness.OTHER_NUMBER else "a field with a similar name"
+        is_suspicious = (
+            similarity > Likeness.NONE
+            if isinstance(value, dict)
+            else similarity is Likeness.SAME_WORD and not has_field
+        )
+        if is_suspicious:
+            name = f"the field {key!r}" if similarity >= Likeness.OTHER_NUMBER else "a field with a similar name"
             return f"{name} below the top level" if depth > 1 else name
     return None
 

@@ -9,6 +9,8 @@ are three kinds of replies:
   and its application must find out what has happened.
 
 Code that cannot tell whether a client may enter raises ``try_again()``. It never guesses a ``TokenError``.
+
+An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``.
 """
 
 from __future__ import annotations
@@ -87,8 +89,8 @@ def backend_failed(call: str, *, sent: bool) -> RefusedError:
 def check_not_expired(expires: float) -> None:
     """Raises ``RefusedError`` if the backend or the application admits a client until a Unix time that has passed.
 
-    It is temporary, like an admission that ends a moment later: they are asked again, and may then agree or refuse.
-    Error 109 would not do, because a library gives up if it is told to get a token and has no way to do so.
+    It is temporary, like an admission that ends a moment later: the retry is authorized anew, and may succeed.
+    Error 109 ("token expired") would not do: a client library gives up if it cannot fetch a new token.
     """
     # This form refuses NaN too.
     if not expires > time.time() - LEEWAY:

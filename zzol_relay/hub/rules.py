@@ -58,10 +58,10 @@ class Rules:
         if isinstance(self.per_user, str) and not self.per_user.strip():
             # It must not pass for "no rule": the clients would get all secrets.
             raise ConfigurationError('per_user needs the name of a field, such as "hands"')
-        kinds = get_type_hints(Rules, include_extras=True) | {"without_subscription": tuple[str, ...]}
-        for name, kind in kinds.items():
+        field_types = get_type_hints(Rules, include_extras=True) | {"without_subscription": tuple[str, ...]}
+        for name, field_type in field_types.items():
             value = getattr(self, name)
-            object.__setattr__(self, name, read(name, tuple(value) if isinstance(value, Set) else value, kind))
+            object.__setattr__(self, name, read(name, tuple(value) if isinstance(value, Set) else value, field_type))
         try:
             commands = tuple(choice(each, _COMMANDS) for each in self.without_subscription)
         except ConfigurationError as error:
@@ -110,8 +110,10 @@ class Rulebook:
                 raise ConfigurationError(f"{what}: {name!r} is not one of the streams ({', '.join(streams)})")
         self.default_stream = default_stream
         self.binary = bool(binary)
-        """For calls and messages, which have no stream."""
-        self.by_stream = {stream: _filled(rules.get(stream) or Rules(), presence, self.binary) for stream in streams}
+        """Whether ``rpc`` and ``send``, which have no stream, take raw bytes."""
+        self.by_stream = {
+            stream: _with_hub_defaults(rules.get(stream) or Rules(), presence, self.binary) for stream in streams
+        }
 
     def channel(self, name: str) -> str:
         """``lobby`` is the channel ``STREAM:lobby`` of the default stream. Other names stay as they are."""
@@ -130,7 +132,7 @@ class Rulebook:
         return self.by_stream.get(channel.partition(":")[0], _CLOSED)
 
 
-def _filled(rules: Rules, presence: bool, binary: bool) -> Rules:
+def _with_hub_defaults(rules: Rules, presence: bool, binary: bool) -> Rules:
     presence = bool(presence) if rules.presence is None else rules.presence
     binary = binary if rules.binary is None else rules.binary
     joins = rules.joins or ("asked" if presence else "off")

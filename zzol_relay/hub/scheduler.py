@@ -1,5 +1,7 @@
 """Schedules the hub's work on the event loop: at the end of the current iteration, or spread over several iterations,
 so that a big room does not starve the others.
+
+A *room* is a channel with its subscribers (*members*) on this server.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ _SHORT_DELAY_SECONDS = 0.002
 class FairScheduler:
     """Serves the channels round-robin, within a budget per loop iteration. The steps of a channel keep their order.
 
-    The limits of the hub bound the queues: a step belongs to a command without an answer, a member or a channel.
+    The limits of the hub bound the queues: a step belongs to a pending command, a member or a channel.
     """
 
     def __init__(self) -> None:

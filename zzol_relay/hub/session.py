@@ -2,6 +2,9 @@
 
 Commands run concurrently, so that a slow one blocks neither the others nor a pong. Only the commands for one channel
 wait for each other. Forwarded publications need not: the connection to Redis keeps their order.
+
+An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``. A *forwarded* publication goes
+straight to Redis, without a callback or a task. A *member* is the client's subscription to one channel.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from zzol_relay.hub.wire.protocol import Command, Reply, Request, UnreadableComm
 _log = get_logger("zzol_relay.hub")
 
 _UNREADABLE = "the command has invalid JSON or text, such as NaN or half an emoji, or is nested too deeply"
-_MESSAGES_BEHIND_CONNECT = 8
+_MAX_DEFERRED_MESSAGES = 8
 """This many messages of the maximum size can wait. The client is not authenticated yet, so it gets little memory."""
 # Made once, because refusing must cost little.
 _OVERLOAD = HubRefused("overload")
@@ -59,10 +62,10 @@ class Session:
         self._forwarded: dict[Forwarded, str] = {}
         """The channel of each publication that waits for Redis without a task, the oldest first."""
         self._awaited: dict[Forwarded, asyncio.Future[None]] = {}
-        """Those of them for which another command waits."""
-        self._behind_connect: list[Command] | None = None
+        """A future for each forwarded publication that another command waits for."""
+        self._deferred_commands: list[Command] | None = None
         """While a ``connect`` takes time, the commands that wait for it."""
-        self._bytes_behind_connect = 0
+        self._deferred_bytes = 0
         self._logged: tuple[tuple[str, type], ...] = ()
 
     async def run(self) -> None:
@@ -72,7 +75,7 @@ class Session:
             await client.connection.read(self._on_message)
             publishing = [task for task, (name, _) in self._running.items() if name == "publish"]
             if publishing:
-                # They need their members. A client may publish and close at once.
+                # Publishing needs the subscription, and a client may publish and close at once.
                 await asyncio.wait(publishing)
             await wait_to_leave(client)
         finally:
@@ -99,9 +102,9 @@ class Session:
         if len(message) > self._limits.max_message:
             client.close(CloseCode.TOO_BIG, f"over {self._limits.max_message} bytes")
             return
-        if self._behind_connect is not None:
-            self._bytes_behind_connect += len(message)
-            if self._bytes_behind_connect > _MESSAGES_BEHIND_CONNECT * self._limits.max_message:
+        if self._deferred_commands is not None:
+            self._deferred_bytes += len(message)
+            if self._deferred_bytes > _MAX_DEFERRED_MESSAGES * self._limits.max_message:
                 client.close(CloseCode.FLOOD, "far too many messages")
                 return
         try:
@@ -123,8 +126,8 @@ class Session:
         if is_awaited_pong:
             client.note_pong()
             return
-        if self._behind_connect is not None:
-            self._wait_behind_connect(command, self._behind_connect)
+        if self._deferred_commands is not None:
+            self._defer_until_connected(command, self._deferred_commands)
             return
 
         is_input = name in INPUTS
@@ -147,7 +150,7 @@ class Session:
         handle = _HANDLERS.get(name, Session._start) if is_ordinary else Session._on_early_or_faulty
         handle(self, command, name, request)
 
-    def _wait_behind_connect(self, command: Command, waiting: list[Command]) -> None:
+    def _defer_until_connected(self, command: Command, waiting: list[Command]) -> None:
         waiting.append(command)
         if not self._limiter.has_room_for(len(waiting)):
             self._client.close(CloseCode.FLOOD, "far too many messages")
@@ -195,21 +198,21 @@ class Session:
             client.reply({"id": id_, "connect": result | (self._connect_fields or {})})
 
         try:
-            rest = self._commands.connect(client, request, answer)
+            continuation = self._commands.connect(client, request, answer)
             client.flush()
         except Exception as error:
             self._failed(id_, "connect", error)
             return
-        if rest is not None:
+        if continuation is not None:
             client.closing_if_late = None
-            self._behind_connect = []
-            task = asyncio.create_task(self._finish_connect(id_, rest), name="zzol-relay-hub-command")
+            self._deferred_commands = []
+            task = asyncio.create_task(self._finish_connect(id_, continuation), name="zzol-relay-hub-command")
             self._running[task] = "connect", ""
             task.add_done_callback(self._running.pop)
 
-    async def _finish_connect(self, id_: int, rest: Connecting) -> None:
+    async def _finish_connect(self, id_: int, continuation: Connecting) -> None:
         try:
-            await rest()
+            await continuation()
         except asyncio.CancelledError:
             # Usually the client has gone. But identify may also have awaited something that was cancelled.
             if not self._client.closed:
@@ -220,8 +223,8 @@ class Session:
             # Otherwise an unauthenticated client could keep its connection for ever, with one slow connect after
             # another.
             close_if_late(self._client, self._limits)
-        waiting = self._behind_connect or []
-        self._behind_connect = None
+        waiting = self._deferred_commands or []
+        self._deferred_commands = None
         try:
             for command in waiting:
                 if not self._client.dismissed:
@@ -229,8 +232,8 @@ class Session:
         except Exception:
             _log.exception("a session failed")
             self._client.close(CloseCode.SERVER_ERROR, "the server failed")
-        if self._behind_connect is None:
-            self._bytes_behind_connect = 0
+        if self._deferred_commands is None:
+            self._deferred_bytes = 0
 
     def _send(self, command: Command, request: Request) -> None:
         """Run ``send``. It has no reply, so the client does not learn of errors."""
@@ -292,16 +295,16 @@ class Session:
 
     def _start(self, command: Command, name: str, request: Request) -> None:
         """Run the method of ``Commands`` that has this name, in a task."""
-        before = self._last_command(request.channel) if request.channel else None
-        task = asyncio.create_task(self._execute(command.id, name, request, before), name="zzol-relay-hub-command")
+        previous = self._last_command(request.channel) if request.channel else None
+        task = asyncio.create_task(self._execute(command.id, name, request, previous), name="zzol-relay-hub-command")
         self._running[task] = name, request.channel
         task.add_done_callback(self._running.pop)
 
-    async def _execute(self, id_: int, name: str, request: Request, before: asyncio.Future[None] | None) -> None:
+    async def _execute(self, id_: int, name: str, request: Request, previous: asyncio.Future[None] | None) -> None:
         client = self._client
         timeout = asyncio.timeout(self._limits.command_timeout)
-        if before is not None:
-            await asyncio.wait((before,))
+        if previous is not None:
+            await asyncio.wait((previous,))
         if name == "publish" and self._commands.forwards(request.channel):
             await self._forward_and_wait(id_, request, timeout.when() or 0.0)
             return

@@ -1,4 +1,9 @@
-"""Makes snapshots for the hub from the application's tables. See ``Relay.snapshot``."""
+"""Makes snapshots for the hub from the application's tables. See ``Relay.snapshot``.
+
+A snapshot is a channel's state with the position from which a client follows its events. In a ``Reading``, ``recorded``
+is the channel's last sequence in the outbox, and ``handled`` the last that the consumer has processed. A *repair*
+republishes outbox events that Redis has lost.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ _THREADS = 16
 
 
 class Snapshots:
-    """Reads through ``engine``, within the ``share`` of its pool."""
+    """Reads through ``engine``, within ``share``: the relay's quota of the application's connection pool."""
 
     def __init__(self, engine: Engine | AsyncEngine, tables: Tables, settings: Settings, share: PoolShare) -> None:
         self._engine = engine
@@ -54,7 +59,7 @@ class Snapshots:
             # The sequence too, because a repair gives new entry ids to events that the consumer has handled.
             entry_id = max(acknowledged, reading.state.id or "0-0", key=entry_order)
             return hubs.Snapshot(reading.state.data, entry_id, reading.handled)
-        # If it has handled this channel, it does not matter how far behind it is with others.
+        # If the consumer has caught up with this channel, its lag in other channels does not matter.
         is_up_to_date = reading.handled == reading.recorded
         return hubs.Snapshot(reading.state, None if is_up_to_date else acknowledged, reading.handled)
 

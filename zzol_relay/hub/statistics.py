@@ -17,7 +17,10 @@ _MAX_SLOW_CLIENTS_REPORTED = 10
 
 
 class Statistics:
-    """``streams`` returns the number of shards of each stream, and ``counts`` that of users and of channels."""
+    """Aggregates a hub's telemetry into reports.
+
+    ``streams`` returns the number of shards of each stream, and ``counts`` the numbers of users and of channels.
+    """
 
     def __init__(
         self,

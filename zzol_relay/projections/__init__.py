@@ -5,6 +5,9 @@ the same result. A *snapshot* in Redis has the states of a shard at one entry. I
 entries that are trimmed. A process *holds* a shard while it uses one of its channels, or while it has the shard's
 lease. So at least one process fires the shard's timers and saves its states.
 
+An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data. A *repair* republishes outbox
+events that Redis has lost. A *basis* ranks the processes' states after such a loss: the highest is the most complete.
+
 **The states of a shard in one process**, as ``Shard`` keeps them::
 
                  used, or leased               the snapshot and all later entries are read
@@ -15,7 +18,7 @@ lease. So at least one process fires the shard's timers and saves its states.
        |                                  or the snapshot has a higher basis                     |
        +------------------------------  neither used nor leased, and saved  ---------------------+
 
-**What always holds.**
+**Invariants.**
 
 1. An entry is applied once, in the order of its shard. An event that a repair sends again changes nothing.
 2. Every process refuses the same entries: those for which ``apply`` raises, or returns a state of another type.

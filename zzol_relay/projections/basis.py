@@ -1,8 +1,11 @@
 """A *basis* ranks the states that processes have after Redis lost entries. The highest is the most complete. No I/O.
 
-It is the position that the states had at the loss. But if another loss follows at once, a process that has started
+A basis is the states' position at the loss. But if another loss follows at once, a process that has started
 between the two has the same position, and has not loaded the better states yet. So then the position is appended, and
 the earlier loss still decides.
+
+A *position* is a Redis entry id. A basis is a flat tuple of such (milliseconds, counter) pairs, compared
+lexicographically. An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data.
 """
 
 from __future__ import annotations

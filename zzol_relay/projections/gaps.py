@@ -20,7 +20,7 @@ _ROWS_PER_QUERY = 100
 class MissedEntries:
     """The entries of the shard ``key`` between the ids ``after`` and ``before``. ``size`` is their number, if known.
 
-    Some may have arrived through the subscription, and recorded events have their rows in the outbox.
+    Some may have arrived through the subscription, and outbox events can be read from their rows.
     """
 
     key: str
@@ -63,8 +63,8 @@ class MissedEntries:
     async def entries(self) -> AsyncIterator[Entry]:
         """What was found, in order. Raises ``LookupError`` if a row has changed since the search."""
         found = sorted(self._found.items(), key=lambda each: entry_order(each[0]))
-        for some in batched(found, _ROWS_PER_QUERY):
-            rows = [each for _, each in some if isinstance(each, int)]
-            fields = await self._thread.run(self._outbox.entries, rows) if rows and self._outbox else {}
-            for entry_id, each in some:
+        for batch in batched(found, _ROWS_PER_QUERY):
+            row_ids = [each for _, each in batch if isinstance(each, int)]
+            fields = await self._thread.run(self._outbox.entries, row_ids) if row_ids and self._outbox else {}
+            for entry_id, each in batch:
                 yield Entry(entry_id, fields[entry_id]) if isinstance(each, int) else each

@@ -1,6 +1,6 @@
 """Finds the parts of a state that have changed. Only these have to be validated against its type.
 
-A part may fail the check although the whole state fits, so the whole state decides then.
+A part may fail the check although the whole state is valid. The caller then validates the whole state.
 
 Of a dataclass or a struct of msgspec, only the fields that have changed are checked, unless the class is generic or has
 a ``__post_init__``. If the state or one of its own fields is a dict, list or tuple of more than 64 items, only the
@@ -48,13 +48,13 @@ class ChangedFields:
             return None
 
     def between(self, before: Any, after: Any) -> dict[str, Any]:
-        olds = self._values(before)
-        news = self._values(after)
+        old_values = self._values(before)
+        new_values = self._values(after)
         changes = {}
-        for index in itertools.compress(range(len(news)), map(operator.is_not, olds, news)):
+        for index in itertools.compress(range(len(new_values)), map(operator.is_not, old_values, new_values)):
             name = self._names[index]
-            old = olds[index]
-            new = news[index]
+            old = old_values[index]
+            new = new_values[index]
             if type(old) is type(new) in _CONTAINERS and (
                 name in self._item_by_item or len(new) > _LARGE_CONTAINER_ITEMS
             ):

@@ -1,4 +1,8 @@
-"""``Projection``: what ``relay.projection()`` returns."""
+"""``Projection``: an in-memory materialized view of a stream, with one state per channel.
+
+A process *holds* a shard while it has its states in memory. A saved state that cannot be decoded is *set aside*
+(quarantined). An *outcome* is the second value that the application's ``apply`` returns, beside the new state.
+"""
 
 from __future__ import annotations
 
@@ -222,18 +226,18 @@ class Projection(Mapping[str, S]):
         """
         self._shard(key).use(key)
 
-        def is_there() -> bool:
+        def is_ready() -> bool:
             loaded = self._shard(key).states is not None
             return loaded and (until is None or (key in self and bool(until(self[key]))))
 
-        if is_there():
+        if is_ready():
             return self.get(key)
         changed = asyncio.Event()
         watchers = self._watchers.setdefault(key, set())
         watchers.add(changed)
         try:
             async with asyncio.timeout(timeout):
-                while not is_there():
+                while not is_ready():
                     await changed.wait()
                     changed.clear()
         except TimeoutError:
@@ -342,13 +346,13 @@ class Projection(Mapping[str, S]):
 
     def _validation_errors(self) -> ValidationErrors | None:
         """The validation errors to report in the heartbeat. Thread-safe."""
-        held = [shard.states for shard in self._shards.values()]
-        aside = [states.set_aside for states in held if states and states.set_aside]
+        shard_states = [shard.states for shard in self._shards.values()]
+        quarantined = [states.set_aside for states in shard_states if states and states.set_aside]
         refused = self._refused if time.monotonic() - self._refused_at < _REPORT_REFUSED_SECONDS else None
-        if not aside:
+        if not quarantined:
             return refused
-        key, invalid = next(iter(aside[0].items()))
-        return ValidationErrors(sum(map(len, aside)), refused.refused if refused else 0, key, invalid.error)
+        key, invalid = next(iter(quarantined[0].items()))
+        return ValidationErrors(sum(map(len, quarantined)), refused.refused if refused else 0, key, invalid.error)
 
     def _apply_safely(self, state: S | None, entry: Entry) -> tuple[S | None, Any]:
         try:

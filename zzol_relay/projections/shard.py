@@ -1,8 +1,14 @@
 """One shard of a projection: loads its states, keeps them up to date, and saves snapshots.
 
-The package's docstring has the state diagram, and explains the *basis*. If entries are trimmed before the states have
-them, the process stops, and loads the shard again. A change of shards ends in a load too: ``reshard`` has moved the
+The package's docstring has the state diagram. If entries are trimmed before they are applied, the process
+stops applying entries, and loads the shard again. A change of shards ends in a load too: ``reshard`` has moved the
 snapshots.
+
+A process *holds* a shard while it has its states in memory. A saved state that cannot be decoded is *set aside*
+(quarantined). The owner of the shard's *lease* saves and fires timers first. An *epoch* is a generation of a shard in
+Redis; a new one begins when Redis loses data. The *basis* ranks the processes' states after such a loss, by how far
+they had read: all adopt the highest. A *gap* is a range of entries that were trimmed unread. A *layout* is a number of
+shards.
 """
 
 from __future__ import annotations
@@ -76,7 +82,9 @@ class Context(Generic[S]):
 
 
 class Shard(Generic[S]):
-    """``states`` is None while this process does not hold the shard. ``error`` is why the last round failed.
+    """The states of one shard in this process, and their maintenance loop. A *round* is one iteration of that loop.
+
+    ``states`` is None while this process does not hold the shard. ``error`` is why the last round failed.
 
     ``former`` has its states from before a change of shards, until it is loaded. They were read up to ``former_end``.
     """
@@ -101,9 +109,9 @@ class Shard(Generic[S]):
         # Our states from before a gap. A load goes on from them, unless the snapshot is newer.
         self._stopped: States[S] | None = None
         self._waiting_since: float | None = None
-        self._ahead = False
+        self._is_ahead_of_feed = False
         self._losses = 0
-        self._arrived: deque[Entry] | None = None
+        self._buffered_entries: deque[Entry] | None = None
         self._wake = asyncio.Event()
         self._round_done = asyncio.Event()
 
@@ -142,17 +150,17 @@ class Shard(Generic[S]):
 
     def receive(self, entries: Sequence[Entry]) -> None:
         """Apply new entries."""
-        if self._arrived is not None:
-            self._arrived += entries
+        if self._buffered_entries is not None:
+            self._buffered_entries += entries
         states = self.states
         if states is None:
             return
         changed = {}
         for entry in entries:
             # Loading may have come further than the subscription.
-            had = self._ahead and entry_order(entry.id) <= entry_order(states.position)
-            self._ahead = had and entry.id != states.position
-            change = states.recent.get(entry.id) if had else states.apply(entry)
+            is_applied = self._is_ahead_of_feed and entry_order(entry.id) <= entry_order(states.position)
+            self._is_ahead_of_feed = is_applied and entry.id != states.position
+            change = states.recent.get(entry.id) if is_applied else states.apply(entry)
             if change is not None:
                 changed[change.key] = states.by_key.get(change.key)
                 self._context.changed(entry, change)
@@ -164,18 +172,20 @@ class Shard(Generic[S]):
         """Handle entries that the subscription cannot deliver."""
         self._losses += 1
         self._wake.set()
-        if self._arrived is not None:
-            self._arrived.clear()
+        if self._buffered_entries is not None:
+            self._buffered_entries.clear()
         states = self.states or self._stopped
+        # Redis's report on the shard: its last entry id, the id at the last resharding (moved), and the id at which
+        # the epoch began (lost_to).
         check = self._live.check
         if states is None:
             return
-        # After an earlier loss, our position may be below entries that an older copy has brought back now.
+        # After an earlier loss, our position may be below entries that an older copy of Redis has now restored.
         read = max(states.position, furthest(self._basis), key=entry_order)
         if isinstance(loss, EntriesMissed):
             self.forget()
             self._stopped = states
-            self._arrived = deque(maxlen=_MAX_BUFFERED_ENTRIES)
+            self._buffered_entries = deque(maxlen=_MAX_BUFFERED_ENTRIES)
         elif check.shards not in (0, self._shards) and entry_order(check.moved) >= entry_order(read):
             self.leave_layout(self._shards)
             self._outdated = True
@@ -225,27 +235,27 @@ class Shard(Generic[S]):
                 self.former = {}
                 context.subscription.close(self.key)
             return
-        repaired = await self._was_repaired(lease)
-        if not repaired:
+        was_replaced = await self._invalid_state_was_replaced(lease)
+        if not was_replaced:
             # A process that has all states saves first.
-            lacks_some = self.states is not None and self.states.set_aside
+            has_invalid_states = self.states is not None and self.states.set_aside
             rounds_later = 0 if lease.owner else 1
-            if lacks_some:
+            if has_invalid_states:
                 rounds_later = 3
             await self._save(lease, context.snapshot_interval + _ROUND_SECONDS * rounds_later)
-        snapshot_knows_more = lease.header.epoch == self._epoch and lease.header.basis > self._basis
-        if self.states is None or repaired or snapshot_knows_more:
+        snapshot_has_higher_basis = lease.header.epoch == self._epoch and lease.header.basis > self._basis
+        if self.states is None or was_replaced or snapshot_has_higher_basis:
             await context.subscription.open(self.key)
-            if self._arrived is None:
-                self._arrived = deque(maxlen=_MAX_BUFFERED_ENTRIES)
+            if self._buffered_entries is None:
+                self._buffered_entries = deque(maxlen=_MAX_BUFFERED_ENTRIES)
             try:
                 if not await self._load(accept_gap=False):
                     await asyncio.sleep(_GAP_WAIT_SECONDS)
                     await self._load(accept_gap=True)
             finally:
-                self._arrived = None
+                self._buffered_entries = None
 
-    async def _was_repaired(self, lease: Lease) -> bool:
+    async def _invalid_state_was_replaced(self, lease: Lease) -> bool:
         """Whether an operator or another process has replaced a saved state that we have set aside."""
         if self.states is None or not self.states.set_aside:
             return False
@@ -270,7 +280,7 @@ class Shard(Generic[S]):
 
     def forget(self) -> None:
         """Drop the states and their timers."""
-        self.states = self._stopped = self._arrived = None
+        self.states = self._stopped = self._buffered_entries = None
         self.timers.clear()
 
     def _count(self, states: States[S]) -> None:
@@ -350,7 +360,7 @@ class Shard(Generic[S]):
             if page.last and gap is None:
                 break
         # The last page has all that had arrived when we asked for it.
-        for entry in self._arrived or ():
+        for entry in self._buffered_entries or ():
             if entry_order(entry.id) > entry_order(states.position):
                 states.apply(entry)
         self.forget()
@@ -358,7 +368,7 @@ class Shard(Generic[S]):
         self._epoch = epoch
         self._basis = basis
         self._saved = saved
-        self._ahead = entry_order(states.position) > entry_order(self._live.position)
+        self._is_ahead_of_feed = entry_order(states.position) > entry_order(self._live.position)
         self.former = {}
         self._waiting_since = None
         self._began = self._live.check.lost_to
@@ -414,14 +424,15 @@ class Shard(Generic[S]):
     def _take_from_other_layout(self, states: States[S], *, is_sure: bool) -> None:
         """Handle a snapshot from before a resharding, which Redis has restored.
 
-        Unless that ``is_sure``, the snapshot may be of a change that is not finished, and all its states must stay.
+        Without ``is_sure``, the snapshot may belong to an unfinished resharding, and all its states must stay.
         """
         _log.error(
             "Redis has a snapshot from before a change of shards; the states of channels that were moved are computed"
             " anew from the events that the stream still has",
             extra={"key": self.key},
         )
-        # The repair sends the events of channels that were moved here. Their old ids are below the snapshot's position.
+        # The outbox republishes the events of channels that were moved here.
+        # Their old ids are below the snapshot's position.
         states.seen = SeenEvents.up_to("0-0")
         if not is_sure:
             return
@@ -438,7 +449,7 @@ class Shard(Generic[S]):
         if size is not None and size <= 0:
             return None
         gap = MissedEntries(self.key, states.position, page.kept_from, size)
-        gap.take(self._arrived or ())
+        gap.take(self._buffered_entries or ())
         return gap
 
     async def _search(self, gap: MissedEntries) -> None:

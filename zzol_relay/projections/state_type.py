@@ -26,7 +26,7 @@ class InvalidState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ValidationErrors:
-    """What operators see: how many states are ``set_aside``, how many events were ``refused``, and one example."""
+    """What operators see: the counts of undecodable states (``set_aside``) and ``refused`` events, and an example."""
 
     set_aside: int
     refused: int
@@ -56,7 +56,7 @@ class StateType(Generic[S]):
             return InvalidState(saved, _describe(error))
 
     def fault(self, before: S | None, after: S | None) -> str | None:
-        """Why ``after`` could not be read back from a snapshot; None if it can. ``before`` is known to fit."""
+        """Why ``after`` could not be read back from a snapshot; None if it can. ``before`` is known to be valid."""
         if after is None or after is before:
             return None
         try:
@@ -73,10 +73,10 @@ class StateType(Generic[S]):
         return None
 
 
-def is_other_type(invalid_states: Mapping[str, InvalidState], fitting: int) -> bool:
+def is_other_type(invalid_states: Mapping[str, InvalidState], valid_count: int) -> bool:
     """Whether a snapshot seems to be of another type, and does not just have some bad values."""
     errors = [invalid.error for invalid in invalid_states.values()]
-    if len(errors) <= fitting:
+    if len(errors) <= valid_count:
         return False
     return len(errors) > 1 or "missing required field" in errors[0] or " - at `$" not in errors[0]
 

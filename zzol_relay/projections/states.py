@@ -1,4 +1,8 @@
-"""The states of one shard, and how entries change them. No I/O."""
+"""The states of one shard, and how entries change them. No I/O.
+
+An *outcome* is the application's result for an entry, beside the new state. *Recorded* events are those from the
+outbox. A *repair* republishes outbox events that Redis has lost.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ class Change(msgspec.Struct, Generic[S], frozen=True, gc=False):
 class States(Generic[S]):
     """The states ``by_key`` after the entry ``position``. Remembers the last ``keep`` changes that had an outcome.
 
-    Saved states that could not be read are ``set_aside``. Entries of their channels change nothing.
+    Saved states that could not be read are ``set_aside`` (quarantined). Entries of their channels change nothing.
     """
 
     def __init__(self, saved: dict[str, S | InvalidState], position: str, apply: Apply[S], keep: int) -> None:
@@ -43,7 +47,7 @@ class States(Generic[S]):
         self.seen = SeenEvents.up_to(position)
         """The recorded events that were applied. They change nothing if a repair sends them again."""
         self.count: int | None = None
-        """How many entries the shard had ever had at ``position``, if that is known."""
+        """The number of entries ever added to the shard up to ``position``, including trimmed ones, if known."""
         self.incomplete = False
         """Whether entries were trimmed before they were applied."""
         self.recent: OrderedDict[str, Change[S]] = OrderedDict()
@@ -51,10 +55,10 @@ class States(Generic[S]):
         """The keys that got an entry since the last snapshot."""
         self._apply = apply
         self._keep = keep
-        self._forgotten = position
+        self._evicted_up_to = position
 
     def apply(self, entry: Entry) -> Change[S] | None:
-        """Apply the next entry. Returns None if its channel has no key, or if the states have had its event."""
+        """Apply the next entry. Returns None if its channel has no key, or if its event is a duplicate."""
         self.position = entry.id
         if self.count is not None:
             self.count += 1
@@ -74,18 +78,18 @@ class States(Generic[S]):
         if outcome:
             self.recent[entry.id] = change
             if len(self.recent) > self._keep:
-                self._forgotten, _ = self.recent.popitem(last=False)
+                self._evicted_up_to, _ = self.recent.popitem(last=False)
         return change
 
     def remembers(self, entry_id: str) -> bool:
         """Whether ``recent`` has this entry, if it had an outcome."""
         if entry_id == self.position:
-            return entry_id != self._forgotten
-        return entry_order(self._forgotten) < entry_order(entry_id) < entry_order(self.position)
+            return entry_id != self._evicted_up_to
+        return entry_order(self._evicted_up_to) < entry_order(entry_id) < entry_order(self.position)
 
     def rewind(self, position: str, lost_to: str) -> None:
         """Handle a possible loss of entries up to ``lost_to``. Redis may reuse the ids after ``position``."""
-        self.position = self._forgotten = position
+        self.position = self._evicted_up_to = position
         self.count = None
         self.seen.lost(lost_to)
         self.recent.clear()

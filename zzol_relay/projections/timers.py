@@ -2,6 +2,8 @@
 
 Timers are computed from the state, so every process knows them, and nothing more must be stored. All processes give a
 timer's event the same id, and Redis adds it once.
+
+The *owner* is the process that has the shard's lease.
 """
 
 from __future__ import annotations
@@ -98,9 +100,9 @@ class Timers:
         await end_tasks(tasks)
 
     def _wait(self, key: str, timers: tuple[Timer, ...]) -> None:
-        left = min([timer.at for timer in timers]) - self.clock.now()
-        then = self._wait if left > _MAX_SLEEP_MS else self._start
-        handle = asyncio.get_running_loop().call_later(min(left, _MAX_SLEEP_MS) / 1000, then, key, timers)
+        remaining_ms = min([timer.at for timer in timers]) - self.clock.now()
+        callback = self._wait if remaining_ms > _MAX_SLEEP_MS else self._start
+        handle = asyncio.get_running_loop().call_later(min(remaining_ms, _MAX_SLEEP_MS) / 1000, callback, key, timers)
         self._running[key] = timers, handle
 
     def _start(self, key: str, timers: tuple[Timer, ...]) -> None:
@@ -111,11 +113,11 @@ class Timers:
         due = [timer.at for timer in timers]
         while True:
             first = due.index(min(due))
-            left = due[first] - self.clock.now()
-            if left <= 0 and not self.owner:
-                left += _NON_OWNER_DELAY_MS
-            if left > 0:
-                await asyncio.sleep(min(left, _MAX_SLEEP_MS) / 1000)
+            remaining_ms = due[first] - self.clock.now()
+            if remaining_ms <= 0 and not self.owner:
+                remaining_ms += _NON_OWNER_DELAY_MS
+            if remaining_ms > 0:
+                await asyncio.sleep(min(remaining_ms, _MAX_SLEEP_MS) / 1000)
                 continue
             delay = _REPEAT_MS
             try:
@@ -136,9 +138,9 @@ class Timers:
         while True:
             event = Event(channel, timer.type, EncodedData(data, timer.data), event_id=event_id)
             entry = await self._publish(event, once=True)
-            early = timer.at - entry_order(entry)[0]
-            if early <= 0 or timer.stream not in (None, self._stream):
+            early_ms = timer.at - entry_order(entry)[0]
+            if early_ms <= 0 or timer.stream not in (None, self._stream):
                 return
             # Redis's clock was set back. If the state ignores the early event, it needs another one in time.
             event_id = uuid.uuid5(event_id, entry)
-            await asyncio.sleep(max(early, _RETRY_MS) / 1000)
+            await asyncio.sleep(max(early_ms, _RETRY_MS) / 1000)

@@ -62,12 +62,12 @@ class Api:
         self._responses = functools.cache(responses.labels)
 
     def before(self, app: ASGIApp) -> ASGIApp:
-        """An application that answers the calls itself, to save the time of the router. ``app`` gets the rest."""
+        """Wrap ``app`` in a middleware that serves API calls directly, bypassing the router. ``app`` gets the rest."""
 
-        async def both(scope: Scope, receive: Receive, send: Send) -> None:
+        async def dispatch(scope: Scope, receive: Receive, send: Send) -> None:
             await (self if scope["path"] in _PATHS and scope["method"] == "POST" else app)(scope, receive, send)
 
-        return both
+        return dispatch
 
     def authorize(self, scope: Scope) -> None:
         given = next((value.strip() for name, value in scope["headers"] if name == b"x-api-key"), b"")
@@ -154,16 +154,16 @@ def _legacy_api_key(scope: Scope) -> bytes:
     return dict(urllib.parse.parse_qsl(query)).get("api_key", "").encode()
 
 
-def _decode(body: bytes | bytearray, kind: type[T]) -> T:
+def _decode(body: bytes | bytearray, request_type: type[T]) -> T:
     try:
         # msgspec does not check the encoding of raw values. Browsers close a WebSocket that has invalid UTF-8.
         text = body.decode()
         for name, value in _FIELDS.decode(text).items():
             # Libraries send options that are switched off, too.
-            if name not in kind.__struct_fields__ and bytes(value) not in _EMPTY:
-                known = ", ".join(kind.__struct_fields__)
+            if name not in request_type.__struct_fields__ and bytes(value) not in _EMPTY:
+                known = ", ".join(request_type.__struct_fields__)
                 raise HTTPException(400, f"the field {name[:64]!r} is not supported; this call takes {known}")
-        return msgspec.json.decode(text, type=kind)
+        return msgspec.json.decode(text, type=request_type)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise HTTPException(400, f"the body is invalid: {error}") from None
 

@@ -37,26 +37,26 @@ async def check_backends(settings: Settings, config: Config) -> list[Check]:
 
 async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
     """Post empty event lists, which every receiver accepts. They are signed, so this tests the secret too."""
-    line = f"webhook {name}"
+    check_name = f"webhook {name}"
     client = WebhookClient(name, webhook, connections=1)
     try:
         accepted, error = await _send_empty_lists(client)
     finally:
         await client.close()
     if error is None:
-        return Check(line, "ok", f"sends {stream}; the backend accepts an empty list")
+        return Check(check_name, "ok", f"sends {stream}; the backend accepts an empty list")
     if accepted and error.status != HTTPStatus.TOO_MANY_REQUESTS:
         found = f"{error}, but it accepts {accepted} of {_WEBHOOK_TEST_REQUESTS} empty lists"
-        return Check(line, "warn", found, "one of the servers behind this address is sick")
+        return Check(check_name, "warn", found, "one of the servers behind this address is sick")
     if error.status is None:
-        return Check(line, "fail", str(error), _START_IT)
+        return Check(check_name, "fail", str(error), _START_IT)
     if error.status == HTTPStatus.TOO_MANY_REQUESTS:
-        return Check(line, "warn", str(error), "check again later")
+        return Check(check_name, "warn", str(error), "check again later")
     if _is_redirect(error.status):
-        return Check(line, "fail", str(error), _NO_REDIRECTS)
+        return Check(check_name, "fail", str(error), _NO_REDIRECTS)
     if error.status in _PROXY_ERROR_STATUSES:
-        return Check(line, "fail", str(error), "start the backend behind this address")
-    return Check(line, "fail", str(error), "check the URL and the secret; it must answer an empty list with 2xx")
+        return Check(check_name, "fail", str(error), "start the backend behind this address")
+    return Check(check_name, "fail", str(error), "check the URL and the secret; it must answer an empty list with 2xx")
 
 
 async def _send_empty_lists(client: WebhookClient) -> tuple[int, WebhookError | None]:
@@ -79,22 +79,22 @@ async def _check_call(call: str, url: str, timeout: float) -> Check:
 
     A backend that works refuses it, with 403, 404 or 405. So this shows only that a server is there.
     """
-    line = f"backend {call}"
-    endpoint = Endpoint(line, url, timeout=timeout, connections=1)
+    check_name = f"backend {call}"
+    endpoint = Endpoint(check_name, url, timeout=timeout, connections=1)
     try:
         status = (await endpoint.get()).status
     except NoAnswerError as error:
-        return Check(line, "fail", str(error), _START_IT)
+        return Check(check_name, "fail", str(error), _START_IT)
     finally:
         await endpoint.close()
     found = f"{endpoint.host} answers GET with HTTP {status}"
     if status in _PROXY_ERROR_STATUSES:
-        return Check(line, "fail", found, "start the backend behind this address")
+        return Check(check_name, "fail", found, "start the backend behind this address")
     if _is_redirect(status):
-        return Check(line, "warn", found, f"if it does so for POST too, {_NO_REDIRECTS}")
+        return Check(check_name, "warn", found, f"if it does so for POST too, {_NO_REDIRECTS}")
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        return Check(line, "warn", found, "see its log; that does no harm if it fails only for GET")
-    return Check(line, "ok", f"{endpoint.host} answers; no call was made, so path and secret are untried")
+        return Check(check_name, "warn", found, "see its log; that does no harm if it fails only for GET")
+    return Check(check_name, "ok", f"{endpoint.host} answers; no call was made, so path and secret are untried")
 
 
 async def _check_keys(url: str) -> Check:

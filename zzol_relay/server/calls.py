@@ -1,4 +1,7 @@
-"""The calls of the HTTP API that publish and read channels. Formats and error codes are those of Centrifugo."""
+"""The calls of the HTTP API that publish and read channels. Formats and error codes are those of Centrifugo.
+
+Events go straight to Redis, bypassing the outbox. "Libraries" are Centrifugo's API clients.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class Message(msgspec.Struct, kw_only=True):
             raise ValueError("Object missing required field `data`")
 
     def content(self) -> JsonText | bytes:
-        """Raises ``InvalidEventError``."""
+        """The payload: JSON from ``data``, or bytes from ``b64data``. Raises ``InvalidEventError``."""
         data = bytes(self.data)
         # Libraries send the field that they do not use, too.
         if self.b64data is None or (data and not self.b64data):
@@ -123,7 +126,9 @@ class Calls(ClientCalls):
         self._streams = config.streams
         self._limits = config.limits
         settings = relay.settings
-        self._large = asyncio.Semaphore(max(1, settings.direct_queue_bytes // 2 // settings.max_payload_bytes))
+        self._large_event_slots = asyncio.Semaphore(
+            max(1, settings.direct_queue_bytes // 2 // settings.max_payload_bytes)
+        )
 
     async def publish(self, request: Publish) -> Reply:
         return await self._publish(request.channel, request, request.content())
@@ -150,12 +155,12 @@ class Calls(ClientCalls):
     async def _publish(self, name: str, message: Message, data: JsonText | bytes) -> Reply:
         channel = self._channel(name)
         if len(message.b64data or message.data) > _SMALL_EVENT_BYTES:
-            async with self._large:
+            async with self._large_event_slots:
                 entry_id = await self._send(channel, message, data)
         else:
             entry_id = await self._send(channel, message, data)
         if self._streams[channel.partition(":")[0]].durable:
-            # The event has no position there, and the call must not wait for the database.
+            # In a durable stream only outbox events have offsets, and the call must not wait for the database.
             return {}
         try:
             offset, epoch = await self._hub.position(channel, entry_id)

@@ -78,7 +78,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     streams: dict[str, ServedStream] = {}
     webhooks: dict[str, ServedWebhook] = {}
     backend: dict[str, Any] = {}
-    """The arguments of ``Backend``, but its secret."""
+    """The arguments of ``Backend``, except its secret."""
     limits: ServerLimits = ServerLimits()
 
     @property
@@ -114,9 +114,9 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> L
             raise ConfigurationError(f"[streams.{stream.name}]: remove groups = false, because a webhook reads it")
         streams[stream.name] = msgspec.structs.replace(stream, groups=True)
     limits = _table("[limits]", values.get("limits", {}))
-    kinds = get_type_hints(ServerLimits)
-    check_names("[limits]", limits, kinds)
-    limits = {name: read_limit(name, value, whole=kinds[name] is int) for name, value in limits.items()}
+    field_types = get_type_hints(ServerLimits)
+    check_names("[limits]", limits, field_types)
+    limits = {name: read_limit(name, value, whole=field_types[name] is int) for name, value in limits.items()}
     tables = {"streams", "webhooks", "backend", "limits"}
     plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - tables}
     if isinstance(plain.get("host"), str):
@@ -173,11 +173,11 @@ def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
             f"there is no key for the clients' tokens: set ZZOL_TOKEN_KEY(_FILE); {_GENERATE_KEY_HINT}"
         )
     keys = {"token_key": settings.token_key, "second_token_key": settings.second_token_key}
-    given = {name: key.encode() for name, key in keys.items() if key}
+    encoded_keys = {name: key.encode() for name, key in keys.items() if key}
     if dev:
-        given = _padded(given)
+        encoded_keys = _padded(encoded_keys)
     return Tokens(
-        given,
+        encoded_keys,
         audience=settings.token_audience or None,
         issuer=settings.token_issuer or None,
         leeway=settings.token_leeway,
@@ -187,7 +187,7 @@ def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
 
 
 def _padded(keys: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Makes short secrets long enough. HMAC itself fills a key up with zeros, so the signatures stay the same."""
+    """Pad short secrets. HMAC itself pads a key with zeros, so the signatures stay the same."""
     return {
         name + "_cleaned" * number: form.ljust(64, b"\0")
         for name, key in keys.items()
@@ -216,5 +216,5 @@ def _table(where: str, value: object) -> dict[str, Any]:
 
 
 def _converted(where: str, values: Mapping[str, Any], owner: type) -> dict[str, Any]:
-    kinds = get_type_hints(owner, include_extras=True)
-    return {name: read(where + name, value, kinds[name]) for name, value in values.items()}
+    field_types = get_type_hints(owner, include_extras=True)
+    return {name: read(where + name, value, field_types[name]) for name, value in values.items()}

@@ -1,4 +1,4 @@
-"""``serve --dev``: private servers, keys, and a page that shows the messages of all channels."""
+"""``serve --dev``: an embedded database and Redis, keys, and a page that shows the messages of all channels."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class DevPage:
         return self
 
     def routes(self) -> list[BaseRoute]:
-        # Otherwise a foreign web site could point a name of its own to this address, and read the keys.
+        # Otherwise another web site could read the keys through DNS rebinding.
         guards = [Middleware(SecurityHeaders), Middleware(HostCheck, hosts=_LOOPBACK)]
         return [
             Route("/", lambda request: FileResponse(_STATIC / "index.html"), middleware=guards),

@@ -38,8 +38,8 @@ class FullCollections:
             gc.set_threshold(young, middle, old)
 
     async def check(self) -> None:
-        of_new_clients = _BLOCKS_PER_CLIENT * max(0, len(self._clients) - self._count)
-        if sys.getallocatedblocks() > 2 * (self._blocks + of_new_clients):
+        new_client_blocks = _BLOCKS_PER_CLIENT * max(0, len(self._clients) - self._count)
+        if sys.getallocatedblocks() > 2 * (self._blocks + new_client_blocks):
             gc.collect()
             self._record_baseline()
 

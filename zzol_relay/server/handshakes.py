@@ -1,6 +1,6 @@
 """Spreads a burst of handshakes over several event loop iterations, so that connected clients are still served.
 
-A handshake costs as much as several inputs, also if the hub refuses it. Thousands in one iteration would take seconds.
+A handshake costs as much as several messages, even if the hub refuses it. Thousands at once would take seconds.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Handshakes:
     def __init__(self, refused: Callable[[], None]) -> None:
         self._refused = refused
         self._waiting: deque[_Waiting] = deque()
-        self._begun = 0
+        self._started_count = 0
         """Handshakes started in this loop iteration."""
         self._scheduled = False
 
@@ -61,8 +61,8 @@ class Handshakes:
 
     def _add(self, handshake: _Waiting) -> None:
         self._schedule()
-        if self._begun < MAX_PER_ITERATION and not self._waiting:
-            self._begun += 1
+        if self._started_count < MAX_PER_ITERATION and not self._waiting:
+            self._started_count += 1
             handshake.begin()
         else:
             handshake.transport.pause_reading()
@@ -74,7 +74,7 @@ class Handshakes:
             asyncio.get_running_loop().call_soon(self._next_iteration)
 
     def _next_iteration(self) -> None:
-        self._begun = 0
+        self._started_count = 0
         self._scheduled = False
         if self._waiting:
             self._schedule()
@@ -84,12 +84,12 @@ class Handshakes:
             if not newest.transport.is_closing():
                 newest.transport.resume_reading()
             newest.give_up()
-        while self._waiting and self._begun < MAX_PER_ITERATION:
+        while self._waiting and self._started_count < MAX_PER_ITERATION:
             oldest = self._waiting.popleft()
             if oldest.transport.is_closing():
                 oldest.give_up()
             else:
-                self._begun += 1
+                self._started_count += 1
                 oldest.transport.resume_reading()
                 oldest.begin()
 

@@ -9,6 +9,8 @@ Private names of uvicorn that this file relies on:
 - ``FlowControl.resume_reading``.
 
 ``tests/server/test_http.py`` and ``test_library_limits.py`` cover them. ``check_uvicorn`` checks a newer version.
+
+A request's *head* is its request line and headers. uvicorn's ``cycle`` is one request with its response.
 """
 
 from __future__ import annotations
@@ -142,7 +144,7 @@ class GuardedHttp(FastHttp):
             del self._unparsed[:cut]
             self._receive_piece(piece)
         if self.pipeline:
-            # ``flow`` has done that too. But it does not know it if ``handshakes`` has resumed reading.
+            # ``flow`` has paused reading too, but does not notice when ``handshakes`` resumes it.
             self.transport.pause_reading()
         if self._request_is_incomplete and not self.pipeline:
             self._start_deadline()
@@ -166,8 +168,8 @@ class GuardedHttp(FastHttp):
     def _on_handshake(self) -> None:
         # A client must wait for the answer before it sends frames.
         self._unparsed.clear()
-        is_behind_unanswered_request = self.cycle is not None and not self.cycle.response_complete
-        if is_behind_unanswered_request:
+        is_pipelined = self.cycle is not None and not self.cycle.response_complete
+        if is_pipelined:
             # Both would use the socket, and only one of them would learn that the client has gone.
             self._refuse_because("it is a WebSocket handshake behind a request that has no answer yet")
         elif self._is_admitted:
@@ -177,7 +179,7 @@ class GuardedHttp(FastHttp):
 
     def handle_websocket_upgrade(self) -> None:
         super().handle_websocket_upgrade()
-        # It refers back to this object, so both would stay until a full garbage collection.
+        # The parser refers back to this object, so both would stay until a full garbage collection.
         self.parser = None  # type: ignore[assignment]
 
     def _refuse_because(self, reason: str) -> None:
@@ -189,7 +191,7 @@ class GuardedHttp(FastHttp):
         newest = self.cycle
         fault_is_in_body = newest is not None and newest.more_body
         if fault_is_in_body and self.pipeline:
-            # The invalid request waits behind others. It must never begin.
+            # The invalid request is pipelined after others. It must never begin.
             self.pipeline.popleft()
             self._refusal = text
         elif fault_is_in_body or newest is None or newest.response_complete:
@@ -224,7 +226,7 @@ class GuardedHttp(FastHttp):
         self._head_bytes = 0
         self._cancel_deadline()
         if self.cycle.response_complete:
-            # It was refused before its body had come, and the rest of the body has stopped this timer.
+            # The request was refused before its body arrived, and the body has cancelled the keep-alive timer.
             self._unset_keepalive_if_required()
             idle_time = self.config.timeout_keep_alive
             self.timeout_keep_alive_task = self.loop.call_later(idle_time, self.timeout_keep_alive_handler)

@@ -5,6 +5,8 @@ With the parser in Python (h11), a call of ``/api/publish`` takes almost twice t
 Private names of uvicorn that this file relies on: the class ``HttpToolsProtocol`` with ``parser``, ``scope``, ``url``,
 ``headers``, ``_should_upgrade``, ``handle_websocket_upgrade``, and the parser's callbacks ``on_*``.
 ``tests/server/test_http.py`` covers them. ``http_guards.check_uvicorn`` checks a newer version.
+
+A request's *head* is its request line and headers.
 """
 
 from __future__ import annotations
@@ -89,7 +91,7 @@ class FastHttp(HttpToolsProtocol):
             return
         self._in_head = False
         if CHUNKED in dict(self.headers):
-            # Now ``possible_trailers`` finds none.
+            # Put Transfer-Encoding last, so that ``possible_trailers`` takes no header for a trailer.
             self.headers.sort(key=lambda header: header[0] == CHUNKED)
         super().on_headers_complete()
         # The scope keeps the list that it has. Trailers go into this one.

@@ -2,6 +2,9 @@
 
 Private names of uvicorn that this file relies on: those of ``http_guards``, ``HttpToolsProtocol.connections``,
 ``server_state``, ``url`` and ``headers``, and ``disconnected`` of its ``cycle``. ``tests/hub/http`` covers them.
+
+The HTTP transports (SSE and HTTP streaming) replace a WebSocket with an *endless* (streaming) response. An *offer* lets
+the hub take the socket over from uvicorn, and write to it directly.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ _PATHS = frozenset(PATHS) | {path + "/" for path in PATHS}
 def with_http_transports(app: ASGIApp, hub: Hub, *, local_pages: bool) -> ASGIApp:
     """``app`` gets all other requests. ``local_pages`` allows all origins on this machine."""
 
-    async def both(scope: Scope, receive: Receive, send: Send) -> None:
+    async def dispatch(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"] not in _PATHS:
             await app(scope, receive, send)
             return
@@ -35,7 +38,7 @@ def with_http_transports(app: ASGIApp, hub: Hub, *, local_pages: bool) -> ASGIAp
             scope[TRUSTED_ORIGIN] = True
         await hub.http(scope, receive, send)
 
-    return both
+    return dispatch
 
 
 class OfferingHttp(GuardedHttp):
@@ -59,7 +62,7 @@ class OfferingHttp(GuardedHttp):
         cycle.disconnected = True
         self.connections.discard(self)
         self._cancel_deadline()
-        # Requests behind an endless one can never be answered.
+        # Requests pipelined after a streaming one can never be answered.
         self.pipeline.clear()
         self._unparsed.clear()
         # The request's task keeps this object and the scope for as long as the client stays.

@@ -4,7 +4,7 @@ uvicorn serves HTTP. It hands each WebSocket to the websockets library, not to A
 frame once for a whole room, and limit the frames of a client.
 
 A connection begins in ``http_guards``, which builds on ``http_parser``. A WebSocket goes on in ``websocket_server``,
-and an endless response in ``http_transports``. Each of them names the private parts of the libraries that it relies on.
+and a streaming response in ``http_transports``. Each names the private parts of the libraries that it relies on.
 This file relies on ``uvicorn.Server.capture_signals``, and on uvicorn taking any callable in place of a protocol class.
 """
 

@@ -178,7 +178,7 @@ def _tune_gc_and_gil() -> None:
     """Keep the garbage collector and the relay's threads from holding up the event loop."""
     # The garbage collector need not look at the imported modules again and again.
     gc.freeze()
-    # The loop gives the interpreter lock away with each system call. A busy thread would then keep it for 5 ms.
+    # The loop releases the GIL with each system call. A busy thread would then keep it for 5 ms.
     sys.setswitchinterval(_SWITCH_INTERVAL_SECONDS)
 
 

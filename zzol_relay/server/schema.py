@@ -44,8 +44,8 @@ def problems(settings: Settings, config: Config) -> list[Fault]:
 def require(settings: Settings, config: Config) -> None:
     """Raise ``SchemaError`` if there are problems.
 
-    An outage is tolerated, because clients and the API only need Redis. So are grants that a restore has removed: they
-    stop only the calls of a backend, and those work again at once when an administrator has granted them.
+    An outage is tolerated, because clients and the API only need Redis. So are grants that a restore has removed: only
+    a backend's procedure calls fail, and they work again as soon as an administrator restores the grants.
     """
     try:
         found = problems(settings, config)

@@ -1,4 +1,7 @@
-"""Takes the socket of an endless response over from uvicorn, so that the hub writes to it like to a WebSocket."""
+"""Takes the socket of an endless response over from uvicorn, so that the hub writes to it like to a WebSocket.
+
+An *endless* response is a streaming one, such as SSE. Its *head* is the status line and the headers.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ class SocketResponse(asyncio.Protocol):
             self._lost.set_result(None)
             return
         transport.set_protocol(self)
-        # Only a socket that is read tells that the client has gone.
+        # A disconnect is only detected while the socket is read.
         transport.resume_reading()
         # Some systems have no such options.
         with suppress(OSError, AttributeError):

@@ -1,4 +1,8 @@
-"""Trims streams with ``groups=True`` for consumers in other languages. Consumers in Python trim their own."""
+"""Trims streams with ``groups=True`` for consumers in other languages. Consumers in Python trim their own.
+
+*Bookmarks* are the consumer groups' committed offsets, and ``known`` is each shard's state as last stored in the
+database. Both are cached for database outages. *Direct* events bypass the outbox.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from collections.abc import AsyncIterator
 
 from zzol_relay.app.internals import process_of
 from zzol_relay.app.relay import Relay
-from zzol_relay.base.background.loops import LoopHealth
+from zzol_relay.base.background.health_by_key import LoopHealth
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Stream
@@ -49,12 +53,12 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
     thread = ThreadPool("trimmer")
     known: dict[str, ShardState] = {}
     bookmarks: dict[str, dict[str, str]] = {}
-    loops: dict[str, LoopHealth] = {}
+    health_by_key: dict[str, LoopHealth] = {}
     while True:
         await asyncio.sleep(interval)
         for key in stream_keys(relay.settings.key_prefix, stream.name, relay.streams[stream.name].shards):
-            if key not in loops:
-                loops[key] = LoopHealth(
+            if key not in health_by_key:
+                health_by_key[key] = LoopHealth(
                     "trimmer", _log, observe, retry_delays=(interval, interval), explain=format_error
                 )
             group = Group(relay.settings, key, "")
@@ -69,8 +73,8 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
                 if retention := process_of(relay).database.effective_settings.retention_of(stream):
                     await group.trim(retention, known[key], bookmarks.get(key))
             except Exception as error:
-                loops[key].failed(error, retry_in=interval, stream_key=key)
+                health_by_key[key].failed(error, retry_in=interval, stream_key=key)
             else:
-                loops[key].recovered(stream_key=key)
+                health_by_key[key].recovered(stream_key=key)
             finally:
                 await group.close()

@@ -1,4 +1,4 @@
-"""The tables ``[webhooks.NAME]`` of the file."""
+"""Parses the ``[webhooks.NAME]`` tables of the TOML configuration, and registers their webhooks."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ class ServedWebhook(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load_webhook(where: str, table: Mapping[str, Any], streams: Collection[str]) -> ServedWebhook:
-    kinds = get_type_hints(ServedWebhook, include_extras=True)
-    check_names(where, table, kinds)
+    field_types = get_type_hints(ServedWebhook, include_extras=True)
+    check_names(where, table, field_types)
     if not table.keys() >= {"stream", "url"}:
         raise ConfigurationError(f'{where} needs stream = "NAME" and url = "http://..."')
-    webhook = ServedWebhook(**{name: read(f"{where}: {name}", value, kinds[name]) for name, value in table.items()})
+    webhook = ServedWebhook(
+        **{name: read(f"{where}: {name}", value, field_types[name]) for name, value in table.items()}
+    )
     if webhook.stream not in streams:
         raise ConfigurationError(f"{where}: {webhook.stream!r} is not one of the streams ({', '.join(streams)})")
     return webhook

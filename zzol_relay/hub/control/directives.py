@@ -1,6 +1,9 @@
 """Directives (control commands) to all hubs: subscribe, unsubscribe, disconnect, refresh, block. See ``Hub``.
 
 Each hub receives them in the same order, including its own, and executes them for its clients.
+
+A *room* is a channel with its subscribers (*members*) on this server. A directive is *unconfirmed* until the client is
+known to have received it.
 """
 
 from __future__ import annotations
@@ -93,7 +96,7 @@ class Directives:
         self._own: dict[str, asyncio.Future[list[asyncio.Task[None]]]] = {}
 
     async def check(self) -> None:
-        """See ``UserTable.check`` and ``Unconfirmed.write``."""
+        """Synchronize this hub's user tables with Redis, and store the unconfirmed directives."""
 
         def blocked(user: str, channel: str) -> None:
             self._execute(Directive("block", user=user, channel=channel))

@@ -33,7 +33,7 @@ waits until the outbox confirms whether it was recorded.
 What must always hold
 ---------------------
 
-1. The head never decreases. An entry at or below it is a repeat, and is left out. If the database scheduler out to be
+1. The head never decreases. An entry at or below it is a repeat, and is left out. If the database turns out to be
    behind the room, the room is removed.
 2. The replay buffer has all publications from its start up to the head. So a skip empties it.
 3. A member gets recorded events from ``publish`` or from its task, never from both. No ``await`` stands between its
@@ -65,8 +65,8 @@ The files
 - ``foreign``: refuses the channels that this comparison has found to be another database's.
 - ``room``: new entries, and the members that are behind.
 - ``recovery``: where a client begins, or why it cannot recover. ``hub.rooms`` says how to add a reason.
-  A limit on the number of missed events belongs in ``_first_position``, which recovery, a start from the first event
-  and ``history`` share. A limit on their bytes needs a query of its own, because only the first page is read.
+  A limit on the number of missed events belongs in ``_min_allowed_offset``, which recovery, a start from the first
+  event and ``history`` share. A limit on their bytes needs a query of its own, because only the first page is read.
 - ``log``: the pages of one channel, from memory or from the outbox.
 - ``log_reader``: batches the requests of all rooms into few queries. ``hub/sql/channel_log.py`` has their SQL.
 - ``hub.rooms.rooms`` creates and removes the rooms. ``base/deployment/sql/durable_streams.py`` keeps the epochs, and

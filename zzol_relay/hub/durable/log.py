@@ -1,4 +1,8 @@
-"""The recorded events of a durable channel, page by page: from memory if they are there, otherwise from the outbox."""
+"""The recorded events of a durable channel, page by page: from memory if they are there, otherwise from the outbox.
+
+*Recorded* events go through the outbox and have a per-channel *sequence*; *direct* events bypass it. The *head* is the
+newest sequence that clients may get. A *hole* is a range of events that can no longer be read, such as deleted rows.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class Hole(NamedTuple):
 
 
 class LogPage(NamedTuple):
-    """All publications after some position, up to the sequence ``until``. A ``hole`` comes right behind them."""
+    """All publications after some position, up to the sequence ``until``. A ``hole`` comes right after them."""
 
     until: int
     publications: Sequence[Publication] = ()

@@ -1,6 +1,12 @@
-"""Recovery in a durable room: where a client begins, and the history that clients request.
+"""Resuming in a durable room: where a client begins, and the history that clients request.
 
 All functions raise ``BrokerUnavailableError`` if they need the database and it is down, and ``RefusedError``.
+
+A *durable room* is a channel on this server whose history (*log*) is in the outbox. Here a client's offset, or
+position, is the per-channel *sequence* of its last event; an *entry id* is a position in Redis. The *head* is the
+newest sequence that clients may get. A *hole* is a range of events that can no longer be read, such as deleted rows.
+``last`` is the newest committed sequence, which may be above the head. An *epoch* is a generation of a channel's
+history: offsets are comparable only within one.
 """
 
 from __future__ import annotations
@@ -29,7 +35,7 @@ _MARK_POLL_DELAYS_SECONDS = (0.0, 0.02, 0.05, 0.1, 0.15, 0.15, 0.15, 0.3)
 
 
 class RoomWithLog(Protocol):
-    """What these functions need of a ``DurableRoom``, which explains each name."""
+    """What these functions need of a ``DurableRoom``."""
 
     channel: str
     epoch: str
@@ -37,7 +43,9 @@ class RoomWithLog(Protocol):
     log: RoomLog
     reader: LogReader
     history_size: int | None
+    """The maximum number of past events that a client may get."""
     head_entry: str
+    """An entry id at which a reader of the shard had received the head; '' if unknown."""
 
     def check_not_lost(self) -> None: ...
 
@@ -49,14 +57,15 @@ async def missed_since(
 ) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
     """The first page of what a client has missed, or why it cannot get all of it.
 
-    ``by_directive``: the position is that of ``Hub.subscribe``, which ``Rules.history`` does not limit. The docstring
-    of ``hub.rooms`` says how to add a reason.
+    The reasons: the ``epoch`` has changed, the offset is in the ``future``, events are ``deleted``, or the client is
+    too ``far`` back. With ``by_directive``, the server chose the offset (``Hub.subscribe``), so ``Rules.history`` does
+    not limit it. The docstring of ``hub.rooms`` says how to add a reason.
     """
     if epoch not in ("", room.epoch):
         return "epoch"
     if not await _exists(room, offset):
         return "future"
-    if not by_directive and offset < _first_position(room):
+    if not by_directive and offset < _min_allowed_offset(room):
         return "far"
     page = await room.log.after(offset)
     if page.hole is not None:
@@ -65,13 +74,13 @@ async def missed_since(
 
 
 async def oldest_position(room: RoomWithLog) -> int:
-    """Where a client gets the most events, and no gap. If the events 1, 2 and 500 are deleted, that is 500.
+    """The earliest offset with no hole after it. If the events 1, 2 and 500 are deleted, that is 500.
 
     A client that asks for all events begins here if ``missed_since`` refuses it. So a new limit on how far a client
     may go back belongs here too, or this client gets the old events anyway.
     """
     log = room.log
-    oldest = _first_position(room)
+    oldest = _min_allowed_offset(room)
     position = oldest
     while True:
         page = await log.after(position)
@@ -84,11 +93,11 @@ async def oldest_position(room: RoomWithLog) -> int:
             position = page.until
 
 
-async def position_of(room: RoomWithLog, snapshot: Snapshot, asked: Moment) -> int:
+async def position_of(room: RoomWithLog, snapshot: Snapshot, at_request: Moment) -> int:
     """The last sequence that is in a snapshot."""
     position = snapshot.sequence
     if snapshot.id is not None or not position:
-        position = max(position, await _sequence_at(room, snapshot.id or asked.entry, asked))
+        position = max(position, await _sequence_at(room, snapshot.id or at_request.entry, at_request))
     # The client would be sent back for the same snapshot again and again.
     if (await room.log.after(position)).hole is not None:
         _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream})
@@ -96,18 +105,18 @@ async def position_of(room: RoomWithLog, snapshot: Snapshot, asked: Moment) -> i
     return position
 
 
-async def position_of_backend_state(room: RoomWithLog, given: BackendState) -> int:
-    """The last sequence that is in the state."""
-    if given.offset is None:
-        return given.asked.head
-    if given.epoch not in ("", room.epoch) or not await _can_begin_at(room, given.offset):
+async def position_of_backend_state(room: RoomWithLog, backend_state: BackendState) -> int:
+    """The last sequence in a state from the backend. By default, the head at the time of the request."""
+    if backend_state.offset is None:
+        return backend_state.asked.head
+    if backend_state.epoch not in ("", room.epoch) or not await _can_begin_at(room, backend_state.offset):
         fix = "answer with what zzol_position returns"
         _log.warning(
             "the backend gave a position that the outbox lacks",
-            extra={"stream": room.shard.stream, "offset": given.offset, "fix": fix},
+            extra={"stream": room.shard.stream, "offset": backend_state.offset, "fix": fix},
         )
         raise try_again("the state of the room does not fit its events; try again")
-    return given.offset
+    return backend_state.offset
 
 
 async def history(
@@ -121,10 +130,10 @@ async def history(
     protobuf: bool = False,
     user: str = "",
 ) -> Reply:
-    """See ``Hub.history``."""
+    """One page of up to ``limit`` past publications from ``since`` (offset, epoch), as a reply to ``history``."""
     log = room.log
     head = room.log.head
-    first = _first_position(room)
+    first = _min_allowed_offset(room)
     max_entries = max(max_entries, room.history_size or 0)
     limit = max_entries if limit < 0 else min(limit, max_entries)
     if since:
@@ -174,7 +183,7 @@ async def _check_history_position(room: RoomWithLog, position: int, epoch: str, 
         raise RefusedError("unrecoverable position", ErrorCode.UNRECOVERABLE_POSITION)
 
 
-def _first_position(room: RoomWithLog) -> int:
+def _min_allowed_offset(room: RoomWithLog) -> int:
     """The oldest position from which ``Rules.history`` lets a client go on: 400, with a history of 100 at head 500."""
     return 0 if room.history_size is None else max(0, room.log.head - room.history_size)
 
@@ -189,14 +198,21 @@ async def _exists(room: RoomWithLog, sequence: int) -> bool:
     return sequence <= room.log.last or sequence <= (await room.read_end()).last
 
 
-async def _sequence_at(room: RoomWithLog, entry_id: str, asked: Moment) -> int:
-    if asked.head_entry and entry_order(asked.head_entry) <= entry_order(entry_id) <= entry_order(asked.entry):
-        return asked.head
-    if not asked.entry:
+async def _sequence_at(room: RoomWithLog, entry_id: str, at_request: Moment) -> int:
+    """Translate a Redis entry id into the channel's last sequence at that entry.
+
+    ``at_request`` is the room's position when the snapshot was requested. An id between the head's entry and that
+    position means the head. Otherwise poll the outbox, where a sent row may not be marked as published yet.
+    """
+    if at_request.head_entry and entry_order(at_request.head_entry) <= entry_order(entry_id) <= entry_order(
+        at_request.entry
+    ):
+        return at_request.head
+    if not at_request.entry:
         raise try_again("temporarily unavailable")
-    if entry_id == asked.entry == "0-0":
+    if entry_id == at_request.entry == "0-0":
         # Redis is empty, so a reader has nothing left to read.
-        return asked.head
+        return at_request.head
     for delay in _MARK_POLL_DELAYS_SECONDS:
         await asyncio.sleep(delay)
         sequence = await asyncio.shield(room.reader.sequence_at(room.channel, entry_id))

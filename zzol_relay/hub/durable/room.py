@@ -3,6 +3,10 @@
 An entry names the sequence before it. If that is the room's head, all members get the entry at once. Otherwise the room
 skips ahead, and its members are behind, just like a client that reconnects. Each of them then gets pages of the log, as
 fast as it reads, until it has reached the head.
+
+A *room* is a channel with its subscribers (*members*) on this server. *Recorded* events go through the outbox and have
+a per-channel *sequence*; *direct* events bypass it. The *head* is the newest sequence that clients may get. A *hole* is
+a range of events that can no longer be read, such as deleted rows. The *log* is the channel's history in the outbox.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ class DurableRoom(Room):
         self._behind: dict[Member, asyncio.Task[None]] = {}
         self._resumed_at: dict[Member, float] = {}
         self._last_resumed_at = -math.inf
-        # Entries with a sequence that may or may not be recorded, and the direct ones behind them.
+        # Entries with a sequence that may or may not be recorded, and the direct ones after them.
         self._unverified: list[Entry] = []
         self._unverified_bytes_left = context.limits.max_buffered
         self._verifying: asyncio.Task[None] | None = None

@@ -1,6 +1,8 @@
 """Records the joins and leaves of streams with ``Rules.record_joins``. No client waits for that.
 
 ``hub/sql/visits.py`` explains how the members of a killed hub get their leaves.
+
+A *member* is a client in a channel. A *visit* lasts from its join to its leave; both become outbox events.
 """
 
 from __future__ import annotations

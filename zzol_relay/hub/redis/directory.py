@@ -1,4 +1,7 @@
-"""What an operator sees of the hubs and their members."""
+"""What an operator sees of the hubs and their members.
+
+A *member* is a client in a channel.
+"""
 
 from __future__ import annotations
 

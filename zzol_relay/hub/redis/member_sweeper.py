@@ -1,4 +1,7 @@
-"""Removes the members of dead hubs from shards in which no other hub has members. Elsewhere, heartbeats do that."""
+"""Removes the members of dead hubs from shards in which no other hub has members. Elsewhere, heartbeats do that.
+
+A *member* is a client in a channel.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Recovery in a ``StreamRoom``: what a client has missed, what came after a snapshot, and its history.
 
 Each result is complete until the caller's next ``await``. All functions raise ``BrokerUnavailableError``.
+
+To *recover* is to resume a subscription from an offset. A *room* is a channel with its subscribers (*members*) on this
+server. An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data.
 """
 
 from __future__ import annotations
@@ -189,7 +192,7 @@ async def history(
     protobuf: bool = False,
     user: str = "",
 ) -> Reply:
-    """See ``Hub.history``. It has what the replay buffer holds, so that clients cannot keep Redis busy with it."""
+    """The reply to ``history``. It has only what the replay buffer holds, so that clients cannot keep Redis busy."""
     shard = room.shard
     buffer = room.buffer
     known_epoch = room.shard.epoch

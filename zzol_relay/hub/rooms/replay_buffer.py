@@ -1,4 +1,7 @@
-"""The last publications of a room, in memory, for clients that reconnect."""
+"""The last publications of a room, in memory, for clients that reconnect.
+
+A *room* is a channel with its subscribers (*members*) on this server.
+"""
 
 from __future__ import annotations
 

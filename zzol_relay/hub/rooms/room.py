@@ -1,7 +1,11 @@
-"""A room is a channel with its members on this server.
+"""A room is a channel with its subscribers (*members*) on this server.
 
 There are two kinds. A ``StreamRoom`` finds its history in Redis, and a ``DurableRoom`` in the outbox. The rest of the
 hub uses both through ``Room``. A publication is encoded once for all members.
+
+A *share* is the part of an event's data that only one user may see (``Rules.per_user``). *Recorded* events go through
+the outbox and have a per-channel *sequence*; *direct* events bypass it. A *repaired* event was republished after Redis
+lost it; ``former`` marks it. A member's ``form`` is its encoding: codec and channel name.
 """
 
 from __future__ import annotations
@@ -67,7 +71,7 @@ class Room(abc.ABC):
         self.members: dict[Member, str] = {}
         """Each member, with the user whose connection limit it counts against."""
         self.visitors = 0
-        """Callers that use the room without being members, such as clients that are about to join."""
+        """Reference count of callers that use the room without being members, such as joining clients."""
         self.removed = False
         self.history_size: int | None = None
         """``Rules.history`` of its stream."""
@@ -86,7 +90,7 @@ class Room(abc.ABC):
 
     @abc.abstractmethod
     def moment(self) -> Moment:
-        """The room's current position."""
+        """The room's internal position (entry id and sequence), taken before a snapshot. Clients see ``offset``."""
 
     @abc.abstractmethod
     def offset(self) -> int:
@@ -111,11 +115,11 @@ class Room(abc.ABC):
         protobuf: bool,
         user: str,
     ) -> Reply:
-        """See ``Hub.history``. The publications have the shares of ``user``."""
+        """Up to ``limit`` past publications from ``since`` (offset, epoch), with the private data of ``user``."""
 
     @abc.abstractmethod
     async def reach_end(self) -> None:
-        """Wait until the history has all that its source has now."""
+        """Catch up: wait until the history has all that Redis or the outbox has now."""
 
     @abc.abstractmethod
     async def send_last_events(self, member: Member) -> None:
@@ -123,7 +127,10 @@ class Room(abc.ABC):
 
     @abc.abstractmethod
     def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
-        """Deliver what a shard has brought for this channel. Returns the publications and deliveries left to count."""
+        """Dispatch new entries of this channel to the members.
+
+        Returns the numbers of publications and deliveries that the caller must still add to the metrics.
+        """
 
     @abc.abstractmethod
     def on_loss(self) -> None:
@@ -135,7 +142,11 @@ class Room(abc.ABC):
 
     @abc.abstractmethod
     def quiet_since(self) -> str | None:
-        """The channel's last entry, if its clients need a marker that the shard's later entries are not for them."""
+        """The id of the channel's last entry, if the shard has advanced past it. None if no marker is needed.
+
+        The hub stores a marker in Redis that the channel has had no entry since this id. Its clients can then resume
+        even after that part of the shard is trimmed.
+        """
 
     async def _read_shard_if_possible(self) -> None:
         if self.shard.position:
@@ -176,24 +187,24 @@ class Room(abc.ABC):
 
     def publish(self, publications: Sequence[Publication]) -> int:
         """Write to all members. Returns the number of deliveries."""
-        lowest = MAX_SEQUENCE
+        min_sequence = MAX_SEQUENCE
         size = 0
         has_shares = False
         for each in publications:
             if each.former:
                 return self._publish_repaired(publications)
-            if each.sequence and each.sequence < lowest:
-                lowest = each.sequence
+            if each.sequence and each.sequence < min_sequence:
+                min_sequence = each.sequence
             if each.shares:
                 has_shares = True
             size += each.size
         encoded: dict[int, Frames] = {}
         write = self.writer(len(self.members), size)
-        alike = self._write_to_owners(publications, write) if has_shares else self.members
-        for member in alike:
+        broadcast_members = self._write_per_user(publications, write) if has_shares else self.members
+        for member in broadcast_members:
             client = member.client
-            # Of the events 7, 8 and 9, a member whose snapshot ends at 6 gets the shared frames. One at 8 gets only 9.
-            if member.snapshot_sequence < lowest:
+            # Of the events 7, 8 and 9, a member whose snapshot ends at 6 gets the common frames. One at 8 gets only 9.
+            if member.snapshot_sequence < min_sequence:
                 frames = encoded.get(member.form)
                 if frames is None:
                     frames = pushes(client.codec, member.channel_name, publications)
@@ -205,7 +216,7 @@ class Room(abc.ABC):
                     write(client, pushes_for(member, later))
         return len(self.members) * len(publications)
 
-    def _write_to_owners(self, publications: Sequence[Publication], write: Write) -> Iterable[Member]:
+    def _write_per_user(self, publications: Sequence[Publication], write: Write) -> Iterable[Member]:
         """Each member whose user has a share gets frames of its own. Returns the other members."""
         users = {user for each in publications for user in each.shares or ()}
         others = self.members.copy()
@@ -221,12 +232,12 @@ class Room(abc.ABC):
         deliveries = 0
         write = self.writer(len(self.members), sum([each.size for each in publications]))
         for member in tuple(self.members):
-            news = member.news(publications)
-            if news is None:
+            unseen = member.news(publications)
+            if unseen is None:
                 member.unsubscribe("insufficient state", code=UnsubscribeCode.SUBSCRIBE_AGAIN)
-            elif news:
-                write(member.client, pushes_for(member, news))
-                deliveries += len(news)
+            elif unseen:
+                write(member.client, pushes_for(member, unseen))
+                deliveries += len(unseen)
         return deliveries
 
     def writer(self, members: int, size: int) -> Write:
@@ -241,7 +252,7 @@ class Room(abc.ABC):
         return lambda client, frames: client.write_in_turn(channel, frames)
 
     def _count_when_written(self) -> None:
-        """Put a step behind the queued writes. The room has only one such step, however many events come meanwhile."""
+        """Enqueue a callback after the queued writes, to lower ``queued_bytes``. At most one is pending per room."""
         size = self.queued_bytes
 
         def written() -> int:

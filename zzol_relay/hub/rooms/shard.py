@@ -1,4 +1,8 @@
-"""One shard of a stream as a hub sees it: how far the hub has read it, and what came before."""
+"""One shard of a stream as a hub sees it: how far the hub has read it, and what came before.
+
+A *room* is a channel with its subscribers (*members*) on this server. An *epoch* is a generation of a shard in Redis; a
+new one begins when Redis loses data.
+"""
 
 from __future__ import annotations
 
@@ -157,7 +161,7 @@ class Shard:
         await self.wait_for(await self._history.end())
 
     async def history(self, room: str, after: str, until: str, *, partial: bool) -> PastEntries[Publication]:
-        """See ``HistoryReader.read``. The result begins after the last entry that is not recoverable."""
+        """Read a channel's past entries. The result begins after the last entry that is not recoverable."""
         history = await self._history.read(room, after, until, partial=partial)
         # All callers that have shared the read resume here together, so spread their work.
         await self.scheduler.take(f"{self.stream}:{room}", _ITEM_COST_BYTES * len(history.items))

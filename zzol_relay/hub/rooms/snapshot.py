@@ -1,4 +1,7 @@
-"""``Snapshot``: the state that the application gives to a client that cannot recover."""
+"""``Snapshot``: the state that the application gives to a client that cannot recover.
+
+*Recorded* events go through the outbox and have a per-channel *sequence*; *direct* events bypass it.
+"""
 
 from __future__ import annotations
 

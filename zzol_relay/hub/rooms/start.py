@@ -1,4 +1,8 @@
-"""The argument and the result of ``Room.start_for``: a client that joins, and where it begins."""
+"""The argument and the result of ``Room.start_for``: a client that joins, and where it begins.
+
+A *room* is a channel with its subscribers (*members*) on this server. A *directive* is a control command to all hubs,
+such as a kick. An *epoch* is a generation of a channel's history: offsets are comparable only within one.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ class Joining:
 
     @property
     def goes_on_from(self) -> float:
-        """See ``Member.goes_on_from``."""
+        """The offset from which the client resumes an earlier subscription; infinite for a new one."""
         if not self.request.recover or not self.request.epoch:
             return math.inf
         # Such a client also names the present end of a channel when it subscribes for the first time.

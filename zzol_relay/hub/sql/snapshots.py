@@ -1,4 +1,7 @@
-"""Reads the application's state of a channel, and how many of the channel's events are in it, at one moment."""
+"""Reads the application's state of a channel, and how many of the channel's events are in it, at one moment.
+
+*Recorded* events go through the outbox and have a per-channel *sequence*; *direct* events bypass it.
+"""
 
 from __future__ import annotations
 

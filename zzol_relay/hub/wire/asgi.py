@@ -66,7 +66,7 @@ class AsgiConnection:
     def close(self, code: int, reason: str) -> None:
         if not self.closed:
             self._ending = (code, reason)
-            # The close waits behind everything that the client does not read.
+            # The close is queued after everything that the client has not read.
             asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT, self.abort, code, reason)
             self._wake_sender.set()
 

@@ -1,7 +1,7 @@
 """Two things that ASGI lacks: to learn that the server is stopping, and to abort a connection.
 
 uvicorn stops listening, for example after ``--limit-max-requests``, and then waits for all responses before it tells
-the application. So a response without end would keep it for ever. It also waits for ever for a socket whose client
+the application. So a streaming response would block the shutdown. It also waits for ever for a socket whose client
 does not read. To end each response after some seconds would be no cure: the server would take no request in that time,
 and presence would flicker.
 
@@ -36,7 +36,7 @@ _MODULES_OF_SERVERS = ("uvicorn.server", "gunicorn.workers.gasgi")
 
 
 class ServerSide:
-    """The server's end of one request or WebSocket. It does nothing under other servers, such as Daphne."""
+    """A handle on the connection of one request or WebSocket. It does nothing under other servers, such as Daphne."""
 
     __slots__ = ("_watch", "client", "state")
 
@@ -47,16 +47,16 @@ class ServerSide:
         """uvicorn makes one for each request. It stays the same object if a middleware copies the scope."""
 
     @contextlib.contextmanager
-    def at_stop(self, end: Callable[[], None]) -> Iterator[None]:
-        """Within this block, call ``end`` once if the server stops listening. It must not raise."""
+    def at_stop(self, callback: Callable[[], None]) -> Iterator[None]:
+        """Within this block, call ``callback`` once if the server stops listening. It must not raise."""
         if self._watch is None:
             yield
             return
-        self._watch.add(end)
+        self._watch.add(callback)
         try:
             yield
         finally:
-            self._watch.discard(end)
+            self._watch.discard(callback)
 
     def abort_if_unread(self, after: float) -> None:
         """Abort the connection if its client has not read all bytes within ``after`` seconds."""
@@ -64,12 +64,12 @@ class ServerSide:
             asyncio.get_running_loop().call_later(after, self._watch.abort_soon, self)
 
 
-class _Watch:
+class _ServerWatcher:
     """Watches one server. It holds only a weak reference, and has timers only while it has work."""
 
     def __init__(self, server: Any) -> None:
         self._server = weakref.ref(server)
-        self._ends: set[Callable[[], None]] = set()
+        self._shutdown_callbacks: set[Callable[[], None]] = set()
         self._next_check: asyncio.TimerHandle | None = None
         self._to_abort: list[ServerSide] = []
         self._last_abort = -math.inf
@@ -79,14 +79,14 @@ class _Watch:
         server = self._server()
         return server is not None and any(each.is_serving() for each in server.servers)
 
-    def add(self, end: Callable[[], None]) -> None:
-        self._ends.add(end)
+    def add(self, callback: Callable[[], None]) -> None:
+        self._shutdown_callbacks.add(callback)
         if self._next_check is None:
             self._check_later()
 
-    def discard(self, end: Callable[[], None]) -> None:
-        self._ends.discard(end)
-        if not self._ends and self._next_check is not None:
+    def discard(self, callback: Callable[[], None]) -> None:
+        self._shutdown_callbacks.discard(callback)
+        if not self._shutdown_callbacks and self._next_check is not None:
             self._next_check.cancel()
             self._next_check = None
 
@@ -98,47 +98,47 @@ class _Watch:
             self._check_later()
             return
         self._next_check = None
-        while self._ends:
-            end = self._ends.pop()
-            end()
+        while self._shutdown_callbacks:
+            callback = self._shutdown_callbacks.pop()
+            callback()
 
-    def abort_soon(self, side: ServerSide) -> None:
+    def abort_soon(self, handle: ServerSide) -> None:
         if not self._to_abort:
             delay = max(0.0, self._last_abort + _ABORT_INTERVAL_SECONDS - time.monotonic())
             asyncio.get_running_loop().call_later(delay, self._abort)
-        self._to_abort.append(side)
+        self._to_abort.append(handle)
 
     def _abort(self) -> None:
-        sides = self._to_abort
+        handles = self._to_abort
         self._to_abort = []
         self._last_abort = time.monotonic()
         # gunicorn has no such list. It ends its connections by itself, after its graceful_timeout.
         server_state = getattr(self._server(), "server_state", None)
         if server_state is None:
             return
-        states = {id(each.state) for each in sides if each.state is not None}
-        clients = {tuple(each.client) for each in sides if each.client}
+        states = {id(each.state) for each in handles if each.state is not None}
+        clients = {tuple(each.client) for each in handles if each.client}
         for connection in tuple(server_state.connections):
             scope = getattr(connection, "scope", None) or {}
             is_its_request = id(scope.get("state")) in states
-            # Then ``scope`` is that of a request which the client has sent ahead. Proxies do not do that.
+            # Then ``scope`` is that of a later, pipelined request. Proxies do not pipeline.
             is_its_pipeline = bool(getattr(connection, "pipeline", None)) and connection.client in clients
             if (is_its_request or is_its_pipeline) and connection.transport.get_write_buffer_size():
                 connection.transport.abort()
 
 
-_watches: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[object, _Watch | None]]
+_watches: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[object, _ServerWatcher | None]]
 _watches = weakref.WeakKeyDictionary()
 """By loop and port, because the search for a server looks at all tasks."""
 
 
-def _watch_at(port: object) -> _Watch | None:
+def _watch_at(port: object) -> _ServerWatcher | None:
     known = _watches.setdefault(asyncio.get_running_loop(), {})
     watch = known.get(port)
     # A new server can have the port of one that has stopped.
     if port not in known or (watch is not None and not watch.is_listening):
         server = _find_server(port)
-        watch = None if server is None else _Watch(server)
+        watch = None if server is None else _ServerWatcher(server)
         known[port] = watch
     return watch
 
@@ -188,8 +188,8 @@ def _is_a_server(candidate: Any) -> bool:
 
 def _can_be_aborted(connection: Any) -> bool:
     # Over HTTP/2, many requests share a connection. There uvicorn resets the stream of a response that is left open.
-    is_shared = "h2" in type(connection).__module__
-    return is_shared or (hasattr(connection, "scope") and hasattr(connection, "transport"))
+    is_multiplexed = "h2" in type(connection).__module__
+    return is_multiplexed or (hasattr(connection, "scope") and hasattr(connection, "transport"))
 
 
 def _ports_of(server: Any) -> set[object]:

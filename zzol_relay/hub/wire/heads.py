@@ -1,4 +1,7 @@
-"""Validates the head of an HTTP request more strictly than web servers do."""
+"""Validates the head of an HTTP request more strictly than web servers do.
+
+The *head* is the request line and the headers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Protobuf form of the protocol: binary messages, each behind its length. Data of the application stays JSON.
+"""The Protobuf form of the protocol: length-prefixed binary messages. Data of the application stays JSON.
 
 The protobuf package encodes and decodes, but its classes are built from the schema below. Generated code for the
 protocol has two faults here. It cannot be imported beside that of centrifuge-python ("duplicate symbol"). And it fails

@@ -16,7 +16,7 @@ Reply = dict[str, Any]
 
 _Offset = Annotated[int, Meta(ge=0, lt=1 << 53)]
 _encode = msgspec.json.Encoder(enc_hook=encode_model).encode
-# All of a command but the inside of its request. Libraries write the id before the request, or behind it.
+# All of a command but the inside of its request. Libraries write the id before the request, or after it.
 _OUTLINE = re.compile(
     rb'\s*\{\s*(?:"id"\s*:\s*(?P<before>\d{1,10})\s*,\s*)?"(?P<name>\w+)"\s*:\s*\{'
     rb'(?:.*\}\s*,\s*"id"\s*:\s*(?P<behind>\d{1,10})|.*\})\s*\}\s*'

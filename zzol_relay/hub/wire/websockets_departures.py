@@ -38,7 +38,7 @@ class DepartingServerConnection(DirectServerConnection):
 
     def data_received(self, data: bytes) -> None:
         if self._held:
-            # Data does not pile up here. Only a faulty client sends any behind its close frame.
+            # Data does not pile up here. Only a faulty client sends any after its close frame.
             self._depart()
         if self._between_frames and data[0] == _CLOSE_FRAME:
             self._defer(functools.partial(super().data_received, data))
