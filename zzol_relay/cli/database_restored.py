@@ -1,4 +1,8 @@
-"""``zzol-relay database-restored``."""
+"""``zzol-relay database-restored``.
+
+A durable stream serves its history from the outbox. Its epoch is a generation id: a new one invalidates the clients'
+offsets.
+"""
 
 from __future__ import annotations
 

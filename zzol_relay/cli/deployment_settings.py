@@ -1,4 +1,9 @@
-"""Reads the deployment's effective settings from its database, for ``zzol-relay settings``."""
+"""Reads the deployment's effective settings from its database, for ``zzol-relay settings``.
+
+An effective value is the one that applies when processes are configured differently. A stream's ``keep`` extends its
+retention in the database. A stream is durable (clients recover from the outbox) if the database has an epoch, a
+generation id, for it.
+"""
 
 from __future__ import annotations
 

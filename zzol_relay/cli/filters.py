@@ -1,4 +1,7 @@
-"""The options that select and show dead letters, retries and undone events."""
+"""The options that select and show dead letters, retries and undone events.
+
+An undone event is an orphan: it was sent, and then a failover or restore lost its commit.
+"""
 
 from __future__ import annotations
 

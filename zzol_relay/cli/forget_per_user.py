@@ -1,4 +1,7 @@
-"""``zzol-relay forget-per-user``."""
+"""``zzol-relay forget-per-user``.
+
+``per_user`` names the payload field of which a hub (WebSocket gateway) sends each user only their own part.
+"""
 
 from __future__ import annotations
 

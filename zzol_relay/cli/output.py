@@ -115,7 +115,7 @@ def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False, 
 
 
 def undone_fields(event: UndoneEvent, *, payload: bool = False) -> dict[str, Any]:
-    """Like ``record_fields``, for an undone event."""
+    """An undone event (sent, but its commit was lost) as a dictionary. The payload is included only on request."""
     fields = dataclasses.asdict(event)
     del fields["payload"]
     if payload:

@@ -1,4 +1,7 @@
-"""``--wait``: waits for the result of a replay or retry, and prints it."""
+"""``--wait``: waits for the result of a replay or retry, and prints it.
+
+``moved`` is the number of events that were queued again. The ``tag`` identifies their audit entries.
+"""
 
 from __future__ import annotations
 

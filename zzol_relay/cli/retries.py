@@ -1,4 +1,7 @@
-"""``zzol-relay retries``: list the events that have failed and will be tried again, retry them now, or discard them."""
+"""``zzol-relay retries``: list the events that have failed and will be tried again, retry them now, or discard them.
+
+A discard by filter spares (skips) the retries that wait for a newer release, or for an outage to end.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""``zzol-relay status``."""
+"""``zzol-relay status``.
+
+A finding is a diagnosed problem, with advice. A silent process is one whose heartbeat is stale.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The pages of the hubs' clients: all servers and rooms, and one room."""
+"""The pages of the hubs' clients: all servers and rooms, and one room.
+
+A hub is one process's WebSocket gateway. A room is a channel, and its members are the subscribed clients.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The pages of single events, the search, and the audit."""
+"""The pages of single events, the search, and the audit.
+
+Recorded events go through the outbox, and direct events straight to Redis. An undone event is an orphan: it was sent,
+and then a failover or restore lost its commit.
+"""
 
 from __future__ import annotations
 

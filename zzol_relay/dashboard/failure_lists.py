@@ -1,6 +1,9 @@
 """Lists dead letters, retries and undone events, and acts on one, some, a group, or all that match a filter.
 
 A preview shows how many are affected. A background job then acts on them, and its page shows each outcome.
+
+``letters`` are the rows of any of these lists. A discard by filter spares (skips) the retries that wait for a newer
+release, or for an outage to end.
 """
 
 from __future__ import annotations

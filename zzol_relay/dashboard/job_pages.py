@@ -1,4 +1,7 @@
-"""Shows the progress of a job, and what became of each dead letter."""
+"""Shows the progress of a job, and what became of each dead letter.
+
+A job is a bulk action on failed events. To move a row is to replay, retry or discard it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Background jobs of the dashboard. One runs at a time, on its own thread."""
+"""Background jobs of the dashboard. One runs at a time, on its own thread.
+
+A job is a bulk action on failed events. To move a row is to replay, retry or discard it.
+"""
 
 from __future__ import annotations
 

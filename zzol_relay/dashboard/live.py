@@ -1,4 +1,7 @@
-"""Takes samples of the deployment for all viewers together, and none while nobody watches."""
+"""Takes samples of the deployment for all viewers together, and none while nobody watches.
+
+A ``Sample`` is a status snapshot of the deployment.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from zzol_relay.operations.sample import Sample
 _log = get_logger("zzol_relay.dashboard")
 
 _MAX_DUTY_CYCLE = 0.05
-"""Sampling takes at most this share of the time, so slow samples are taken less often, but at least every 10 s."""
+"""Sampling takes at most this fraction of the time, so slow samples are rarer, but at least every 10 s."""
 
 
 class Crowded(Exception):  # noqa: N818 - not an error

@@ -1,4 +1,7 @@
-"""The overview page with its live updates, and the page about lost events."""
+"""The overview page with its live updates, and the page about lost events.
+
+A ``Sample`` is a status snapshot of the deployment. A finding is a diagnosed problem, with advice.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Previews and searches the payloads of a list of failed events.
 
 The search runs in this process. Its text never reaches the database, whose logs may quote statements.
+
+A row number is the primary key of a failed event's row.
 """
 
 from __future__ import annotations

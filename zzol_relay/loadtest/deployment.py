@@ -1,4 +1,7 @@
-"""A private deployment: a database, a Redis, and processes of ``zzol-relay serve``."""
+"""A private deployment: a database, a Redis, and processes of ``zzol-relay serve``.
+
+Private means temporary, local, and used only by this load test.
+"""
 
 from __future__ import annotations
 

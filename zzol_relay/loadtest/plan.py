@@ -1,4 +1,4 @@
-"""What a load test does."""
+"""The options of a load test, and the timings, names and tokens derived from them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def new_run_id() -> str:
 class OwnGame:
     """The user's shell commands. ``server`` has ``PORT``, and its WebSocket is at ``path``.
 
-    One of the ``workers`` may turn out to be a backend without a relay.
+    ``workers`` are all other commands. One may be a backend that does not embed this library, such as a Node service.
+    That is detected when it starts.
     """
 
     setup: tuple[str, ...]
@@ -47,11 +48,12 @@ class OwnGame:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Private:
-    """What a run without targets starts. Without ``database``, it takes the first one that is installed."""
+    """The temporary local deployment of a run without targets. ``database`` defaults to the first one installed."""
 
     servers: int | None = None
     database: Literal["mariadb", "mysql", "sqlite"] | None = None
     durable: bool = False
+    """Whether clients recover missed events from the outbox, rather than from Redis."""
     faults: tuple[Fault, ...] = ()
     seed: int = 0
     game: OwnGame | None = None
@@ -73,16 +75,20 @@ class LoadPlan:
     rate: float
     size: int
     seconds: float
+    """The measured duration, after ramp-up and warm-up."""
     ramp_up: float = 0.0
     warm_up: int = 0
     """Seconds of full load between the ramp-up and ``seconds``. Thresholds ignore them."""
     thresholds: tuple[Threshold, ...] = ()
     drops: float
+    """Disconnects per player per minute."""
     publishers_drop: bool = True
     taps_are_optional: bool = False
-    """The user has not asked for taps by an option. So a stream that takes no inputs gets only recorded events."""
+    """The user has not asked for taps by an option. So a read-only stream gets only outbox events."""
     transactions: float = 0.0
+    """Transactions per second, each of which writes an outbox event."""
     patience: float
+    """The player timeout in seconds, for joins, requests and missing events."""
     protobuf: bool = False
     processes: int = 1
     api: str = dataclasses.field(default="", repr=False)
@@ -93,7 +99,7 @@ class LoadPlan:
     settings: Settings | None = None
     """The settings that name the database of the transactions."""
     environment: Mapping[str, str] | None = dataclasses.field(default=None, repr=False)
-    """The environment of the user's file, if the game runs in a private deployment."""
+    """The environment of the test script, if the game runs in a private deployment."""
     run_id: str = dataclasses.field(default_factory=new_run_id)
 
     @property
@@ -140,13 +146,13 @@ class LoadPlan:
         return f"load-{self.run_id}-{room}-{seat}"
 
     def message(self, seat: int, number: int, sent: float) -> dict[str, object]:
-        """The data of a tap. Recorded events have the seat after the last publisher."""
+        """The data of a tap. ``seat`` is the sender's index; outbox events use the one after the last publisher."""
         return {"seat": seat, "number": number, "sent": sent, "pad": "x" * (self.size - 55)}
 
     def token(self, **claims: str) -> str:
         """A token in Centrifugo's format that outlasts the run. Empty without a secret."""
         expires = int(time.time() + self.duration) + 3600
-        # HMAC fills a short key up with zeros anyway. PyJWT would warn about it.
+        # HMAC pads a short key with zeros anyway. PyJWT would warn about it.
         key = self.secret.encode().ljust(64, b"\0")
         return self.secret and jwt.encode({**self.claims, **claims, "exp": expires}, key)
 

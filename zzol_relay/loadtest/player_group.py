@@ -178,7 +178,7 @@ def run_process(make_group: Callable[[], PlayerGroup[Any]]) -> None:
         # The SDK's clients belong to the loop on which they are made.
         await make_group().run()
 
-    # What the user's file prints must not get into the JSON.
+    # What the test script prints must not get into the JSON.
     with contextlib.suppress(asyncio.CancelledError, ConnectionError), contextlib.redirect_stdout(sys.stderr):
         uvloop.run(main())
 
@@ -195,7 +195,7 @@ def _listen(pipe: Connection, commands: asyncio.Queue[Any]) -> None:
                 while True:
                     loop.call_soon_threadsafe(commands.put_nowait, pipe.recv())
             loop.call_soon_threadsafe(main.cancel)
-        # The user's file may block, or have a thread that never ends. A parent that was killed cannot end this process.
+        # The test script may block, or have a thread that never ends. A parent that was killed cannot end this process.
         time.sleep(_EXIT_TIMEOUT_SECONDS)
         os._exit(1)
 

@@ -1,4 +1,10 @@
-"""The result of a load test, and what it means."""
+"""The result of a load test, and what it means.
+
+A tap is a small numbered client message. Recorded events go through the outbox, and direct events straight to Redis.
+``verdict`` has the verification counts, and flaws are those that fail the run. A missing delivery is no flaw if it is
+"announced" (the player was told to reload) or "live_only" (a direct event that the stream does not recover). A
+"stranded" player never reconnected.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +114,7 @@ class Result:
     problems: list[str] = dataclasses.field(default_factory=list)
     """Failures of the private deployment."""
     traceback: str = ""
-    """The traceback of an error in the user's file."""
+    """The traceback of an error in the test script."""
     join_failure: str = ""
     """Why a room could not join during the ramp-up. That ends the load."""
     _reports: Counter[int] = dataclasses.field(default_factory=Counter)
@@ -230,7 +236,7 @@ class Result:
 
     @property
     def only_check_failed(self) -> bool:
-        """Whether ``traceback`` comes from the ``check()`` of the user's file, and not from a player."""
+        """Whether ``traceback`` comes from the ``check()`` of the test script, and not from a player."""
         return False
 
     @property

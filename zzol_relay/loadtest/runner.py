@@ -1,6 +1,9 @@
 """The one runner of a load test: it gathers the players, keeps the time, causes the faults, and collects the verdicts.
 
 What the players do, and what they are verified against, comes from a ``Scenario``.
+
+A verdict is one process's count of lost, duplicated and reordered deliveries. A private deployment is a temporary local
+one that the load test starts.
 """
 
 from __future__ import annotations

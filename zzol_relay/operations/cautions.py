@@ -1,4 +1,8 @@
-"""The lines of ``zzol-relay check`` about a deployment that delivers today, but is not ready for a fault."""
+"""The lines of ``zzol-relay check`` about a deployment that delivers today, but is not ready for a fault.
+
+Each line is a ``Caution``: a warning about a risk. A ``Sample`` is a status snapshot of the deployment. A stream's
+``keep`` extends its retention in the database. A silent process is one whose heartbeat is stale.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
 def retention_mismatch(sample: Sample, settings: Settings, has_sent: Callable[[Sequence[str]], bool]) -> list[Check]:
     """Warn if Redis retains events for longer than the outbox or the inbox does.
 
-    ``has_sent`` says whether these shards get recorded events. A stream with ``retention=0`` is left out: it is meant
+    ``has_sent`` says whether these shards get outbox events. A stream with ``retention=0`` is left out: it is meant
     to outlast the outbox, and no ``keep`` would be long enough.
     """
     effective = deployment_settings(sample, settings)

@@ -1,4 +1,7 @@
-"""Lets an operator see the WebSocket clients of all hubs, disconnect one, and send a test message."""
+"""Lets an operator see the WebSocket clients of all hubs, disconnect one, and send a test message.
+
+A hub is one process's WebSocket gateway. A room is a channel, and its members are the subscribed clients.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Which settings the processes of a deployment must agree on, and what a heartbeat says about them."""
+"""Which settings the processes of a deployment must agree on, and what a heartbeat says about them.
+
+To name a setting is to set it explicitly. A stream's ``keep`` extends its retention in the database.
+"""
 
 from __future__ import annotations
 

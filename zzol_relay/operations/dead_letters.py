@@ -1,4 +1,7 @@
-"""The operator's API for dead letters: list, show, replay, discard."""
+"""The operator's API for dead letters: list, show, replay, discard.
+
+To move a row is to replay, retry or discard it.
+"""
 
 from __future__ import annotations
 

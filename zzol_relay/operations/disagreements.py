@@ -1,6 +1,10 @@
 """Finds settings that differ between the processes of a deployment, and their effective values. No I/O.
 
 ``compared_settings.py`` says which settings must agree. ``diagnose`` reports all of this as warnings.
+
+A ``Sample`` is a status snapshot of the deployment. A process names a setting if it sets it explicitly. Of several
+named values, the safest one is effective, such as the longest retention. ``per_user`` is the payload field that holds
+each user's private data.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ _DURATION_SUFFIXES = ("retention", "_delay", "_delay_max", "_window", "_ttl", "k
 
 
 class Problem(NamedTuple):
-    """The fields of a ``Finding``."""
+    """A warning with its advice. ``diagnose`` turns it into a ``Finding``."""
 
     name: str
     problem: str
@@ -70,12 +74,12 @@ def deployment_settings(sample: Sample, settings: Settings) -> Settings:
 
 
 def deployment_agreement(sample: Sample, settings: Settings) -> EffectiveSettings:
-    """The effective settings, from the running processes and the stored values. Only for reports."""
+    """The resolver of effective values, from the running processes and the stored values. Only for reports."""
     return _agreement(_running(sample.instances, settings), sample.stored)
 
 
 def settings_among(instances: Iterable[Instance], stored: Values, settings: Settings) -> Settings:
-    """As ``deployment_settings``, without a sample."""
+    """``settings`` with the retentions and the ``on_dead_letter`` that the workers among ``instances`` use."""
     running = _running(instances, settings)
     effective_settings = _agreement(running, stored)
     effective = copy.copy(settings)

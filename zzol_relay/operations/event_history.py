@@ -1,4 +1,8 @@
-"""The history of an event, and its rendering as a timeline. Nothing here does any I/O."""
+"""The history of an event, and its rendering as a timeline. Nothing here does any I/O.
+
+Recorded events go through the outbox, and direct events straight to Redis. An undone event is an orphan: it was sent,
+and then a failover or restore lost its commit. A parked row is left out of polling while its channel is blocked.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds events in the outbox and in the streams, and reconstructs their history."""
+"""Finds events in the outbox and in the streams, and reconstructs their history.
+
+Recorded events go through the outbox, and direct events straight to Redis. An undone event is an orphan: it was sent,
+and then a failover or restore lost its commit. Settled rows are published or discarded.
+"""
 
 from __future__ import annotations
 
@@ -176,7 +180,7 @@ class Events:
     ) -> tuple[list[OutboxRecord | DirectEvent], bool]:
         """Find the events that ``cause`` has caused.
 
-        Search from the newest event back to the cause. If that takes too long, search right behind the cause too.
+        Search from the newest event back to the cause. If that takes too long, search right after the cause too.
         """
         id_ = str(cause.event_id)
         above = cause.id if isinstance(cause, OutboxRecord) else 0

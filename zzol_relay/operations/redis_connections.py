@@ -1,4 +1,7 @@
-"""Estimates how many connections to Redis a deployment needs, from its processes' heartbeats."""
+"""Estimates how many connections to Redis a deployment needs, from its processes' heartbeats.
+
+A heartbeat's ``layouts`` are the shard counts in use, by stream. A hub is a WebSocket gateway.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A Redis that was restored from an older copy still has a part of the events. So every event of the time in question is
 looked up in Redis, and only missing ones are sent.
+
+A ``Witness`` identifies the stream entry that Redis should have. Foreign shards belong to another database.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The state of a whole deployment: what the database, Redis and the processes' heartbeats report at one moment."""
+"""The state of a whole deployment: what the database, Redis and the processes' heartbeats report at one moment.
+
+``keeps`` has the streams' own retentions in the database, in seconds. ``neighbours`` are other deployments that use the
+same streams.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Measures the CPU use of this machine, and of the programs of a private deployment."""
+"""Measures the CPU use of this machine, and of the programs of a private deployment.
+
+A private deployment is a temporary local one that the load test starts.
+"""
 
 from __future__ import annotations
 

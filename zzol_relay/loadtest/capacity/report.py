@@ -1,4 +1,7 @@
-"""The result of a capacity search, for the terminal and as an HTML file."""
+"""The result of a capacity search, for the terminal and as an HTML file.
+
+A step is one whole load test with a fixed number of rooms.
+"""
 
 from __future__ import annotations
 

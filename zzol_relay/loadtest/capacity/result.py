@@ -1,4 +1,7 @@
-"""The result of a capacity search."""
+"""The result of a capacity search.
+
+A step is one whole load test with a fixed number of rooms.
+"""
 
 from __future__ import annotations
 

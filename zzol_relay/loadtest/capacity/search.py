@@ -7,10 +7,12 @@ from typing import NamedTuple
 
 MAX_STEPS = 20
 _PRECISION = 0.15
-"""The bisection ends when the range is at most this share of its lower end, or one room."""
+"""The bisection ends when the range is at most this fraction of its lower end, or one room."""
 
 
 class Trial(NamedTuple):
+    """The outcome of one step: a whole load test with this many rooms."""
+
     rooms: int
     passed: bool
 
@@ -43,7 +45,7 @@ def next_rooms(trials: Sequence[Trial], *, first: int, maximum: int) -> int | No
     if failing is not None:
         if failing - passing > max(1.0, _PRECISION * passing):
             return (passing + failing) // 2
-        # A single failure may be an accident far below the capacity, such as a pause of the machine.
+        # A single failure may be an outlier far below the capacity, such as a pause of the machine.
         failures = [each for each in trials if each.rooms >= failing and not each.passed]
         if len(failures) == 1:
             return failing

@@ -1,4 +1,8 @@
-"""One channel of a player's connection."""
+"""One channel of a player's connection.
+
+A membership is "inside" (subscribed), "away" (not subscribed at the moment) or "left" (ended). A segment lasts from one
+subscribe to the next; it begins as "told" if recovery failed and the player had to reload.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the function ``check`` of the user's file, which has the invariants of the game."""
+"""Runs the function ``check`` of the test script, which has the invariants of the game."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What the players of one process have got in one channel. It has nothing of the events' data."""
+"""What the players of one process have got in one channel. It has nothing of the events' data.
+
+A membership is "inside" (subscribed), "away" (not subscribed at the moment) or "left" (ended).
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ class LoggedEvent:
 class Segment:
     """A part of a membership.
 
-    It has The events from one subscription to the next. ``offset`` is the position that the server named at its start.
+    It has the events from one subscribe to the next. ``offset`` is the server's offset at that subscribe.
+    ``began`` is "entered" for the first subscribe, and "told" if recovery failed and the player had to reload.
     """
 
     began: Literal["entered", "recovered", "told"]

@@ -1,4 +1,8 @@
-"""``Player``, which the functions of the user's file receive."""
+"""``Player``, which the functions of the test script receive.
+
+A turn is one iteration: one call of the test script's ``play``. An input is a player's request, and a move is an input
+other than GET or HEAD.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ class Device:
     was_used: bool = False
     """In this turn, the player has sent something, or waited for something."""
     last_input_broke: bool = False
-    """The last input of this turn got an internal error or no answer, even if the user's file has caught that."""
+    """The last input of this turn got an internal error or no answer, even if the test script has caught that."""
     has_tried_to_move: bool = False
     """In this turn, the player has sent a move. Each input is one, except for a GET or HEAD request."""
     last_move_broke: bool = False
@@ -48,7 +52,7 @@ class Device:
     counted_errors: list[BaseException] = dataclasses.field(default_factory=list)
     """The errors of the inputs of this turn. One that also ends the turn must not count twice."""
     cancelled_inputs: int = 0
-    """The inputs of this turn that were cancelled before their answer, as by ``asyncio.timeout`` in the user's file."""
+    """The inputs of this turn that were cancelled before their answer, as by ``asyncio.timeout`` in the test script."""
 
     async def close(self) -> None:
         if self.connection:

@@ -2,6 +2,9 @@
 
 Only the players know their channels. So after the load it sends ``Played``, and its parent answers with ``Compare``:
 what the outbox has for them.
+
+A turn is one iteration: one call of the test script's ``play``. Recorded events go through the outbox, and direct
+events straight to Redis. ``patience`` is the player timeout.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ _ADDRESS_IS_RIGHT = "The address has worked before, so the server is down or ove
 
 
 class Broken(NamedTuple):
-    """The user's file has raised an error during the load."""
+    """The test script has raised an error during the load."""
 
     traceback: str
 
@@ -212,7 +215,7 @@ class _GameGroup(PlayerGroup[Compare]):
         except (JoinError, UnreachableError):
             raise
         except PlanError as error:
-            # A bug of the user's file must not count as the game's limit.
+            # A bug of the test script must not count as the game's limit.
             raise ScriptError(str(error)) from None
         connections = [device.connection for device in room.devices if device.connection]
         self._pipe.send(ChannelsJoined({name for each in connections for name in each.begin_load()}))

@@ -1,4 +1,9 @@
-"""The result of a load test with the user's players, and what it means."""
+"""The result of a load test with the user's players, and what it means.
+
+A turn is one iteration: one call of the test script's ``play``. It is broken if it ends in a server error, a timeout or
+a lost connection. A step is a timed block of the script, and an input is a player's request. ``exact`` means passed,
+apart from thresholds.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ _MAX_PLOTTED_STEPS = 3
 
 
 def mostly_broken(turns: Counter[Turn]) -> str:
-    """A sentence if more than half of them are broken. Otherwise it is empty."""
+    """A failure message if more than half of the turns are broken. Otherwise it is empty."""
     broken = sum(count for turn, count in turns.items() if turn.broken)
     if broken <= turns.total() / 2:
         return ""
@@ -80,7 +85,7 @@ class GameResult(Result):
             # Players join before the measured time.
             meter = self.measured if name in in_turns else self.total
             rows[name] = meter.took.get(f"{STEP}{name}", Latencies())
-        # In a game of turns, most players only see that it is not theirs. That must not hide the slow moves.
+        # In a turn-based game, most iterations send nothing. Counting them would hide the slow requests.
         rows["play"] = self.measured.took.get(ACTIVE_TURN, Latencies())
         return Samples(self.measured.error_percent, rows, in_turns, {LATENCY_LABELS["return"]: "return"})
 

@@ -1,4 +1,12 @@
-"""The players of one room, who run the functions of the user's file."""
+"""Runs the load-test script for the players (virtual users) of one room, and classifies each iteration.
+
+- A *turn* is one iteration: one call of the script's ``play``. A *seat* is a player's index in its room.
+- An *input* is a request of a player: HTTP, publish or RPC. A *move* may change state: any input but GET or HEAD.
+- A turn is *broken* by a server error, a timeout or a lost connection. A refusal by a game rule is not a failure, and
+  neither is ``SentAwayError`` (the server has kicked the player).
+
+A ``Device`` is a player's client state, and ``plan.patience`` is the player timeout.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +30,7 @@ _POLL_INTERVAL_SECONDS = 0.05
 
 
 class ScriptError(Exception):
-    """Under load, the user's file has raised an error of its own, or does not end. The message is its traceback."""
+    """Under load, the test script has raised an error of its own, or does not end. The message is its traceback."""
 
 
 class Room:
@@ -60,7 +68,7 @@ class Room:
 
     @property
     def open_turns(self) -> list[float]:
-        """When each turn began that is not over."""
+        """The start times of the turns in progress."""
         return list(self._turn_began.values())
 
     async def play(self, end: float, may_finish: asyncio.Event) -> None:
@@ -127,11 +135,11 @@ class Room:
         finally:
             del self._turn_began[player.seat]
         self._count_errors(device, cause)
-        # In a game of turns, most players only see that it is not theirs. That must not outweigh the moves that break.
+        # In a turn-based game, most iterations send nothing. Counting them would hide the moves that fail.
         is_idle = cause is None and not device.was_used
         if is_idle:
             return
-        # A file that catches the game's refusals also catches its internal errors.
+        # A script that catches the game's refusals also catches its internal errors.
         has_caught_a_break = cause is None and (device.last_input_broke or device.last_move_broke)
         has_raised_a_break = isinstance(cause, ServerError | ConnectionError | TimeoutError)
         turn = Turn(
@@ -156,7 +164,7 @@ class Room:
         self._meter.counts["errors"] += max(timeouts, is_new_error)
 
     async def _call(self, name: str, function: Callable[[Player], Awaitable[object]], player: Player) -> None:
-        """Run a function of the file as a step, with a time limit."""
+        """Run a function of the script as a timed step, with a time limit."""
         seconds = MAX_WAIT_FACTOR * self._plan.patience
         limit = asyncio.timeout(seconds)
         with player.step(name):
@@ -175,12 +183,12 @@ class Room:
 
 
 def _kind_of_join_error(error: BaseException) -> type[PlanError]:
-    """A refusal or a timeout may be the game's limit. Any other error is a bug of the user's file."""
+    """A refusal or a timeout may be the game's limit. Any other error is a bug of the test script."""
     return JoinError if isinstance(_first(error), RefusedError | TimeoutError) else PlanError
 
 
 def _first(error: BaseException) -> BaseException:
-    """Unwrap exception groups, because the file may use a ``TaskGroup``."""
+    """Unwrap exception groups, because the script may use a ``TaskGroup``."""
     return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 

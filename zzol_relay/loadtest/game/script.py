@@ -1,4 +1,4 @@
-"""The user's file, which describes a player."""
+"""The test script, which describes a player."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Runs a load test with the user's players."""
+"""Runs a load test with the user's players.
+
+A turn is one iteration: one call of the test script's ``play``. ``patience`` is the player timeout.
+"""
 
 from __future__ import annotations
 

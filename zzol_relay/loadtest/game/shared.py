@@ -1,4 +1,4 @@
-"""What the players of one process have in common, and the errors by which a turn's end is told apart."""
+"""The run context of one process's players, and the errors that classify a turn (one call of ``play``)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class ServerError(RefusedError):
 
 
 class SentAwayError(RefusedError, ConnectionError):
-    """An input was refused, because the server has taken the player out of its channel. A file may catch either."""
+    """A request was refused, because the server has kicked the player from its channel. A script may catch either."""
 
 
 def is_error(error: BaseException) -> bool:
@@ -52,6 +52,7 @@ class Turn(NamedTuple):
 @dataclasses.dataclass(slots=True)
 class Shared:
     patience: float
+    """The player timeout, in seconds."""
     on_watch_error: Callable[[BaseException], None]
     """Gets the error of a function of ``Player.watch``. It has no caller of the user's that it could be raised to."""
     protobuf: bool = False

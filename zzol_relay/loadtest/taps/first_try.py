@@ -1,4 +1,7 @@
-"""Before the load, one tap and one recorded event go to a player of each target. If that fails, it says why."""
+"""Before the load, one tap and one recorded event go to a player of each target. If that fails, it says why.
+
+A tap is a small numbered client message.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A player in a room. It logs what it sends and gets."""
+"""A player in a room. It logs what it sends and gets.
+
+A tap is a small numbered client message, and a seat is a player's index in its room.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A process with players that tap. After the load, its parent sends ``LoadOver``."""
+"""A process with players that tap. After the load, its parent sends ``LoadOver``.
+
+A tap is a small numbered client message, and a seat is a player's index in its room.
+"""
 
 from __future__ import annotations
 

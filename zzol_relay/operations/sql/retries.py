@@ -1,4 +1,8 @@
-"""The list of events that have failed and will be tried again, and what operators do with them."""
+"""The list of events that have failed and will be tried again, and what operators do with them.
+
+``FailureList`` calls each listed row a letter. A discard by filter spares (skips) the retries that wait for a newer
+release, or for an outage to end.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What the outbox and the consumers of a private game have left to do. It knows the consumers from the heartbeats."""
+"""What the outbox and the consumers of a private game have left to do. It knows the consumers from the heartbeats.
+
+A private game runs in a temporary local deployment. A timer is a scheduled event.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ def by_stopping_workers(workers: Sequence[Command], backlog: GameBacklog, wait: 
 
 
 def by_pausing_consumers(database: Database, backlog: GameBacklog, wait: Callable[[], object]) -> int:
-    """Pause consumers that run in the web server. A frozen server would take no moves, so no backlog would grow."""
+    """Pause consumers that run in the web server. A frozen server would accept no requests, so no lag would grow."""
     pauses = PauseStore(database)
     with contextlib.ExitStack() as held:
         for name in backlog.consumers:

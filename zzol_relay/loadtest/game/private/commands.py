@@ -1,4 +1,7 @@
-"""The user's shell commands. Each is a group of processes, which ends as a whole, and with the load test."""
+"""The user's shell commands. Each is a group of processes, which ends as a whole, and with the load test.
+
+A backend is a service of the user that does not embed this library.
+"""
 
 from __future__ import annotations
 

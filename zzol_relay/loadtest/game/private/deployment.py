@@ -1,4 +1,8 @@
-"""A private database and Redis, with the user's commands on them."""
+"""A private database and Redis, with the user's commands on them.
+
+A private deployment is a temporary local one that the load test starts. A backend is a service of the user that does
+not embed this library. ``patience`` is the player timeout.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The result of a load test on a private deployment of the user's game, and what each fault has meant for players."""
+"""The result of a load test on a private deployment of the user's game, and what each fault has meant for players.
+
+A private deployment is a temporary local one that the load test starts. A turn is one iteration: one call of the test
+script's ``play``. It is broken if it ends in a server error, a timeout or a lost connection. An input is a player's
+request, and a move is an input other than GET or HEAD. Calm turns overlap no fault and no recovery from one.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from zzol_relay.loadtest.result import Disturbance, counted
 _RECOVERY_SECONDS = 5.0
 """Seconds after a fault that still belong to it. Relays and clients have a reconnect backoff of up to 2 s."""
 _MIN_BROKEN_TURNS = 3
-"""This many broken turns are no accident. A finished game may have one late timeout among its refusals."""
+"""This many broken turns are not an outlier. A finished game may have one late timeout among its refusals."""
 _FAILURE_COUNTERS = ("internal errors", "uncertain", "cut off", "away after a cut", "back after a cut")
 _TURN = f"{STEP}play"
 _SLOW_MS = 1000.0
@@ -107,7 +112,7 @@ class PrivateGameResult(GameResult):
         broken_moves = sum(count for turn, count in moves.items() if turn.broken)
         if broken_moves >= _MIN_BROKEN_TURNS and (text := mostly_broken(moves)):
             return text
-        # Neither must the refusals of players who move out of turn, nor the rooms that work.
+        # Neither must the refusals of players whose moves the rules forbid, nor the rooms that work.
         rooms = self._broken_rooms()
         if not rooms:
             return ""

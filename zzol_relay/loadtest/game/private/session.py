@@ -1,4 +1,8 @@
-"""Runs a load test with the user's players on a private deployment of the user's game."""
+"""Runs a load test with the user's players on a private deployment of the user's game.
+
+A private deployment is a temporary local one that the load test starts. A turn is one iteration: one call of the test
+script's ``play``. ``patience`` is the player timeout.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +130,7 @@ class _GameWithFaults(Game):
             load.wait_until(is_over)
 
     def _wait_for_outbox(self, load: Load, outbox: RecordedEvents, channels: set[str]) -> None:
-        """``_wait_until_drained`` has done that."""
+        """Do nothing: ``_wait_until_drained`` has already waited for the outbox."""
 
     def _wait_until_drained(self, load: Load) -> None:
         """Poll until the backlog has drained.

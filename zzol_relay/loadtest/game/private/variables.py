@@ -1,4 +1,8 @@
-"""The environment variables that lead the user's commands to the private servers, and to each other."""
+"""The environment variables that lead the user's commands to the private servers, and to each other.
+
+The private servers are the load test's temporary database and Redis. A backend is a service of the user that does not
+embed this library.
+"""
 
 from __future__ import annotations
 
