@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator
 
 from zzol_relay.app.internals import process_of
 from zzol_relay.app.relay import Relay
-from zzol_relay.base.background.health_by_key import LoopHealth
+from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Stream
