@@ -1,4 +1,4 @@
-"""What the players of all scenarios do alike with the official Python SDK: connect, subscribe, and record errors."""
+"""The use of Centrifugo's Python SDK that all scenarios share: connect, subscribe, and record errors."""
 
 from __future__ import annotations
 

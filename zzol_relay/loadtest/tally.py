@@ -1,4 +1,8 @@
-"""Compares what was sent with what a receiver has got."""
+"""Compares what was sent with what a receiver has got.
+
+A gap is allowed if it is "announced" (the receiver was told that recovery failed), "live_only" (the stream does not
+recover such messages) or "overdue" (the event may still be in the outbox).
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,7 @@ def is_complete(sent: Sent, received: Received) -> bool:
 
 
 def verify(sent: Sent, received: Received, *, present: bool = True) -> Counter[str]:
-    """Like ``tally``, but only what is missing without a reason is ``lost``.
+    """Count lost, duplicated and reordered messages. Only those missing outside an allowed gap are ``lost``.
 
     The rest is counted by its gap reason, or as ``unreached`` if the receiver is not ``present`` any more. A message is
     ``invented`` if it has come although it was refused, rolled back or never sent.

@@ -1,4 +1,4 @@
-"""Finds the address, the stream and the key of a deployment in its file and its settings."""
+"""Finds the address, the stream and the key of a deployment in its TOML file and its settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Limits on the error rate and on latencies, such as ``errors<1%`` or ``answer.p99<250ms``."""
+"""Limits on the error rate and on latencies, such as ``errors<1%`` or ``answer.p99<250ms``.
+
+A row is a named latency series: one line of the report's table.
+"""
 
 from __future__ import annotations
 

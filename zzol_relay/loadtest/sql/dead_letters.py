@@ -1,4 +1,7 @@
-"""Why events of a private game have become dead letters. It reads no payload."""
+"""Why events of a private game have become dead letters. It reads no payload.
+
+A private game is the user's application in the load test's temporary deployment.
+"""
 
 from __future__ import annotations
 

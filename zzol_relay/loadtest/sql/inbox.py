@@ -1,4 +1,7 @@
-"""Whether the consumers of a private game have had anything to do."""
+"""Whether the consumers of a private game have had anything to do.
+
+A private game is the user's application in the load test's temporary deployment.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Users of a private database server, and whether they have logged in. That shows which command uses the server."""
+"""Users of a private database server, and whether they have logged in. That shows which command uses the server.
+
+The server is the load test's temporary one. Each worker or backend command of ``--run`` gets its own user.
+"""
 
 from __future__ import annotations
 

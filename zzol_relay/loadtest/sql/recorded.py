@@ -16,7 +16,6 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 
 _MAX_CHANNELS_PER_QUERY = 500
-"""In one query."""
 
 
 class PublishedRow(NamedTuple):

@@ -1,4 +1,7 @@
-"""Whether the scheduled events of a private game keep it busy."""
+"""Whether the scheduled events of a private game keep it busy.
+
+A private game is the user's application in the load test's temporary deployment.
+"""
 
 from __future__ import annotations
 

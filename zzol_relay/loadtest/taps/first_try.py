@@ -1,4 +1,4 @@
-"""Before the load, one tap and one recorded event go to a player of each target. If that fails, it says why.
+"""A preflight check: sends one tap and one outbox event to a player of each target, and explains failures.
 
 A tap is a small numbered client message.
 """
@@ -22,7 +22,7 @@ from zzol_relay.loadtest.taps.room_writer import RoomWriter
 _MAY_NOT_PUBLISH = (ErrorCode.PERMISSION_DENIED, ErrorCode.METHOD_NOT_FOUND, ErrorCode.NOT_AVAILABLE)
 _TRY_AGAIN = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, 429, 503)
 _NO_INPUTS = "103 permission denied"
-"""The hub says this itself. Any other refusal comes from the game, which takes inputs, but not ours."""
+"""The gateway's error for a read-only stream. Any other refusal comes from the game's own validation."""
 _KEY = "ZZOL_TOKEN_KEY, --token-key or --config"
 
 
@@ -31,7 +31,7 @@ class _ForbiddenError(PlanError):
 
 
 def first_try(plan: LoadPlan, writer: RoomWriter | None) -> tuple[LoadPlan, list[str]]:
-    """The plan as the target allows it, and what it has changed. Raises ``PlanError``."""
+    """Return the plan, adjusted to what the target allows, and notes on the changes. Raises ``PlanError``."""
     try:
         asyncio.run(_try(plan, writer))
     except _ForbiddenError as error:

@@ -1,6 +1,9 @@
 """A player in a room. It logs what it sends and gets.
 
 A tap is a small numbered client message, and a seat is a player's index in its room.
+
+Recorded events go through the outbox. A durable stream recovers only those. ``inside`` means subscribed, and
+``patience`` is the player timeout.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Transactions that record events in the rooms of the players, as a backend does.
 
-It never talks to Redis, and declares no stream. A relay that started here with another retention, or with another
+The writer never uses Redis, and declares no stream. A relay that started here with another retention, or with another
 Redis, would change the deployment for its real users.
 """
 
@@ -100,7 +100,7 @@ class RoomWriter:
     def waiting(self) -> dict[str, int] | Literal["away", "refused"]:
         """How many events of each channel the outbox has still to publish, or why the database does not tell.
 
-        It refuses a user that may only call procedures.
+        "away" means unavailable. The database refuses a user that may only call procedures.
         """
         try:
             return waiting_events(self._database, self.plan.prefix)

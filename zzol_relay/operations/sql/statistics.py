@@ -3,6 +3,9 @@
 Every process may query per scrape, so the cost must not grow with the tables. Counting all rows takes 0.2 s beside a
 million published rows, and ``MIN(created_at)`` 1.3 s beside 300,000 waiting ones. Each query here therefore reads a
 limited part of an index. Only dead letters and their replays are counted in full, from an index.
+
+An undone event was sent, and then a failover lost its commit. The loss check verifies that published events are still
+in Redis. ``redis_standing`` is the role of a process's Redis: current, next or retired.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ class Overview:
     """What the dashboard's first page shows of the database.
 
     ``backlog`` leaves out published and discarded rows, and counts all dead letters.
-    ``blocked`` counts dead letters that have an unpublished event behind them in their channel.
+    ``blocked`` counts dead letters that have an unpublished event after them in their channel.
     ``cleanup_age`` is in seconds; None if no cleanup has ended yet. ``retrying`` counts the events that will be
     tried again by consumer, with '' for the outbox. ``waiting`` are those of them that use up no attempts.
     ``cleanup_load`` is how long the cleanup takes; None if that has not been measured.
@@ -175,7 +178,7 @@ class StatisticsStore:
         return _count_by_consumer(connection, t, is_retrying(self._tables) & has_asked, MAX_RETRIES)
 
     def _count_blocking(self, connection: Connection, *, from_dead: bool) -> int:
-        """Count the pairs of a dead letter and an unpublished event right behind it, starting from either side."""
+        """Count the pairs of a dead letter and an unpublished event right after it, starting from either side."""
         t = self._tables.outbox
         row = t.alias("checked")
         other = t.alias("neighbour")
