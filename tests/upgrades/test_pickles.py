@@ -1,5 +1,6 @@
 """Events, errors and results that one release pickles load in the other, as between Celery workers in a deploy."""
 
+import pickle
 import pydoc
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from tests.support.processes import ROOT
 from tests.support.releases import check_out
 from zzol_relay import Entry, Event, InboundEvent, RejectedError, Settings
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 
 pytestmark = pytest.mark.upgrades
 
@@ -82,6 +84,14 @@ def test_pickles_load_in_both_directions(tmp_path, run_child):
         run_child(THINGS + DUMP, str(writer), str(writer), file).output()
         (classes,) = run_child(THINGS + LOAD, str(reader), str(writer), file).output()
         assert int(classes) > 90
+
+
+@pytest.mark.parametrize("name", ["Heartbeat", "Standing", "ReportedMisfits"])
+def test_a_pickled_heartbeat_names_its_classes_as_release_1_3_does(name):
+    heartbeat = Heartbeat.read({"misfits": {"rooms": {"refused": 1}}})
+    pickled = pickle.dumps(heartbeat, protocol=2)
+    assert f"zzol_relay.base.deployment.sql.heartbeat\n{name}\n".encode() in pickled
+    assert pickle.loads(pickled) == heartbeat
 
 
 def test_tools_find_a_class_by_the_module_that_it_names():

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 
-class RedisRole(StrEnum):
-    """The role of a process's Redis in the deployment. Stored and public names call it "standing"."""
+class Standing(StrEnum):
+    """The role of a process's Redis in the deployment."""
 
     CURRENT = "current"
     NEXT = "next"
@@ -88,8 +88,8 @@ class Declared(msgspec.Struct, frozen=True):
     consumers: Mapping[str, DeclaredConsumer] = {}
 
 
-class ReportedValidationErrors(msgspec.Struct, frozen=True):
-    """The validation errors of a projection's state. The stored name for them is "misfits"."""
+class ReportedMisfits(msgspec.Struct, frozen=True):
+    """The validation errors of a projection's state."""
 
     set_aside: int = 0
     refused: int = 0
@@ -103,6 +103,11 @@ class Suspicion(msgspec.Struct, frozen=True):
     name: str = ""
     problem: str = ""
     advice: str = ""
+
+
+# Programs get both from ``Instance.heartbeat``, and pickles refer to a class by name. So the classes keep theirs.
+RedisRole = Standing
+ReportedValidationErrors = ReportedMisfits
 
 
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
