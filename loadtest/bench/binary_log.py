@@ -8,13 +8,13 @@ from collections.abc import Sequence
 
 from sqlalchemy import Engine
 
-__all__ = ["begin_file", "bytes_by_table"]
+__all__ = ["bytes_by_table", "rotate_binlog"]
 
 _TABLE = re.compile(r"\(\w+\.(\w+)\)")
 """In the description of a ``Table_map``, such as ``table_id: 18 (game.zzol_outbox_event)``."""
 
 
-def begin_file(engine: Engine) -> str:
+def rotate_binlog(engine: Engine) -> str:
     """Let the server begin a new file of the log, and return its name."""
     with engine.connect() as connection:
         connection.exec_driver_sql("FLUSH BINARY LOGS")
@@ -33,13 +33,13 @@ def bytes_by_table(engine: Engine, file: str, tables: Sequence[str]) -> Counter[
         connection.invalidate()
     sizes: Counter[str] = Counter()
     changed: set[str] = set()
-    began = 0
+    start_position = 0
     for _, start, kind, _, end, description in entries:
         if kind in (b"Gtid", b"Anonymous_Gtid"):
-            began = start
+            start_position = start
             changed.clear()
         elif kind == b"Table_map":
             changed.update(_TABLE.findall(description.decode()))
         elif kind == b"Xid" and (counted := [table for table in tables if table in changed]):
-            sizes[counted[0]] += end - began
+            sizes[counted[0]] += end - start_position
     return sizes

@@ -47,7 +47,7 @@ def _run(services: Services, options: Options) -> Findings:
         half_rate = limit.held.rate / 2
 
         deployment.wait_until_empty()
-        file = binary_log.begin_file(services.engine)
+        file = binary_log.rotate_binlog(services.engine)
         events_before = deployment.events
         half = deployment.try_rate(half_rate, seconds, warm_up)
         deployment.wait_until_empty()
@@ -99,7 +99,7 @@ def _run(services: Services, options: Options) -> Findings:
 
 
 def _plain(services: Services, deployment: Deployment, seconds: float) -> dict[str, float]:
-    file = binary_log.begin_file(services.engine)
+    file = binary_log.rotate_binlog(services.engine)
     commits, seconds = deployment.commit_plainly(seconds)
     logged = binary_log.bytes_by_table(services.engine, file, ["bench_order"])
     return {"per_s": commits / seconds, "binlog_bytes": logged["bench_order"] / max(1, commits)}

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 from loadtest.chaos.facts import Finding
 from loadtest.chaos.shared import MIN_UNDONE_EVENTS
 
-__all__ = ["Account", "Case", "Excuse", "Remark", "Topic", "count", "too_little", "uses"]
+__all__ = ["Account", "Case", "Excuse", "Remark", "Topic", "count", "coverage_gaps", "uses"]
 
 Topic = tuple[str, Literal["recorded", "direct"]]
 """A delivery path (a row of the verdict), and a kind of event."""
@@ -135,7 +135,9 @@ def uses(accounts: Mapping[Topic, Account]) -> dict[Excuse, int]:
     return {excuse: sum(account.excused.get(excuse, 0) for account in accounts.values()) for excuse in Excuse}
 
 
-def too_little(accounts: Mapping[Topic, Account], expected: Iterable[Topic], margin: float = 0.0) -> Iterator[Finding]:
+def coverage_gaps(
+    accounts: Mapping[Topic, Account], expected: Iterable[Topic], margin: float = 0.0
+) -> Iterator[Finding]:
     """A finding for each of the ``expected`` topics about which the run proves too little.
 
     ``margin`` is added to the share of events that must be verified.

@@ -31,7 +31,7 @@ from zzol_relay.base.events.entry_ids import entry_order
 
 __all__ = ["verify_clients"]
 
-_Had = dict[int, tuple[Version, Got]]
+_ReceivedEvents = dict[int, tuple[Version, Got]]
 """The recorded events that a client has received, by sequence."""
 
 
@@ -107,7 +107,7 @@ class _ClientVerifier:
                 player, number = tap.split("/")
                 if tap in sent and sent[tap].outcome == "acknowledged":
                     if int(number) < last.get(player, 0):
-                        yield self._fault(span, "out_of_order", tap, f"got it after #{last[player]}")
+                        yield self._finding(span, "out_of_order", tap, f"got it after #{last[player]}")
                     last[player] = int(number)
         there = sorted(each.id for each in self._evidence.clients if each.channel == client.channel)
         if sorted(client.present) != there:
@@ -129,7 +129,7 @@ class _ClientVerifier:
         epochs_left = self._late_epochs()
         for before, span in itertools.pairwise(self._client.spans):
             if not self._is_after_a_setback(span):
-                yield self._fault(span, "lost", "", "had to load its room again, without a setback")
+                yield self._finding(span, "lost", "", "had to load its room again, without a setback")
                 continue
             # The SDK drops a position if its connection ends meanwhile, and asks for another one.
             has_used_position = bool(before.events or before.epoch)
@@ -137,11 +137,11 @@ class _ClientVerifier:
                 continue
             is_same_epoch = bool(span.epoch) and span.epoch == before.epoch
             if is_same_epoch:
-                yield self._fault(span, "lost", "", f"had to load its room again, within the epoch {span.epoch}")
+                yield self._finding(span, "lost", "", f"had to load its room again, within the epoch {span.epoch}")
             elif epochs_left:
                 epochs_left -= 1
             else:
-                yield self._fault(span, "lost", "", "had to load its room more often than the setbacks explain")
+                yield self._finding(span, "lost", "", "had to load its room more often than the setbacks explain")
 
     def _late_epochs(self) -> int:
         """How many new epochs a client may still see, if it loaded its room after the setbacks were reconciled."""
@@ -177,16 +177,16 @@ class _ClientVerifier:
             event = version or direct
             is_undone = version is not None and self._history.is_undone(got.event_id, version.sequence)
             if event is None or not (direct or is_undone or got.event_id in evidence.committed):
-                yield self._fault(span, "invented", got.event_id, "got an event that was not committed")
+                yield self._finding(span, "invented", got.event_id, "got an event that was not committed")
             elif direct and direct.outcome == "refused":
-                yield self._fault(span, "invented", got.event_id, "got an event that was refused")
+                yield self._finding(span, "invented", got.event_id, "got an event that was refused")
             elif event.channel != self._client.channel:
-                yield self._fault(span, "invented", got.event_id, f"got an event of {event.channel}")
+                yield self._finding(span, "invented", got.event_id, f"got an event of {event.channel}")
             elif self._client.durable and got.offset != (version.sequence if version else 0):
                 about = f"got {version or 'a direct event'} with the offset {got.offset}"
-                yield self._fault(span, "invented", got.event_id, about)
+                yield self._finding(span, "invented", got.event_id, about)
             elif version and self._is_in_state(span, version):
-                yield self._fault(span, "duplicated", got.event_id, f"got {version} as news")
+                yield self._finding(span, "duplicated", got.event_id, f"got {version} as news")
             elif version and is_undone:
                 yield self._undone(span, version)
             elif version or not self._client.durable:
@@ -214,16 +214,16 @@ class _ClientVerifier:
         for setback in self._history.lost_in(version.event_id, version.sequence):
             if span.began <= self._evidence.settled_at(setback) and setback.began <= self._last_load:
                 return self._case(version.event_id, Excuse.UNDONE)
-        return self._fault(span, "invented", version.event_id, f"got the undone {version}, and has kept it")
+        return self._finding(span, "invented", version.event_id, f"got the undone {version}, and has kept it")
 
     def _once_in_order(self) -> Iterator[Remark]:
         """Check for duplicates and reordering within a span, and against what the client kept from earlier spans."""
         copies: dict[str, list[str]] = collections.defaultdict(list)
-        kept: _Had = {}
+        kept: _ReceivedEvents = {}
         for span in self._client.spans:
             kept = {number: each for number, each in kept.items() if not self._is_taken_back(span, each[0])}
             kept_up_to = max(kept, default=0)
-            of_span: _Had = {}
+            of_span: _ReceivedEvents = {}
             reached = 0
             for got in span.events:
                 version = self._version(got)
@@ -239,9 +239,9 @@ class _ClientVerifier:
                     reached = max(of_span, default=0)
                     kept_up_to = max(kept, default=0)
                 if version.sequence in of_span:
-                    yield self._fault(span, "duplicated", got.event_id, f"got {version} again")
+                    yield self._finding(span, "duplicated", got.event_id, f"got {version} again")
                 elif version.sequence < reached:
-                    yield self._fault(span, "out_of_order", got.event_id, f"got {version} after #{reached}")
+                    yield self._finding(span, "out_of_order", got.event_id, f"got {version} after #{reached}")
                 elif version.sequence <= kept_up_to:
                     yield self._old(span, version, got, kept)
                 of_span[version.sequence] = version, got
@@ -258,7 +258,7 @@ class _ClientVerifier:
         unsettled = [one for one in evidence.setbacks if span.began <= evidence.settled_at(one)]
         return is_told_later and any(during(evidence.lossy, one.since, span.began) for one in unsettled)
 
-    def _still_valid(self, had: _Had, later: Version) -> _Had:
+    def _still_valid(self, had: _ReceivedEvents, later: Version) -> _ReceivedEvents:
         return {number: each for number, each in had.items() if not self._history.is_void_before(each[0], later)}
 
     def _is_taken_back(self, span: Span, version: Version) -> bool:
@@ -272,7 +272,7 @@ class _ClientVerifier:
         is_lost = any(version.created < setback.over and setback.began <= span.began for setback in lost_in)
         return is_lost or (version.event_id, version.sequence) in self._history.slips
 
-    def _old(self, span: Span, version: Version, got: Got, kept: _Had) -> Remark:
+    def _old(self, span: Span, version: Version, got: Got, kept: _ReceivedEvents) -> Remark:
         """Verify an event that is not newer than what the client had before it loaded its room again."""
         before = kept.get(version.sequence)
         former_entry_id = before[1].entry_id if before else ""
@@ -280,8 +280,8 @@ class _ClientVerifier:
         if is_new_entry and self._history.was_sending_forgotten(got.event_id, got.entry_id, former_entry_id):
             return self._case(got.event_id, Excuse.FORGOTTEN_SENDING)
         if before is not None:
-            return self._fault(span, "duplicated", got.event_id, f"got {version} again")
-        return self._fault(span, "out_of_order", got.event_id, f"got {version} after #{max(kept)}")
+            return self._finding(span, "duplicated", got.event_id, f"got {version} again")
+        return self._finding(span, "out_of_order", got.event_id, f"got {version} after #{max(kept)}")
 
     def _direct_in_order(self, span: Span) -> Iterator[Remark]:
         """On a durable stream, recorded events may come from the outbox.
@@ -303,7 +303,7 @@ class _ClientVerifier:
             if not got.entry_id:
                 continue
             if entry_order(got.entry_id) < entry_order(reached):
-                yield self._fault(span, "out_of_order", got.event_id, f"got {got.entry_id} after {reached}")
+                yield self._finding(span, "out_of_order", got.event_id, f"got {got.entry_id} after {reached}")
             else:
                 reached = got.entry_id
 
@@ -312,7 +312,9 @@ class _ClientVerifier:
     def _missed_recorded(self, span: Span) -> Iterator[Remark]:
         """The sequences that the span skipped. For the last span, that is every missing one."""
         history = self._history
-        had: _Had = {version.sequence: (version, got) for got in span.events if (version := self._version(got))}
+        had: _ReceivedEvents = {
+            version.sequence: (version, got) for got in span.events if (version := self._version(got))
+        }
         if had:
             first, _ = had[min(had)]
             yield from self._missed_at_start(span, first)
@@ -326,7 +328,7 @@ class _ClientVerifier:
         if self._is_open(span):
             for version in history.surviving_in(self._client.channel):
                 if version.sequence > max(had, default=0) and self._is_new(span, version):
-                    yield self._fault(span, "lost", version.event_id, f"never got {version}")
+                    yield self._finding(span, "lost", version.event_id, f"never got {version}")
 
     def _missed_at_start(self, span: Span, first: Version) -> Iterator[Remark]:
         for skipped in range(first.sequence - 1, span.after or 0, -1):
@@ -363,7 +365,7 @@ class _ClientVerifier:
         slip = self._history.slip_ahead_of(following, version)
         if slip and span.began < self._last_load and span.began <= self._evidence.settled_at(slip.setback):
             return self._case(version.event_id, Excuse.SLIPPED_IN)
-        return self._fault(span, "lost", version.event_id, f"never got {version}")
+        return self._finding(span, "lost", version.event_id, f"never got {version}")
 
     def _missed_entries(self, span: Span) -> Iterator[Remark]:
         """Find the stream entries that the span lacks.
@@ -405,7 +407,7 @@ class _ClientVerifier:
         was_in_reach = span.epoch in self._peers.entries[event_id] or self._is_on_redis_of(span, event_id)
         if during(self._evidence.split, since, until) and not was_in_reach:
             return self._case(event_id, Excuse.OTHER_REDIS)
-        return self._fault(span, "lost", event_id, f"never got {what}")
+        return self._finding(span, "lost", event_id, f"never got {what}")
 
     def _is_on_redis_of(self, span: Span, event_id: str) -> bool:
         """Whether the run saw this direct event in the one Redis that has the entries of the span."""
@@ -450,7 +452,7 @@ class _ClientVerifier:
     def _case(self, event_id: str, excuse: Excuse | None = None) -> Case:
         return Case(self._path, f"{self._client.name} {self._client.channel}", event_id, excuse)
 
-    def _fault(self, span: Span, kind: str, event_id: str, about: str) -> Finding:
+    def _finding(self, span: Span, kind: str, event_id: str, about: str) -> Finding:
         loaded = f"it loaded {self._client.channel} at {span.began:.3f}"
         if span.after is not None:
             loaded += f", up to #{span.after}"

@@ -20,7 +20,7 @@ from pathlib import Path
 import redis
 from sqlalchemy.exc import SQLAlchemyError
 
-from loadtest.chaos.accounts import Account, Topic, too_little
+from loadtest.chaos.accounts import Account, Topic, coverage_gaps
 from loadtest.chaos.evidence import collect, count_actions
 from loadtest.chaos.facts import Evidence, Finding, Period, Reshard, during, settled_at
 from loadtest.chaos.operations import UNDONE, Operator
@@ -104,7 +104,7 @@ class _Faults(FaultRunner):
         over: threading.Event,
     ) -> None:
         deadline = time.monotonic() + 150.0
-        while self._stack.must_wait(fault.kind) and time.monotonic() < deadline and not self._stopping.is_set():
+        while self._stack.must_postpone(fault.kind) and time.monotonic() < deadline and not self._stopping.is_set():
             time.sleep(0.2)
         super()._run(fault, killed, at, earlier, over)
 
@@ -190,7 +190,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None] = lambda te
         did[f"{kind} client loaded its room"] += len(client.spans)
         did[f"{kind} client got an event"] += sum(len(span.events) for span in client.spans)
     verdict = examine(evidence)
-    unjudged = too_little(verdict.accounts, _topics(plan))
+    unjudged = coverage_gaps(verdict.accounts, _topics(plan))
     return Outcome(
         began=began,
         faults=happened,
@@ -404,7 +404,7 @@ def _wait_for_coverage(plan: Plan, gather: Callable[[], Evidence]) -> None:
     while (began := time.monotonic()) < deadline:
         with contextlib.suppress(*_UNREADABLE):
             accounts = examine(gather()).accounts
-            if not any(too_little(accounts, topics, _MARGIN)):
+            if not any(coverage_gaps(accounts, topics, _MARGIN)):
                 return
         _sleep_after_check(began, minimum=2.0)
 

@@ -65,7 +65,7 @@ class DatabaseSetbacks:
         return [dataclasses.replace(one, judged=self._reconciled_at(one)) for one in self._setbacks]
 
     @property
-    def has_reconciled_the_first(self) -> bool:
+    def is_first_reconciled(self) -> bool:
         """Whether the relay has reconciled the first setback, and no later one can take that work back."""
         happened = self.happened
         if not happened:

@@ -111,7 +111,7 @@ class Stack:
         url = self._pair.url_of(self._pair.primary) if self._pair else self.database.url
         return create_engine(url, poolclass=NullPool)
 
-    def must_wait(self, fault: str) -> bool:
+    def must_postpone(self, fault: str) -> bool:
         """Whether to postpone this fault, because it loses Redis data before the first setback is reconciled.
 
         The relay finds the events of lost commits by scanning Redis. With those entries intact, the verdict can demand
@@ -119,7 +119,7 @@ class Stack:
         """
         if self.setbacks is None or not self._plan.undoes_events:
             return False
-        return self._plan.loses_entries(fault) and not self.setbacks.has_reconciled_the_first
+        return self._plan.loses_entries(fault) and not self.setbacks.is_first_reconciled
 
     def __enter__(self) -> Self:
         return self

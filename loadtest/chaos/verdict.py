@@ -106,29 +106,29 @@ def _verify_entries(history: History, entries: Sequence[Entry], senders: Mapping
         direct = evidence.sent.get(entry.event_id)
         path = "direct" if direct else "outbox"
         if entry.event_id in seen:
-            yield _fault(path, "duplicated", entry, "and before that already")
+            yield _finding(path, "duplicated", entry, "and before that already")
             continue
         seen.add(entry.event_id)
         if direct is None:
             if entry.event_id not in evidence.committed:
-                yield _fault(path, "invented", entry, "but was never committed, or was cancelled")
+                yield _finding(path, "invented", entry, "but was never committed, or was cancelled")
             before = last.get(entry.channel, 0)
             last[entry.channel] = max(before, entry.sequence or 0)
             excuse = order.add(entry.event_id, entry.id).excuse if entry.event_id in evidence.rows else None
             if excuse:
                 yield Case(path, "", entry.event_id, excuse)
             elif entry.sequence is not None and entry.sequence <= before:
-                yield _fault(path, "out_of_order", entry, f"after #{before}")
+                yield _finding(path, "out_of_order", entry, f"after #{before}")
         elif direct.outcome == "refused":
-            yield _fault(path, "invented", entry, "but was refused")
+            yield _finding(path, "invented", entry, "but was refused")
         elif direct.outcome == "acknowledged":
             sender = senders[entry.event_id], entry.channel
             if direct.sent < acknowledged.get(sender, 0.0):
-                yield _fault(path, "out_of_order", entry, "after an event that was sent later")
+                yield _finding(path, "out_of_order", entry, "after an event that was sent later")
             acknowledged[sender] = max(direct.sent, acknowledged.get(sender, 0.0))
 
 
-def _fault(path: str, kind: str, entry: Entry, about: str) -> Finding:
+def _finding(path: str, kind: str, entry: Entry, about: str) -> Finding:
     where = f"{entry.channel}#{entry.sequence} in {entry.key} as {entry.id}"
     return Finding(path, kind, entry.event_id, f"{where}, {about}")
 

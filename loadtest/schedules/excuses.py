@@ -86,7 +86,7 @@ class Excuses:
 
     def missed(self, subscriber: Subscriber, event: LedgerEvent) -> Excuse | None:
         trimmed = [entry for entry in self._end.entries_of(event) if entry.is_trimmed]
-        was_told = any(at >= entry.last_seen_at for entry in trimmed for at in subscriber.told_of_trimming_at)
+        was_told = any(at >= entry.last_seen_at for entry in trimmed for at in subscriber.trim_notified_at)
         return Excuse.TRIMMED_UNREAD if was_told else self.lost(event)
 
     def twice_in_stream(self, event: LedgerEvent) -> Excuse | None:
@@ -98,7 +98,7 @@ class Excuses:
         return sent_again or not_listed
 
     def overtaken(self, event: LedgerEvent) -> Excuse | None:
-        if any(self._was_gone_before_scan(entry) for entry in self.slipped_behind(event)):
+        if any(self._was_gone_before_scan(entry) for entry in self.undone_predecessors(event)):
             return Excuse.SLIPPED_IN
         if any(map(self._is_of_unknown_server, self._overtakers(event))):
             return Excuse.UNKNOWN_SERVER
@@ -113,7 +113,7 @@ class Excuses:
         excuses = (self._entry_not_listed(entry, event.undone_at) for entry in self._end.entries_of(event))
         return next(filter(None, excuses), Excuse.LOOKS_DELETED if event.looks_deleted else None)
 
-    def slipped_behind(self, overtaken: LedgerEvent) -> list[Entry]:
+    def undone_predecessors(self, overtaken: LedgerEvent) -> list[Entry]:
         """The undone entries that later events of the channel have followed, as a new 6 and 7 follow the old 5."""
         found = []
         for entry in self._overtakers(overtaken):

@@ -32,7 +32,7 @@ from zzol_relay.outbox import after_commit, poller
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.recovery.failover.timeline import Step
 
-OWN_JOBS = ("circuit", "send", "mark", "read", "cleanup", "script's cleanup")
+THREAD_JOBS = ("circuit", "send", "mark", "read", "cleanup", "script's cleanup")
 """What the threads beside the scheduler do: test Redis after an outage, send the events of commits, mark their rows,
 and run the consumer and the subscription. The cleanup runs whenever it is called."""
 _ROUND = (
@@ -47,12 +47,12 @@ LOCK_TIMEOUT = 1205
 class Subscriber:
     """The numbers of the events that a subscription has received.
 
-    ``began_behind`` is the number of the last event recorded before the subscription started.
+    ``started_after`` is the number of the last event recorded before the subscription started.
     """
 
-    began_behind: int
+    started_after: int
     numbers: list[int] = dataclasses.field(default_factory=list)
-    told_of_trimming_at: list[float] = dataclasses.field(default_factory=list)
+    trim_notified_at: list[float] = dataclasses.field(default_factory=list)
     is_running: bool = True
 
     def listen(self, stream: str, entries: Sequence[Any]) -> None:
@@ -60,7 +60,7 @@ class Subscriber:
 
     def record_loss(self, loss: object) -> None:
         if isinstance(loss, EntriesMissed):
-            self.told_of_trimming_at.append(time.time())
+            self.trim_notified_at.append(time.time())
 
 
 class SteppedProcess:
@@ -74,7 +74,7 @@ class SteppedProcess:
         self._after_commit = self._process.outbox.after_commit
         self._frozen: FrozenJob | None = None
         self._loop: SteppedLoop | None = None
-        self._own_jobs: dict[str, Callable[[], object]] = {
+        self._thread_jobs: dict[str, Callable[[], object]] = {
             "circuit": self._process.outbox.circuit.check,
             "send": self._send,
             "mark": self._mark,
@@ -129,11 +129,11 @@ class SteppedProcess:
         """
         timer = self._process.scheduler._timers.get(job)
         try:
-            if timer is not None and job not in OWN_JOBS:
+            if timer is not None and job not in THREAD_JOBS:
                 timer.due_at = time.monotonic() + timer.interval
                 timer.job.run()
-            elif job in OWN_JOBS:
-                self._own_jobs[job]()
+            elif job in THREAD_JOBS:
+                self._thread_jobs[job]()
         except BrokerError:
             pass
         except DBAPIError as error:
@@ -206,7 +206,7 @@ class SteppedProcess:
         self._process.cleanup.run_once(not_within=0.0)
 
 
-class _LateSender:
+class _DeferredExecutor:
     """In place of the poller's second thread: a batch is sent only when the next one has been claimed."""
 
     def __init__(self, *args: object) -> None:
@@ -240,7 +240,7 @@ def without_threads() -> Iterator[None]:
     with (
         mock.patch.multiple(connection, limits_of_relay=short_lock_timeout, _MAX_ATTEMPTS=1),
         mock.patch.object(ThreadPool, "run", run_here),
-        mock.patch.object(poller, "ThreadPoolExecutor", _LateSender),
+        mock.patch.object(poller, "ThreadPoolExecutor", _DeferredExecutor),
         mock.patch.object(CircuitBreaker, "_test_until_up"),
     ):
         yield

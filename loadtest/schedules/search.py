@@ -70,8 +70,8 @@ def _let_it_heal(world: World) -> Outcome:
     """Let the processes work until all promises hold, or the time is over."""
     # The events of a channel use up their attempts one after the other.
     attempts = MAX_ATTEMPTS * sum(event.has_poison for event in world.ledger.events)
-    for pause in (*_ROUND_DELAYS_SECONDS, *[_RETRY_DELAY_SECONDS] * attempts):
-        world.play([Wait(pause), Round()])
+    for delay in (*_ROUND_DELAYS_SECONDS, *[_RETRY_DELAY_SECONDS] * attempts):
+        world.play([Wait(delay), Round()])
         end = end_of(world)
         found = Verdict(end).findings()
         findings = [each for each in found if each.excuse is None]

@@ -43,7 +43,7 @@ class Commit:
 
 @dataclass(frozen=True)
 class Run:
-    """Runs ``job``: a job of the scheduler, or one of ``process.OWN_JOBS``."""
+    """Runs ``job``: a job of the scheduler, or one of ``process.THREAD_JOBS``."""
 
     process: str
     job: str

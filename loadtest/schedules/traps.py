@@ -128,7 +128,7 @@ def request(clock: Clock) -> Iterator[bool]:
 def at_each_request(clock: Clock) -> Iterator[None]:
     """Let traps see the requests of all relays."""
     transact = Database._transact
-    talk = sync_client._run_pipeline
+    run_pipeline = sync_client._run_pipeline
 
     def ask_database(*args: Any, **kwargs: Any) -> Any:
         with request(clock) as loses_reply:
@@ -140,7 +140,7 @@ def at_each_request(clock: Clock) -> Iterator[None]:
 
     def ask_redis(connection: Any, commands: Any) -> list[Any]:
         with request(clock) as loses_reply:
-            replies = talk(connection, commands)
+            replies = run_pipeline(connection, commands)
         if loses_reply:
             connection.disconnect()
             return [redis.ConnectionError("Connection closed by server.")] * len(replies)

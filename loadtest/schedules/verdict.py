@@ -36,7 +36,7 @@ class Verdict:
         self._end = end
         self._events = end.ledger.events
         self._alive = end.ledger.alive()
-        self._why = Excuses(end)
+        self._excuses = Excuses(end)
 
     def findings(self) -> list[Finding]:
         """All findings, including allowed anomalies."""
@@ -51,14 +51,14 @@ class Verdict:
 
     def _of_rows(self) -> Iterator[Finding]:
         for why in self._end.alerts:
-            excuse = self._why.too_old() if "older than the outbox keeps" in why else None
+            excuse = self._excuses.too_old() if "older than the outbox keeps" in why else None
             yield Finding("left to the operator", excuse=excuse, detail=why)
         for row in self._end.rows.values():
             own_entries = {entry.id for entry in self._end.ever if entry.number == row.number}
             if row.status in ("PENDING", "IN_PROGRESS"):
                 yield Finding("stuck", row.number)
             elif row.status == "DEAD_LETTER":
-                yield Finding("dead letter", row.number, self._why.dead(row), row.error or "")
+                yield Finding("dead letter", row.number, self._excuses.dead(row), row.error or "")
             if not own_entries.issuperset(row.entry_ids.split()):
                 yield Finding("marked, but not sent", row.number)
 
@@ -71,11 +71,11 @@ class Verdict:
                 yield Finding("sent before it was due", entry.number)
         numbers = [entry.number for entry in self._end.valid]
         for event in self._missing(numbers):
-            yield Finding("lost", event.number, self._why.lost(event))
+            yield Finding("lost", event.number, self._excuses.lost(event))
         for event in self._repeated(numbers):
-            yield Finding("twice in the stream", event.number, self._why.twice_in_stream(event))
+            yield Finding("twice in the stream", event.number, self._excuses.twice_in_stream(event))
         for event in self._overtaken(numbers):
-            yield Finding("out of order in the stream", event.number, self._why.overtaken(event))
+            yield Finding("out of order in the stream", event.number, self._excuses.overtaken(event))
 
     def _of_trimming(self) -> Iterator[Finding]:
         """Check that Redis stores the deployment's retention.
@@ -91,11 +91,11 @@ class Verdict:
         for entry in self._end.valid:
             event = self._events[entry.number]
             if event.undone_at is not None:
-                yield Finding("undone, but not listed", event.number, self._why.not_listed(event))
+                yield Finding("undone, but not listed", event.number, self._excuses.not_listed(event))
         for (number, _), status in self._end.listed.items():
             event = self._events[number]
             if status == "UNDONE" and event.is_alive:
-                yield Finding("listed, but not undone", number, self._why.recorded_again(event))
+                yield Finding("listed, but not undone", number, self._excuses.recorded_again(event))
 
     # Readers
 
@@ -106,24 +106,24 @@ class Verdict:
         for event in self._repeated(effects):
             yield Finding("consumed twice", event.number)
         for event in self._overtaken(effects):
-            yield Finding("consumed out of order", event.number, self._why.overtaken(event))
+            yield Finding("consumed out of order", event.number, self._excuses.overtaken(event))
         for number in effects:
             event = self._events[number]
             if not event.is_alive:
-                yield Finding("consumed, but undone", number, self._why.not_listed(event))
+                yield Finding("consumed, but undone", number, self._excuses.not_listed(event))
 
     def _of_subscription(self, subscriber: Subscriber) -> Iterator[Finding]:
         numbers = subscriber.numbers
         for event in self._missing(numbers) if subscriber.is_running else ():
-            if event.number > subscriber.began_behind:
-                yield Finding("missed by a subscription", event.number, self._why.missed(subscriber, event))
+            if event.number > subscriber.started_after:
+                yield Finding("missed by a subscription", event.number, self._excuses.missed(subscriber, event))
         for event in self._repeated(numbers):
             # It may come once more for each recording that was undone.
             is_explained = numbers.count(event.number) <= 1 + len(event.recordings_undone_at)
-            excuse = self._why.recorded_again(event) if is_explained else None
+            excuse = self._excuses.recorded_again(event) if is_explained else None
             yield Finding("twice in a subscription", event.number, excuse)
         for event in self._overtaken(numbers):
-            excuse = Excuse.SLIPPED_IN if self._why.slipped_behind(event) else self._why.overtaken(event)
+            excuse = Excuse.SLIPPED_IN if self._excuses.undone_predecessors(event) else self._excuses.overtaken(event)
             yield Finding("out of order in a subscription", event.number, excuse)
 
     # Delivery violations among the surviving events

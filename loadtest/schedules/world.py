@@ -191,7 +191,7 @@ class World:
         process.on_cleanup = self.ledger.cleanups.append
         self.processes[name] = process
         if role == "reader":
-            self.subscribers.append(Subscriber(began_behind=len(self.ledger.events) - 1))
+            self.subscribers.append(Subscriber(started_after=len(self.ledger.events) - 1))
             process.start_reading(self.subscribers[-1])
 
     def _run_script(self, step: Script) -> None:
@@ -280,9 +280,9 @@ class World:
         written = process.relay.record_all(session, events)
         if recorded[0].has_poison:
             # The Lua script that publishes fails when it reads this key as a string.
-            memories = [ShardKeys(key).seen(str(event.event_id)) for event in written for key in self._keys]
-            for memory in memories:
-                self.servers.redises[process.redis].client.lpush(memory, "poison")
+            dedup_keys = [ShardKeys(key).seen(str(event.event_id)) for event in written for key in self._keys]
+            for dedup_key in dedup_keys:
+                self.servers.redises[process.redis].client.lpush(dedup_key, "poison")
 
     def _end_transaction(self, name: str, ending: Ending) -> None:
         if name not in self._transactions or ending == "leaves the transaction open":

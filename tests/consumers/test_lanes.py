@@ -41,7 +41,7 @@ def test_in_any_order_of_steps(seed):
             for one in done:
                 handled.append(pending.pop(one.id).id)
             limit = chance.choice([None, None, 1, 2])
-            lanes.give_back(LaneResult(batch, handled=done, retry_in=0 if done else 600, limit=limit))
+            lanes.release_batch(LaneResult(batch, handled=done, retry_in=0 if done else 600, limit=limit))
 
     def refill():
         if answers:
@@ -76,7 +76,7 @@ def failing_lanes(names, monkeypatch, *, slow):
     for number, name in enumerate(names):
         lanes.add(name, Received("k", f"1-{number}", Entry(f"1-{number}", ())))
     for batch in [lanes.take() for _ in names]:
-        lanes.give_back(LaneResult(batch, FailureKind.FAILED, alone=True))
+        lanes.release_batch(LaneResult(batch, FailureKind.FAILED, alone=True))
     return lanes
 
 
@@ -89,7 +89,7 @@ def test_retries_take_turns_in_their_places(slow, places, monkeypatch):
     assert lanes.take().lane == "new"
     turns = [batch.lane for batch in running]
     while len(turns) < 10:
-        lanes.give_back(LaneResult(running.pop(0), FailureKind.FAILED, alone=True))
+        lanes.release_batch(LaneResult(running.pop(0), FailureKind.FAILED, alone=True))
         (batch,) = iter(lanes.take, None)
         running.append(batch)
         turns.append(batch.lane)
@@ -101,7 +101,7 @@ def test_a_dropped_shard_frees_the_places_of_its_retries(monkeypatch):
     running = list(iter(lanes.take, None))
     lanes.drop_shard("k")
     for batch in running:
-        lanes.give_back(LaneResult(batch, FailureKind.FAILED, alone=True))
+        lanes.release_batch(LaneResult(batch, FailureKind.FAILED, alone=True))
     for number, name in enumerate("cx"):
         lanes.add(name, Received("k", f"2-{number}", Entry(f"2-{number}", ()), 3))
     assert [batch.lane for batch in iter(lanes.take, None)] == ["c", "x"]

@@ -610,7 +610,7 @@ async def test_a_crowd_recovers_with_few_queries_on_two_connections(on_mysql, ou
     outbox.open.clear()
     wanted = [(peer, room, chance.randrange(5)) for room in rooms for peer in peers]
     replies = asyncio.gather(*[p.subscribe(room, recover=True, offset=n, epoch=epoch) for p, room, n in wanted])
-    await until(lambda: sum(room.visitors for room in server.hub._rooms) == len(wanted))
+    await until(lambda: sum(room.ref_count for room in server.hub._rooms) == len(wanted))
     outbox.open.set()
     assert [offsets(reply) for reply in await replies] == [list(range(n + 1, 6)) for _, _, n in wanted]
     assert len([each for each in statements if "zzol_outbox" in each]) <= 8
@@ -627,7 +627,7 @@ async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_check
     outbox.open.clear()
     outbox.reads = 0
     replies = asyncio.gather(*[peer.subscribe(recover=True, offset=20 - n) for n, peer in enumerate(peers)])
-    await until(lambda: sum(room.visitors for room in server.hub._rooms) == 20)
+    await until(lambda: sum(room.ref_count for room in server.hub._rooms) == 20)
     outbox.open.set()
     assert {reply["recovered"] for reply in await replies} == {recovered}
     for number, peer in enumerate(peers if recovered else ()):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from loadtest.chaos.accounts import Account, Excuse, too_little
+from loadtest.chaos.accounts import Account, Excuse, coverage_gaps
 from loadtest.chaos.facts import Applied, Client, Direct, Entry, Evidence, Finding, Got, Handled, Loss, Row, Span
 from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
 from loadtest.chaos.session import settle
@@ -288,12 +288,12 @@ def test_an_event_that_a_slow_consumer_still_lacks_counts_as_judged():
 )
 def test_a_run_that_has_judged_too_little_fails_as_such(path, judged, excused, is_enough):
     accounts = {(path, "recorded"): Account(judged, {Excuse.LOST_BY_REDIS: excused})}
-    findings = too_little(accounts, [(path, "recorded")])
+    findings = coverage_gaps(accounts, [(path, "recorded")])
     assert [(one.path, one.kind) for one in findings] == [(path, "unjudged")] * (not is_enough)
 
 
 def test_a_reader_that_has_got_nothing_is_unjudged():
-    assert [one.kind for one in too_little({}, [("webhook", "direct")])] == ["unjudged"]
+    assert [one.kind for one in coverage_gaps({}, [("webhook", "direct")])] == ["unjudged"]
 
 
 def test_the_readme_lists_every_excuse():

@@ -90,7 +90,7 @@ def test_the_binary_log_is_counted_by_whole_transactions():
                     connection.exec_driver_sql(statement)
 
         commit(*(f"CREATE TABLE {name} (data BLOB)" for name in "abc"))
-        file = binary_log.begin_file(services.engine)
+        file = binary_log.rotate_binlog(services.engine)
         commit("INSERT INTO b VALUES (REPEAT('x', 10000))", "INSERT INTO a VALUES (REPEAT('x', 20000))")
         commit("INSERT INTO c VALUES (REPEAT('x', 50000))")
         commit("INSERT INTO b VALUES (REPEAT('x', 5000))")

@@ -20,9 +20,9 @@ def row(
     return OutgoingEvent(id_, event, b"1", "zzol:{room:0}", before, retry_count, replays, size, 0.0)
 
 
-def plan_for(rows, predecessors, policy, *, max_bytes=1 << 30, batch_rows=500, in_delivery=()) -> BatchPlan:
+def plan_for(rows, predecessors, policy, *, max_bytes=1 << 30, batch_rows=500, in_flight=()) -> BatchPlan:
     limit = functools.partial(batch_limit, batch_rows=batch_rows, max_attempts=10)
-    return plan_batch(rows, predecessors, policy, max_bytes=max_bytes, limit=limit, in_delivery=in_delivery)
+    return plan_batch(rows, predecessors, policy, max_bytes=max_bytes, limit=limit, in_flight=in_flight)
 
 
 def sent(plan: BatchPlan) -> list[tuple[int, str]]:
@@ -92,7 +92,7 @@ def test_events_of_a_channel_without_a_key_are_unordered_and_never_wait():
 def test_an_event_behind_one_in_delivery_may_go_next():
     rows = [row(2, 2), row(3, 3), row(9, 2, "room:B")]
     predecessors = {3: Status.PENDING, 9: Status.IN_PROGRESS}
-    plan = plan_for(rows, predecessors, "skip", in_delivery=[("room:A", 1)])
+    plan = plan_for(rows, predecessors, "skip", in_flight=[("room:A", 1)])
     assert sent(plan) == [(2, "next"), (3, "next")]
     assert [r.id for r in plan.wait] == [9]
 
@@ -100,7 +100,7 @@ def test_an_event_behind_one_in_delivery_may_go_next():
 def test_an_event_that_has_failed_before_waits_until_nothing_else_is_in_delivery():
     """Either batch may crash the process, and would then cost the other an attempt, perhaps its last."""
     rows = [row(1, 1, retry_count=1), row(2, 1, "room:B")]
-    plan = plan_for(rows, {}, "skip", in_delivery=[("room:C", 1)])
+    plan = plan_for(rows, {}, "skip", in_flight=[("room:C", 1)])
     assert (sent(plan), [r.id for r in plan.leave]) == ([], [1, 2])
     assert sent(plan_for(rows, {}, "skip")) == [(1, "head")]
 

@@ -95,7 +95,7 @@ def test_a_replayed_row_keeps_its_number_until_it_is_published(producer, engine,
     worker.dead_letters.replay([dead.event_id])
     claim = claims.claim()
     first_mode = claim.rows[0].mode.value
-    claims.give_back(claim.token, [claim.rows[0].id], 0)
+    claims.release(claim.token, [claim.rows[0].id], 0)
     again = claims.claim()
     assert (first_mode, again.rows[0].mode.value) == ("replay", "replay")
     assert again.rows[0].replays == 1

@@ -140,7 +140,7 @@ def test_a_poller_that_has_lost_its_claim_changes_nothing(producer, worker, engi
     row_id = held.rows[0].id
     assert claim.rows[0].id == row_id
     assert claims.settle(claim.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == frozenset()
-    assert claims.give_back(claim.token, [row_id], 0) == frozenset()
+    assert claims.release(claim.token, [row_id], 0) == frozenset()
     assert claims.renew(claim.token, [row_id]) == frozenset()
     assert statuses(engine) == {"IN_PROGRESS": 1}
     assert second.renew(held.token, [row_id]) == {row_id}

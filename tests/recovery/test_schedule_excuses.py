@@ -91,7 +91,7 @@ def marking_lost(story, is_fault):
 def trimmed_unread(story, is_fault):
     """The fault: it was told of an earlier trimming."""
     story.entry(story.event(), 50, is_trimmed=True)
-    story.more["subscribers"] = [Subscriber(began_behind=-1, told_of_trimming_at=[10 if is_fault else 60])]
+    story.more["subscribers"] = [Subscriber(started_after=-1, trim_notified_at=[10 if is_fault else 60])]
 
 
 def gone_before_scan(story, is_fault):
@@ -133,7 +133,7 @@ def recorded_again(story, is_fault):
     story.ledger.back_up(2)
     row = {event.number: "PUBLISHED"}
     story.ledger.go_back(10, row, row if is_fault else {}, has_restarted=True)
-    story.more["subscribers"] = [Subscriber(began_behind=-1, numbers=[event.number] * 2)]
+    story.more["subscribers"] = [Subscriber(started_after=-1, numbers=[event.number] * 2)]
 
 
 def trimmed_and_sent_again(story, is_fault):
@@ -205,7 +205,7 @@ def test_a_repaired_event_without_a_key_must_reach_a_subscription_once():
     event = story.event("room")
     story.entry(event, 1, was_lost=True)
     story.entry(event, 2)
-    story.more["subscribers"] = [Subscriber(began_behind=-1, numbers=[event.number] * 2)]
+    story.more["subscribers"] = [Subscriber(started_after=-1, numbers=[event.number] * 2)]
     assert kinds(story) == ["twice in a subscription"]
 
 

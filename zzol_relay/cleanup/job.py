@@ -84,11 +84,11 @@ class Cleanup(Part):
             self._check_for_losses()
             self.run_once(not_within=not_within)
 
-    def run_once(self, *, not_within: float, on_purpose: bool = False) -> int | None:
+    def run_once(self, *, not_within: float, is_manual: bool = False) -> int | None:
         """Delete all old rows and return how many there were.
 
         Returns None if another process is cleaning up, or if a cleanup ended less than ``not_within`` seconds ago.
-        ``on_purpose``: an operator has requested it, so the retentions that this process sets apply.
+        ``is_manual``: an operator has requested it, so the retentions that this process sets apply.
 
         If a table fails, it cleans the others, and then raises the first error. The cleanup is then still due.
         """
@@ -96,7 +96,7 @@ class Cleanup(Part):
             return None
         began = time.monotonic()
         self._renewed = began
-        total, complete = self._clean_tables(CleanupStore(self._database, self._retention_settings(on_purpose)))
+        total, complete = self._clean_tables(CleanupStore(self._database, self._retention_settings(is_manual)))
         if complete:
             self._save_pace(finished_in=time.monotonic() - began)
             self._leases.release("cleanup", self._holder)
@@ -145,21 +145,21 @@ class Cleanup(Part):
         except Exception:
             return False
 
-    def _retention_settings(self, on_purpose: bool) -> Settings:
+    def _retention_settings(self, is_manual: bool) -> Settings:
         """The settings, with the retentions by which this cleanup deletes."""
         # A script may set a shorter retention, and its jobs run at once. So that applies only after it is stored.
         effective = self._read_effective_settings().applied(self._settings, cautious=True)
-        if not on_purpose:
+        if not is_manual:
             return effective
         own = {name: getattr(self._settings, name) for name in RETENTIONS}
-        given = {name: seconds for name, seconds in own.items() if not is_left_out(name, seconds)}
-        for name, seconds in given.items():
+        overrides = {name: seconds for name, seconds in own.items() if not is_left_out(name, seconds)}
+        for name, seconds in overrides.items():
             if seconds < getattr(effective, name):
                 _log.warning(
                     "this cleanup deletes rows that the deployment wants to keep, because it has a shorter retention",
                     extra={"setting": name, "seconds": seconds, "deployment": getattr(effective, name)},
                 )
-        return msgspec.structs.replace(effective, **given)
+        return msgspec.structs.replace(effective, **overrides)
 
     def _delete_all(self, table: str, batches: Iterator[int]) -> tuple[int, bool]:
         """Delete batch by batch. Returns how many rows were deleted, and whether none are left."""

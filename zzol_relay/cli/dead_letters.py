@@ -91,7 +91,7 @@ def list_(
     payload: Payload = False,
 ) -> None:
     """List dead letters, oldest first. Payloads are printed only with --payload."""
-    wanted = DeadLetterFilter(
+    row_filter = DeadLetterFilter(
         channel=channel,
         type=type,
         error=error,
@@ -107,9 +107,9 @@ def list_(
             point_to_other_kind(relay, consumers, "see")
             point_to_other_consumers(relay, consumer)
         if count:
-            print(letters.count(wanted))
+            print(letters.count(row_filter))
             return
-        found = letters.list(wanted, limit=limit + 1, after=after)
+        found = letters.list(row_filter, limit=limit + 1, after=after)
     if len(found) > limit:
         del found[limit:]
         if not json:
@@ -135,8 +135,10 @@ def errors(
             point_to_other_kind(relay, consumers, "see")
             point_to_other_consumers(relay, consumer)
         letters = _dead_letters(relay, consumers)
-        wanted = DeadLetterFilter(consumer=consumer)
-        print_groups(letters.groups(wanted, limit=MAX_GROUPS + 1), json, count_all=lambda: letters.count(wanted))
+        row_filter = DeadLetterFilter(consumer=consumer)
+        print_groups(
+            letters.groups(row_filter, limit=MAX_GROUPS + 1), json, count_all=lambda: letters.count(row_filter)
+        )
 
 
 @app.command()
@@ -189,7 +191,7 @@ def move(
     wait: Wait = None,
 ) -> None:
     """Replay or discard the dead letters with these ids, or all that match."""
-    wanted = DeadLetterFilter(
+    row_filter = DeadLetterFilter(
         channel=channel,
         type=type,
         error=error,
@@ -201,7 +203,7 @@ def move(
     ids = list(dict.fromkeys(ids or ()))
     if every == bool(ids):
         raise typer.BadParameter("give either ids or --all")
-    if ids and (consumers or wanted.given()):
+    if ids and (consumers or row_filter.given()):
         raise typer.BadParameter(
             "filters need --all. With ids, leave out the filters and --consumers;"
             " the number that list shows is enough for a consumer's dead letter"
@@ -223,15 +225,15 @@ def move(
         if every:
             point_to_other_kind(relay, consumers, command)
             point_to_other_consumers(relay, consumer)
-            filters = ", ".join(f"{name} {value}" for name, value in wanted.given().items())
+            filters = ", ".join(f"{name} {value}" for name, value in row_filter.given().items())
             if not yes:
                 # The confirmation does not cover events that become dead letters while the prompt is open.
-                wanted = dataclasses.replace(wanted, failed_before=letters.store.now())
-            total = letters.count(wanted)
+                row_filter = dataclasses.replace(row_filter, failed_before=letters.store.now())
+            total = letters.count(row_filter)
             if total:
                 confirm(question.format(total, f" ({filters})" if filters else ""), yes)
             with progress(done, total) as report_progress:
-                moved = act(wanted, progress=report_progress, tag=tag)
+                moved = act(row_filter, progress=report_progress, tag=tag)
         else:
             if consumers:
                 point_to_event_ids(relay, ids)

@@ -35,16 +35,16 @@ TIMEOUT_SECONDS = 2.0
 """The database timeout. It is short, because people also run this command to debug an unavailable database."""
 
 
-class Shown(NamedTuple):
+class SourcedValue(NamedTuple):
     value: Any
     source: str
 
 
-def read_deployment(settings: Settings) -> dict[str, Shown] | str:
+def read_deployment(settings: Settings) -> dict[str, SourcedValue] | str:
     """The values by their keys, or why they cannot be read."""
     if not settings.database_url:
         return "there is no database URL"
-    future: Future[dict[str, Shown] | str] = Future()
+    future: Future[dict[str, SourcedValue] | str] = Future()
 
     def query() -> None:
         try:
@@ -62,7 +62,7 @@ def read_deployment(settings: Settings) -> dict[str, Shown] | str:
     return f"the database does not answer within {TIMEOUT_SECONDS:g} s"
 
 
-def _read(settings: Settings) -> dict[str, Shown] | str:
+def _read(settings: Settings) -> dict[str, SourcedValue] | str:
     database = Database(settings.database_url, settings)
     try:
         # Connecting would create the file.
@@ -77,12 +77,16 @@ def _read(settings: Settings) -> dict[str, Shown] | str:
     shown = {name: _of_setting(reading.effective_settings, name, getattr(settings, name)) for name in SETTINGS}
     for stream in sorted(reading.layouts):
         shown |= {key_of(stream, name): each for name, each in _of_stream(reading, stream)}
-        shown[key_of(stream, "durable")] = Shown(True, "stored") if stream in epochs else Shown(False, "default")
-        shown[key_of(stream, "keep")] = Shown(keeps[stream], "stored") if stream in keeps else Shown(0.0, "default")
+        shown[key_of(stream, "durable")] = (
+            SourcedValue(True, "stored") if stream in epochs else SourcedValue(False, "default")
+        )
+        shown[key_of(stream, "keep")] = (
+            SourcedValue(keeps[stream], "stored") if stream in keeps else SourcedValue(0.0, "default")
+        )
     return shown
 
 
-def _of_setting(effective_settings: EffectiveSettings, name: str, own: Any) -> Shown:
+def _of_setting(effective_settings: EffectiveSettings, name: str, own: Any) -> SourcedValue:
     # The daily cleanup follows a shorter retention only when it is stored.
     value = effective_settings.value(name, own, cautious=name in RETENTIONS)
     return _with_source(
@@ -90,10 +94,10 @@ def _of_setting(effective_settings: EffectiveSettings, name: str, own: Any) -> S
     )
 
 
-def _of_stream(reading: Reading, stream: str) -> Iterator[tuple[str, Shown]]:
+def _of_stream(reading: Reading, stream: str) -> Iterator[tuple[str, SourcedValue]]:
     effective_settings = reading.effective_settings
     layout = reading.layouts[stream]
-    yield "shards", Shown(layout.shards, "stored")
+    yield "shards", SourcedValue(layout.shards, "stored")
 
     trimming = effective_settings.trimming_of(stream) or Trimming(layout.retention_ms / 1000, layout.has_groups)
     defaults = Trimming(DEFAULT_STREAM_RETENTION, groups=False)
@@ -108,11 +112,11 @@ def _of_stream(reading: Reading, stream: str) -> Iterator[tuple[str, Shown]]:
         yield "per_user", _with_source(effective_settings, key, per_user, otherwise="stored")
 
 
-def _with_source(effective_settings: EffectiveSettings, key: str, value: Any, *, otherwise: str) -> Shown:
+def _with_source(effective_settings: EffectiveSettings, key: str, value: Any, *, otherwise: str) -> SourcedValue:
     """Pair a value with its source. A stored value outlives the processes that name it, so that source comes first."""
     if effective_settings.stored.get(key) == value:
-        return Shown(value, "stored")
+        return SourcedValue(value, "stored")
     if effective_settings.pending_value(key) == value:
-        return Shown(value, "pending")
+        return SourcedValue(value, "pending")
     processes = [claim.process for claim in effective_settings.running if claim.values.get(key) == value]
-    return Shown(value, f"process {min(processes)}" if processes else otherwise)
+    return SourcedValue(value, f"process {min(processes)}" if processes else otherwise)

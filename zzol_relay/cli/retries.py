@@ -44,9 +44,9 @@ def list_(
     json: Json = False,
 ) -> None:
     """List retries, with their last error and next attempt."""
-    wanted = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
+    row_filter = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
     with open_relay(options_of(context)) as relay:
-        found = relay.retries.list(wanted, limit=limit + 1)
+        found = relay.retries.list(row_filter, limit=limit + 1)
     if len(found) > limit:
         del found[limit:]
         if not json:
@@ -68,9 +68,9 @@ def list_(
 def errors(context: typer.Context, consumer: OfConsumer = None, json: Json = False) -> None:
     """Group retries by their error. Other commands take a group's number as --group."""
     with open_relay(options_of(context)) as relay:
-        wanted = DeadLetterFilter(consumer=consumer)
-        groups = relay.retries.groups(wanted, limit=MAX_GROUPS + 1)
-        print_groups(groups, json, count_all=lambda: relay.retries.count(wanted))
+        row_filter = DeadLetterFilter(consumer=consumer)
+        groups = relay.retries.groups(row_filter, limit=MAX_GROUPS + 1)
+        print_groups(groups, json, count_all=lambda: relay.retries.count(row_filter))
 
 
 @app.command("now", help="Retry now, without the backoff. It counts as an attempt.")
@@ -88,26 +88,26 @@ def move(
     wait: Wait = None,
 ) -> None:
     """Retry or discard the events with these numbers, or all that match."""
-    wanted = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
-    if every == bool(ids) or (ids and wanted.given()):
+    row_filter = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
+    if every == bool(ids) or (ids and row_filter.given()):
         raise typer.BadParameter("give either numbers, or --all with any filters")
     if wait is not None and context.info_name == "discard":
         raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
     with open_relay(options_of(context)) as relay:
         if context.info_name == "now":
             waiter = None if wait is None else ReplayWaiter(relay, wait)
-            moved = relay.retries.retry(ids or wanted, tag=waiter.tag if waiter else None)
+            moved = relay.retries.retry(ids or row_filter, tag=waiter.tag if waiter else None)
             print(f"retried {moved}", flush=True)
             if waiter and moved:
                 waiter.report(moved)
         else:
             # The confirmation does not cover events that begin to fail while the prompt is open.
-            wanted = dataclasses.replace(wanted, failed_before=relay.retries.store.now())
-            spared = 0 if ids else relay.retries.store.count_spared(wanted)
-            total = len(ids) if ids else max(0, relay.retries.count(wanted) - spared)
+            row_filter = dataclasses.replace(row_filter, failed_before=relay.retries.store.now())
+            spared = 0 if ids else relay.retries.store.count_spared(row_filter)
+            total = len(ids) if ids else max(0, relay.retries.count(row_filter) - spared)
             if total:
                 confirm(f"Discard {total} event(s) for good?", yes)
-            moved = relay.retries.discard(ids or wanted, limit=total)
+            moved = relay.retries.discard(ids or row_filter, limit=total)
             print(f"discarded {moved}")
             if spared:
                 why = "wait for a release or through an outage; to discard them, give their numbers"

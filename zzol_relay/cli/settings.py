@@ -16,7 +16,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_value
 from zzol_relay.cli import logs
 from zzol_relay.cli.context import Json, Options, options_of
-from zzol_relay.cli.deployment_settings import Shown, read_deployment
+from zzol_relay.cli.deployment_settings import SourcedValue, read_deployment
 from zzol_relay.cli.output import print_json, print_table
 
 _PLAIN = tuple(name for name in SERVER_KEYS if name not in ("streams", "limits", "webhooks", "backend"))
@@ -59,17 +59,17 @@ def settings(
         logs.notify_user(note)
 
 
-def _of_this_command(options: Options) -> dict[str, Shown]:
+def _of_this_command(options: Options) -> dict[str, SourcedValue]:
     sources = origins(os.environ, options.given)
     sources |= {name: "--config" for name in options.file if sources.get(name) == "default"}
     shown = {}
     for name in Settings.__struct_fields__:
         value = getattr(options.settings, name)
-        shown[name] = Shown(_masked(name, value), sources[name])
+        shown[name] = SourcedValue(_masked(name, value), sources[name])
     return shown
 
 
-def _of_the_server(file: Mapping[str, Any]) -> dict[str, Shown]:
+def _of_the_server(file: Mapping[str, Any]) -> dict[str, SourcedValue]:
     """What ``serve`` makes of the file. Raises ``ConfigurationError`` if it would refuse it."""
     if file.keys().isdisjoint(SERVER_KEYS):
         return {}
@@ -86,7 +86,7 @@ def _of_the_server(file: Mapping[str, Any]) -> dict[str, Shown]:
     config = load_config(values, {} if tables else {"room": {}})
 
     shown = _with_sources({name: getattr(config, name) for name in _PLAIN}, values)
-    shown |= {name: Shown(shown[name].value, ENV_PREFIX + name.upper()) for name in variables}
+    shown |= {name: SourcedValue(shown[name].value, ENV_PREFIX + name.upper()) for name in variables}
     for name, table in tables.items():
         fields = msgspec.structs.asdict(config.streams[name])
         del fields["name"]
@@ -96,16 +96,16 @@ def _of_the_server(file: Mapping[str, Any]) -> dict[str, Shown]:
     return shown | _below("limits", _with_sources(dataclasses.asdict(config.limits), values.get("limits", {})))
 
 
-def _with_sources(values: Mapping[str, Any], written: Mapping[str, Any]) -> dict[str, Shown]:
+def _with_sources(values: Mapping[str, Any], written: Mapping[str, Any]) -> dict[str, SourcedValue]:
     shown = {}
     for name, value in values.items():
         as_in_toml = list(value) if isinstance(value, tuple) else value
         source = "--config" if name in written else "default"
-        shown[name] = Shown(as_in_toml, source)
+        shown[name] = SourcedValue(as_in_toml, source)
     return shown
 
 
-def _below(prefix: str, shown: Mapping[str, Shown]) -> dict[str, Shown]:
+def _below(prefix: str, shown: Mapping[str, SourcedValue]) -> dict[str, SourcedValue]:
     return {f"{prefix}.{name}": each for name, each in shown.items()}
 
 

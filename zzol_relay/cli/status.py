@@ -19,7 +19,7 @@ from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.first_steps import first_step
 from zzol_relay.cli.output import is_terminal, print_json, print_pairs, print_table
-from zzol_relay.operations.diagnosis import Finding, ProcessState, group_alike, is_well, process_state
+from zzol_relay.operations.diagnosis import Finding, ProcessState, group_by_advice, is_well, process_state
 from zzol_relay.operations.formatting import format_duration, format_time
 from zzol_relay.operations.sql.statistics import Backlog
 
@@ -55,7 +55,7 @@ def status(
         )
     else:
         well: list[tuple[str, object]] = [("Health", "all is well")] if is_well(findings) else []
-        print_pairs([*well, *(pair for alike in group_alike(findings) for pair in _lines(alike))])
+        print_pairs([*well, *(pair for findings_group in group_by_advice(findings) for pair in _lines(findings_group))])
     if not json and not health:
         print_pairs(
             [
@@ -99,9 +99,9 @@ def _counts(backlog: Backlog) -> Iterator[tuple[str, object]]:
         yield "Waiting replays", sum(backlog.consumer_replays.values())
 
 
-def _lines(alike: Sequence[Finding]) -> Iterator[tuple[str, object]]:
-    yield from ((each.level.capitalize(), each.problem) for each in alike)
-    yield "What to do", alike[0].advice
-    yield from (("Command", each.command) for each in alike if each.command)
-    steps = dict.fromkeys(first_step(each) for each in alike if not each.command)
+def _lines(findings_group: Sequence[Finding]) -> Iterator[tuple[str, object]]:
+    yield from ((each.level.capitalize(), each.problem) for each in findings_group)
+    yield "What to do", findings_group[0].advice
+    yield from (("Command", each.command) for each in findings_group if each.command)
+    steps = dict.fromkeys(first_step(each) for each in findings_group if not each.command)
     yield from (("Start with", step) for step in steps)

@@ -55,14 +55,14 @@ def list_(
     json: Json = False,
 ) -> None:
     """List undone events, oldest first, without their data."""
-    wanted = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
+    row_filter = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
     with open_relay(options_of(context)) as relay:
         if count:
-            print(relay.undone_events.count(wanted))
+            print(relay.undone_events.count(row_filter))
             return
         store = relay.undone_events.store
         position = store.position(after) if after else None
-        page = store.page(wanted, order="oldest", after=position, limit=limit)
+        page = store.page(row_filter, order="oldest", after=position, limit=limit)
     if json:
         print_json([undone_fields(event) for event in page.letters])
     else:
@@ -105,13 +105,13 @@ def export(
 
     Those of one failover or restore come oldest first, and each channel is in order. The data may be personal.
     """
-    wanted = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
+    row_filter = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
     with open_relay(options_of(context)) as relay:
-        events = relay.undone_events.list(wanted, limit=_EXPORT_BATCH_EVENTS)
+        events = relay.undone_events.list(row_filter, limit=_EXPORT_BATCH_EVENTS)
         while events:
             for event in events:
                 print_json_line(undone_fields(event, payload=True))
-            events = relay.undone_events.list(wanted, limit=_EXPORT_BATCH_EVENTS, after=events[-1].id)
+            events = relay.undone_events.list(row_filter, limit=_EXPORT_BATCH_EVENTS, after=events[-1].id)
 
 
 @app.command()
@@ -126,21 +126,21 @@ def discard(
     yes: Yes = False,
 ) -> None:
     """Take events off the list when you have dealt with them. Asks for confirmation."""
-    wanted = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
+    row_filter = DeadLetterFilter(channel=channel, type=type, older_than=older_than, newer_than=newer_than)
     ids = list(dict.fromkeys(ids or ()))
     if every == bool(ids):
         raise typer.BadParameter("give either numbers or --all")
-    if ids and wanted.given():
+    if ids and row_filter.given():
         raise typer.BadParameter("filters need --all")
     with open_relay(options_of(context)) as relay:
         undone = relay.undone_events
         # The confirmation does not cover events that are found while the prompt is open.
-        wanted = dataclasses.replace(wanted, failed_before=undone.store.now())
-        total = len(ids) or undone.count(wanted)
+        row_filter = dataclasses.replace(row_filter, failed_before=undone.store.now())
+        total = len(ids) or undone.count(row_filter)
         if total:
             confirm(f"Discard {total} undone event(s)? They may be the only trace of their transactions.", yes)
         with progress("discarded", total) as report_progress:
-            moved = undone.discard(ids or wanted, limit=total, progress=report_progress)
+            moved = undone.discard(ids or row_filter, limit=total, progress=report_progress)
     print(f"discarded {moved}")
     if moved < total:
         typer.echo(f"zzol-relay: {total - moved} of {total} are not on the list", err=True)

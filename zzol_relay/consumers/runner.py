@@ -274,7 +274,7 @@ class ConsumerRunner:
                 await self._refund(results)
             except BaseException:
                 for batch in taken.begun:
-                    self._lanes.give_back(LaneResult(batch, retry_in=_POLL_SECONDS, alone=True))
+                    self._lanes.release_batch(LaneResult(batch, retry_in=_POLL_SECONDS, alone=True))
                 raise
             finally:
                 taken.put_back()
@@ -344,7 +344,7 @@ class ConsumerRunner:
         self._report_failure(result)
         if result.handled:
             self._observe(ConsumerHandled(self.name, **{"applied": 0, **result.counts}))
-        self._lanes.give_back(result)
+        self._lanes.release_batch(result)
         self._batch_done.set()
         self._request_refills()
 

@@ -147,23 +147,23 @@ class ListPages:
         matches = None
         error = ""
         try:
-            wanted = query.filter()
+            row_filter = query.filter()
         except (ConfigurationError, InvalidEventError) as invalid:
             error = str(invalid)
         else:
             if text:
                 matches = await fetch(
-                    self._payloads.search, text, wanted, order=order, after=after, scan_limit=_MAX_SCANNED_ROWS
+                    self._payloads.search, text, row_filter, order=order, after=after, scan_limit=_MAX_SCANNED_ROWS
                 )
                 letters = await fetch(store.numbered, matches.numbers[offset : offset + _PAGE_SIZE])
                 page = Page(letters, matches.next, complete=matches.next is None)
             else:
                 page = await fetch(
-                    store.page, wanted, order=order, after=after, limit=_PAGE_SIZE, scan_limit=_MAX_SCANNED_ROWS
+                    store.page, row_filter, order=order, after=after, limit=_PAGE_SIZE, scan_limit=_MAX_SCANNED_ROWS
                 )
                 has_errors = self._kind != UNDONE
-                if has_errors and page.letters and after is None and wanted.group is None:
-                    summary = await fetch(store.summary, wanted, limit=_MAX_GROUPS, scan_limit=_MAX_GROUPED_ROWS)
+                if has_errors and page.letters and after is None and row_filter.group is None:
+                    summary = await fetch(store.summary, row_filter, limit=_MAX_GROUPS, scan_limit=_MAX_GROUPED_ROWS)
         # These lists are sorted by consumer, so the scan limit can leave out whole consumers.
         may_miss_consumers = summary.unchecked and self._by_consumer and "consumer" not in query.given
         by_consumer = await fetch(store.count_by_consumer) if may_miss_consumers else {}

@@ -34,19 +34,19 @@ class Login:
         self._check_enabled()
         check_sender(request, scripts=True)
         form, sessions, client = await read_form(request), self._site.sessions, client_of(request)
-        wanted = local_path(form.get("next"))
+        next_path = local_path(form.get("next"))
         wait = await sessions.login_delay(request)
         if wait is None:
             _log.warning("refused a login to the dashboard: too many attempts", extra={"client": client})
-            refusal = self._render(request, wanted, "Too many login attempts from your network. Try again.", 429)
+            refusal = self._render(request, next_path, "Too many login attempts from your network. Try again.", 429)
             refusal.headers["Retry-After"] = "1"
             return refusal
         await asyncio.sleep(wait)
         role = sessions.access.role_of(form.get("password")[:_MAX_PASSWORD_LENGTH])
         if role is None:
             _log.warning("wrong password for the dashboard", extra={"client": client})
-            return self._render(request, wanted, "Wrong password.", 401)
-        response = RedirectResponse(f"{root(request)}{wanted}", 303)
+            return self._render(request, next_path, "Wrong password.", 401)
+        response = RedirectResponse(f"{root(request)}{next_path}", 303)
         # The session ends before its cookie does; the cookie still identifies a known browser afterwards.
         response.set_cookie(
             SESSION, await sessions.begin(form.get("name"), role), max_age=KNOWN_FOR, path=root(request) or "/",
@@ -65,13 +65,13 @@ class Login:
         if not self._site.sessions.access.has_login:
             raise HTTPException(404, "This dashboard has no login page.")
 
-    def _render(self, request: Request, wanted: str, error: str = "", status: int = 200) -> Response:
-        return self._site.render(request, "login.html", None, status=status, next=wanted, error=error)
+    def _render(self, request: Request, next_path: str, error: str = "", status: int = 200) -> Response:
+        return self._site.render(request, "login.html", None, status=status, next=next_path, error=error)
 
 
-def local_path(wanted: str) -> str:
-    """``wanted`` if it is a path of this dashboard, else ``/``: a login link must not lead to another site."""
-    parts = urlsplit(wanted)
-    if parts.scheme or parts.netloc or not wanted.startswith("/") or wanted.startswith(("//", "/\\")):
+def local_path(next_path: str) -> str:
+    """``next_path`` if it is a path of this dashboard, else ``/``: a login link must not lead to another site."""
+    parts = urlsplit(next_path)
+    if parts.scheme or parts.netloc or not next_path.startswith("/") or next_path.startswith(("//", "/\\")):
         return "/"
-    return wanted if wanted.isprintable() and "\\" not in wanted else "/"
+    return next_path if next_path.isprintable() and "\\" not in next_path else "/"

@@ -23,8 +23,8 @@ from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.live import Crowded
 from zzol_relay.dashboard.menu import DeadLetterCounts
 from zzol_relay.dashboard.pages import Site, root
-from zzol_relay.hub.wire.asgi_server import ServerSide
-from zzol_relay.operations.diagnosis import diagnose, group_alike, is_well, process_state
+from zzol_relay.hub.wire.asgi_server import ConnectionHandle
+from zzol_relay.operations.diagnosis import diagnose, group_by_advice, is_well, process_state
 from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import StreamLength
 from zzol_relay.operations.sample import Sample
@@ -94,7 +94,7 @@ class OverviewPages:
         return RedirectResponse(f"{root(request)}/loss", 303)
 
     async def _events(self, request: Request, sample: Sample, watching: AsyncGenerator[Sample]) -> AsyncIterator[bytes]:
-        server = ServerSide(request.scope)
+        server = ConnectionHandle(request.scope)
         async with aclosing(watching):
             while True:
                 yield self._update(sample, request)
@@ -126,7 +126,7 @@ class OverviewPages:
             "sample": sample,
             "findings": findings,
             "well": is_well(findings),
-            "groups": group_alike(findings),
+            "groups": group_by_advice(findings),
             "consumers": [group for stream in sample.redis.streams for group in stream.groups] if sample.redis else [],
             "consumer_rows": consumer_rows(sample, settings.heartbeat_interval),
             "shards": _shown_shards(sample.redis.streams if sample.redis else ()),
@@ -143,8 +143,8 @@ def _shown_shards(shards: Sequence[StreamLength]) -> list[StreamLength]:
     return [shard for shard in shards if shard.key in shown]
 
 
-async def _next_unless_stopping(watching: AsyncGenerator[Sample], server: ServerSide) -> Sample:
+async def _next_unless_stopping(watching: AsyncGenerator[Sample], server: ConnectionHandle) -> Sample:
     """Raises ``TimeoutError`` if the web server stops, because it would wait for the end of this response."""
     async with asyncio.timeout(None) as limit:
-        with server.at_stop(lambda: limit.reschedule(0)):
+        with server.on_shutdown(lambda: limit.reschedule(0)):
             return await anext(watching)

@@ -40,16 +40,16 @@ class Payloads:
         self._store = store
         self._is_visible = is_visible
 
-    def previews(self, letters: Sequence[Any]) -> dict[int, str]:
+    def previews(self, failed_events: Sequence[Any]) -> dict[int, str]:
         """The start of each payload, by row number."""
-        visible = [letter.id for letter in letters if self._is_visible(letter.event_type)]
+        visible = [letter.id for letter in failed_events if self._is_visible(letter.event_type)]
         return {number: _shorten(_text(payload)) for number, payload in self._store.payloads(visible).items()}
 
     def search(
-        self, text: str, wanted: DeadLetterFilter, *, order: Order, after: ListCursor | None, scan_limit: int
+        self, text: str, row_filter: DeadLetterFilter, *, order: Order, after: ListCursor | None, scan_limit: int
     ) -> Matches:
         """Look for ``text``, in upper or lower case, in up to ``scan_limit`` rows and about 16 MiB."""
-        rows, next_ = self._store.payload_sizes(wanted, order=order, after=after, scan_limit=scan_limit)
+        rows, next_ = self._store.payload_sizes(row_filter, order=order, after=after, scan_limit=scan_limit)
         candidates = []
         size = 0
         visited = 0

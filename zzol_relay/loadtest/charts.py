@@ -20,7 +20,7 @@ TEMPLATES = Path(__file__).with_name("templates")
 _Point = tuple[float, float | None]
 _Lines = Mapping[str, Sequence[_Point]]
 _MIN_MS = 0.1
-_SHARES = (0.0, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.999)
+_QUANTILES = (0.0, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.999)
 _WIDTH = 900
 _MARGIN = 12
 _AXIS = 100
@@ -105,8 +105,10 @@ def line_chart(
 
 def distribution_chart(percentiles: Mapping[str, Callable[[float], float]]) -> Markup:
     """Percentiles, with the same distance between 90 %, 99 % and 99.9 %, so that the slowest samples can be seen."""
-    lines = {name: [(float(at), of(share)) for at, share in enumerate(_SHARES)] for name, of in percentiles.items()}
-    labels = [{"value": at, "label": f"{share * 100:g} %"} for at, share in enumerate(_SHARES)]
+    lines = {
+        name: [(float(at), of(fraction)) for at, fraction in enumerate(_QUANTILES)] for name, of in percentiles.items()
+    }
+    labels = [{"value": at, "label": f"{fraction * 100:g} %"} for at, fraction in enumerate(_QUANTILES)]
     return log_chart(lines, (), x_labels=labels, x_title="percentile")
 
 

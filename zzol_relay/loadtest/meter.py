@@ -18,9 +18,9 @@ class Latencies(Counter[int]):
     def add(self, seconds: float) -> None:
         self[round(_BUCKETS_PER_LOG_UNIT * math.log(max(seconds * 1000, 0.001)))] += 1
 
-    def percentile(self, share: float) -> float:
-        """The milliseconds that ``share`` (0 to 1) of the samples do not exceed. There must be one."""
-        left = min(self.total() - 1, int(self.total() * share))
+    def percentile(self, fraction: float) -> float:
+        """The milliseconds that ``fraction`` (0 to 1) of the samples do not exceed. There must be one."""
+        left = min(self.total() - 1, int(self.total() * fraction))
         for step in sorted(self):
             left -= self[step]
             if left < 0:
@@ -67,7 +67,7 @@ class Meter:
         total = max(errors, self.requests)
         return 100 * errors / total if total else None
 
-    def percentile(self, metric: str, share: float) -> float | None:
+    def percentile(self, metric: str, fraction: float) -> float | None:
         """A latency percentile in milliseconds. None without samples."""
         latencies = self.took.get(metric)
-        return round(latencies.percentile(share), 2) if latencies else None
+        return round(latencies.percentile(fraction), 2) if latencies else None

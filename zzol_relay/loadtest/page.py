@@ -36,8 +36,8 @@ def render(result: Result) -> str:
         values = [(span, value(meter, span)) for meter, span in zip(meters, spans, strict=True)]
         return [(float(x), y) for span, y in values for x in (span.start, span.stop)]
 
-    def latency(metric: str, share: float) -> list[tuple[float, float | None]]:
-        return over_time(lambda meter, _: meter.percentile(metric, share))
+    def latency(metric: str, fraction: float) -> list[tuple[float, float | None]]:
+        return over_time(lambda meter, _: meter.percentile(metric, fraction))
 
     def rates(**names: str) -> dict[str, list[tuple[float, float | None]]]:
         def of(name: str) -> list[tuple[float, float | None]]:

@@ -130,7 +130,7 @@ class LoadPlan:
         return sum(max(0.0, elapsed - self.start_of(room)) for room in range(self.rooms)) / self.rooms
 
     @property
-    def plays_on(self) -> bool:
+    def runs_until_recovered(self) -> bool:
         """Whether the user's players go on beyond ``seconds``, until the game is seen to work after the last fault."""
         return bool(self.private.game and self.private.faults)
 
@@ -171,7 +171,7 @@ def socket_url(address: str) -> str:
     raise PlanError(f"--target is not the address of a server; write it like ws://127.0.0.1:8000{SOCKET_PATH}")
 
 
-def shown(url: str) -> str:
+def redact_url(url: str) -> str:
     """The URL without its login and its query, which may hold secrets."""
     parts = urlsplit(url)
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"

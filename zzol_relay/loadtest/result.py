@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 from zzol_relay.loadtest.machine import describe_machine
 from zzol_relay.loadtest.meter import Latencies, Meter
-from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded
 from zzol_relay.version import __version__
 
@@ -55,7 +55,7 @@ _REFUSALS = {
 _LOSES_UNREAD = ("flush-redis", "redis-restart", "redis-down")
 _IN_DOUBT_SECONDS = 3.0
 """Seconds before and after such a fault, in which a hub may not have read Redis, or not be connected again."""
-_SHARES = {"p50": 0.5, "p95": 0.95, "p99": 0.99, "max": 1.0}
+_QUANTILES = {"p50": 0.5, "p95": 0.95, "p99": 0.99, "max": 1.0}
 
 
 class Row(NamedTuple):
@@ -298,7 +298,7 @@ class Result:
     def figures(self, metric: str) -> dict[str, Any]:
         """The number of samples, and their percentiles. These are None without samples."""
         took = self.total.took.get(metric)
-        percentiles = {name: self.total.percentile(metric, share) for name, share in _SHARES.items()}
+        percentiles = {name: self.total.percentile(metric, share) for name, share in _QUANTILES.items()}
         return {"count": took.total() if took else 0, **percentiles}
 
     @property
@@ -439,7 +439,7 @@ class Result:
             "errors": dict(self.total.errors.most_common(10)),
             "remarks": self.remarks,
             "client_cpu": self.client_cpu,
-            "targets": [shown(url) for url in plan.targets],
+            "targets": [redact_url(url) for url in plan.targets],
             "channels": f"{plan.prefix}*",
             "rooms": plan.rooms,
             "players": plan.clients,

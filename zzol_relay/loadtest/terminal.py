@@ -55,10 +55,10 @@ class ProgressDisplay(Watcher):
         every = min(10, max(1, seconds // self._lines_per_load))
         self._show(min(1.0, (number + 1) / seconds), f"{when}: {', '.join(parts)}", (number + 1) % every == 0)
 
-    def _show(self, share: float, text: str, as_line: bool) -> None:
+    def _show(self, fraction: float, text: str, as_line: bool) -> None:
         if self._live.is_started:
             row = Table.grid(padding=(0, 1))
-            row.add_row(ProgressBar(1.0, share, width=12), Text(text))
+            row.add_row(ProgressBar(1.0, fraction, width=12), Text(text))
             self._live.update(row, refresh=True)
         elif as_line:
             self.say(text)

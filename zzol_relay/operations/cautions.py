@@ -13,7 +13,7 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.requirements.server_requirements import Caution, Check
 from zzol_relay.cleanup.sql.store import max_hold_seconds
-from zzol_relay.operations.disagreements import deployment_agreement, deployment_settings
+from zzol_relay.operations.disagreements import deployment_settings, settings_resolver
 from zzol_relay.operations.formatting import first_five, format_duration
 from zzol_relay.operations.sample import Sample
 
@@ -27,28 +27,32 @@ def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
     return [Caution("workers", "warn", "processes run, but none of them is a worker", fix)]
 
 
-def retention_mismatch(sample: Sample, settings: Settings, has_sent: Callable[[Sequence[str]], bool]) -> list[Check]:
+def retention_mismatch(
+    sample: Sample, settings: Settings, has_outbox_events: Callable[[Sequence[str]], bool]
+) -> list[Check]:
     """Warn if Redis retains events for longer than the outbox or the inbox does.
 
-    ``has_sent`` says whether these shards get outbox events. A stream with ``retention=0`` is left out: it is meant
+    ``has_outbox_events`` says whether these shards get outbox events. A stream with ``retention=0`` is left out: it is meant
     to outlast the outbox, and no ``keep`` would be long enough.
     """
-    effective = deployment_settings(sample, settings)
-    effective_settings = deployment_agreement(sample, settings)
+    worker_settings = deployment_settings(sample, settings)
+    resolver = settings_resolver(sample, settings)
     running = _running(sample, settings)
     consumed = {consumer.stream for each in running for consumer in each.heartbeat.declared.consumers.values()}
     problems = []
     for stream, keys in sorted(_shards_by_stream(sample).items()):
-        trimming = effective_settings.trimming_of(stream)
+        trimming = resolver.trimming_of(stream)
         if trimming is None:
             continue
         keep = sample.keeps.get(stream, 0.0)
-        in_outbox = max(effective.retention, keep)
-        in_inbox = max_hold_seconds(effective, keep)
-        if trimming.retention > in_outbox and has_sent(keys):
-            harm = f"the outbox only for {format_duration(in_outbox)}, so a loss of older ones cannot be repaired"
-        elif trimming.retention > in_inbox and stream in consumed:
-            harm = f"the inbox only for {format_duration(in_inbox)}, so a consumer can handle older ones twice"
+        outbox_retention = max(worker_settings.retention, keep)
+        inbox_retention = max_hold_seconds(worker_settings, keep)
+        if trimming.retention > outbox_retention and has_outbox_events(keys):
+            harm = (
+                f"the outbox only for {format_duration(outbox_retention)}, so a loss of older ones cannot be repaired"
+            )
+        elif trimming.retention > inbox_retention and stream in consumed:
+            harm = f"the inbox only for {format_duration(inbox_retention)}, so a consumer can handle older ones twice"
         else:
             continue
         problems.append(f"Redis keeps the events of {stream} for {format_duration(trimming.retention)}, but {harm}")

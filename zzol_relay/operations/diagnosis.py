@@ -117,7 +117,7 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
     return sorted(found, key=lambda finding: _LEVELS.index(finding.level))
 
 
-def group_alike(findings: Iterable[Finding]) -> list[list[Finding]]:
+def group_by_advice(findings: Iterable[Finding]) -> list[list[Finding]]:
     """Group findings by level and advice, so that each advice is shown once. Keeps their order."""
     groups: dict[tuple[Level, str], list[Finding]] = {}
     for finding in findings:

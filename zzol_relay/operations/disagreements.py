@@ -60,7 +60,7 @@ class _Process(NamedTuple):
 
 def disagreements(sample: Sample, settings: Settings) -> Iterator[Problem]:
     running = _running(sample.instances, settings)
-    effective_settings = _agreement(running, sample.stored)
+    effective_settings = _resolver(running, sample.stored)
     yield from _different_values(running)
     yield from _different_per_user(running, effective_settings)
     yield from _contradictions(running, effective_settings)
@@ -73,15 +73,15 @@ def deployment_settings(sample: Sample, settings: Settings) -> Settings:
     return settings_among(sample.instances, sample.stored, settings)
 
 
-def deployment_agreement(sample: Sample, settings: Settings) -> EffectiveSettings:
+def settings_resolver(sample: Sample, settings: Settings) -> EffectiveSettings:
     """The resolver of effective values, from the running processes and the stored values. Only for reports."""
-    return _agreement(_running(sample.instances, settings), sample.stored)
+    return _resolver(_running(sample.instances, settings), sample.stored)
 
 
 def settings_among(instances: Iterable[Instance], stored: Values, settings: Settings) -> Settings:
     """``settings`` with the retentions and the ``on_dead_letter`` that the workers among ``instances`` use."""
     running = _running(instances, settings)
-    effective_settings = _agreement(running, stored)
+    effective_settings = _resolver(running, stored)
     effective = copy.copy(settings)
     for name in SETTINGS:
         value = _of_workers(name, running, effective_settings) or effective_settings.value(
@@ -98,7 +98,7 @@ def _running(instances: Iterable[Instance], settings: Settings) -> list[_Process
     return [_Process(each.name, "worker" in each.role, each.heartbeat) for each in running]
 
 
-def _agreement(running: Iterable[_Process], stored: Values) -> EffectiveSettings:
+def _resolver(running: Iterable[_Process], stored: Values) -> EffectiveSettings:
     claims = [ProcessSettings(each.name, each.heartbeat.named or {}) for each in running]
     return EffectiveSettings(running=claims, stored=stored)
 
@@ -129,7 +129,7 @@ def _different_values(running: Sequence[_Process]) -> Iterator[Problem]:
         elif effective is None:
             advice = "Each process uses its own value. Finish the rollout, or give these processes the same value."
         else:
-            problem += f" The value that loses nothing holds: {_shown(key, effective)}."
+            problem += f" The value that loses nothing holds: {_format_value(key, effective)}."
             advice = "Finish the rollout, or name this setting only in your application. The other processes follow it."
         yield Problem(f"setting:{key}", problem, advice)
 
@@ -174,8 +174,8 @@ def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSe
             sources = [each.process for each in effective_settings.running if each.values.get(name) == effective]
             yield Problem(
                 f"contradiction:{name}",
-                f"{name} is {_shown(name, effective)} in {_some(sources) or 'the deployment'}, which is shorter than"
-                f" {other} of {process}, {_shown(other, seconds)}.",
+                f"{name} is {_format_value(name, effective)} in {_first_five(sources) or 'the deployment'}, which is shorter than"
+                f" {other} of {process}, {_format_value(other, seconds)}.",
                 f"Make {name} much longer than {other}. Otherwise {harm}.",
             )
     delays = numbers("poller_delay")
@@ -200,7 +200,7 @@ def _earlier_releases(running: Sequence[_Process], effective_settings: Effective
         keys = sorted({key for keys in ignored.values() for key in keys})
         yield Problem(
             "settings-ignored",
-            f"Some processes do not follow the deployment's stored values of {_some(keys)}: {_some(names)}.",
+            f"Some processes do not follow the deployment's stored values of {_first_five(keys)}: {_first_five(names)}.",
             "They run release 1.2 or earlier, and use only their own settings. Upgrade them. Until then, give them"
             " these settings too, or they may delete or pass events that the others keep.",
         )
@@ -244,17 +244,17 @@ def _undeclared_groups(
                 f"No process declares the consumer group {name}, and it is {format_duration(behind)} behind. Redis"
                 " keeps every event that it has not handled, so the stream grows.",
                 "If another program reads with this group, let it catch up. Otherwise run"
-                f" 'XGROUP DESTROY KEY {name}' in Redis for each key: {_some(list(sample.redis.shards_of(name)))}.",
+                f" 'XGROUP DESTROY KEY {name}' in Redis for each key: {_first_five(list(sample.redis.shards_of(name)))}.",
                 link="#streams",
             )
 
 
 def _by_value(key: str, by_value: Mapping[Value, Sequence[str]]) -> str:
     """For example "3 in app:1, app:2; 10 in worker:1"."""
-    return "; ".join(f"{_shown(key, value)} in {_some(names)}" for value, names in by_value.items())
+    return "; ".join(f"{_format_value(key, value)} in {_first_five(names)}" for value, names in by_value.items())
 
 
-def _shown(key: str, value: Value) -> str:
+def _format_value(key: str, value: Value) -> str:
     """Format a value without losing precision, so that two values never look the same."""
     if isinstance(value, bool):
         return str(value)
@@ -269,6 +269,6 @@ def _shown(key: str, value: Value) -> str:
     return f"{value:.15g}"
 
 
-def _some(names: Sequence[str]) -> str:
+def _first_five(names: Sequence[str]) -> str:
     more = f", and {len(names) - 5} more" if len(names) > 5 else ""
     return ", ".join(names[:5]) + more

@@ -78,10 +78,10 @@ class Neighbours:
         ours = [each for each in listed if not is_other(each)]
         found = []
         for other in filter(is_other, listed):
-            alike = [each.streams & other.streams for each in ours if each.source == other.source]
+            overlaps = [each.streams & other.streams for each in ours if each.source == other.source]
             # Before our first start, nobody knows our streams.
             first = other.streams if not ours and other.source == self._settings.source else frozenset()
-            shared = first.union(*alike)
+            shared = first.union(*overlaps)
             if shared:
                 found.append(msgspec.structs.replace(other, streams=shared))
         return found

@@ -57,46 +57,46 @@ class Trends:
         for instance in [each for each in instances if not each.is_silent(self._interval)]:
             key = (instance.name, str(instance.started_at))
             present.add(key)
-            kept = self._heartbeats.setdefault(key, deque(maxlen=_MAX_HEARTBEATS_PER_PROCESS))
+            history = self._heartbeats.setdefault(key, deque(maxlen=_MAX_HEARTBEATS_PER_PROCESS))
             newest = _Heartbeat(now - instance.beat_age, instance.counters, instance.heartbeat.ages)
             # Reading the same heartbeat again gives almost the same time.
-            if not kept or newest.at - kept[-1].at > 0.2:
-                kept.append(newest)
-            while len(kept) > 2 and kept[1].at < now - _WINDOW_SECONDS:
-                kept.popleft()
-        self._heartbeats = {key: kept for key, kept in self._heartbeats.items() if key in present}
+            if not history or newest.at - history[-1].at > 0.2:
+                history.append(newest)
+            while len(history) > 2 and history[1].at < now - _WINDOW_SECONDS:
+                history.popleft()
+        self._heartbeats = {key: history for key, history in self._heartbeats.items() if key in present}
 
     @property
     def has_rates(self) -> bool:
         """Whether it has seen two heartbeats of a process."""
-        return any(len(kept) > 1 for kept in self._heartbeats.values())
+        return any(len(history) > 1 for history in self._heartbeats.values())
 
     def rates(self) -> dict[str, float]:
         """Events published per second, by path, between the last two heartbeats of each process."""
         rates = dict.fromkeys(PATHS, 0.0)
-        for kept in self._heartbeats.values():
-            if len(kept) > 1:
+        for history in self._heartbeats.values():
+            if len(history) > 1:
                 for path, counter in PATHS.items():
-                    rates[path] += _growth(kept[-2], kept[-1], counter) / (kept[-1].at - kept[-2].at)
+                    rates[path] += _growth(history[-2], history[-1], counter) / (history[-1].at - history[-2].at)
         return rates
 
     def counts(self) -> dict[str, tuple[int, int]]:
         """Each of ``COUNTS``: the total of the running processes, and the growth in about the last minute."""
         found = {}
         for name in COUNTS:
-            total = sum(_count(kept[-1], name) for kept in self._heartbeats.values())
-            found[name] = total, sum(_growth(kept[0], kept[-1], name) for kept in self._heartbeats.values())
+            total = sum(_count(history[-1], name) for history in self._heartbeats.values())
+            found[name] = total, sum(_growth(history[0], history[-1], name) for history in self._heartbeats.values())
         return found
 
     def ages(self) -> list[int]:
         """A histogram with the bounds ``AGE_BOUNDS``: how old events were when they were published, in about the last
         minute."""
         total = [0] * (len(AGE_BOUNDS) + 1)
-        for kept in self._heartbeats.values():
+        for history in self._heartbeats.values():
             for path in ("after_commit", "poller"):
-                first = kept[0].ages.get(path, ())
-                last = kept[-1].ages.get(path, ())
-                if len(kept) > 1 and len(last) == len(total):
+                first = history[0].ages.get(path, ())
+                last = history[-1].ages.get(path, ())
+                if len(history) > 1 and len(last) == len(total):
                     if len(first) != len(total):
                         first = [0] * len(total)
                     total = [so_far + max(0, a - b) for so_far, a, b in zip(total, last, first, strict=True)]
@@ -105,21 +105,21 @@ class Trends:
     def ages_since_start(self) -> list[int]:
         """Like ``ages``, for all that the running processes have published. One heartbeat is enough for this."""
         total = [0] * (len(AGE_BOUNDS) + 1)
-        for kept in self._heartbeats.values():
+        for history in self._heartbeats.values():
             for path in ("after_commit", "poller"):
-                counts = kept[-1].ages.get(path, ())
+                counts = history[-1].ages.get(path, ())
                 if len(counts) == len(total):
                     total = [so_far + count for so_far, count in zip(total, counts, strict=True)]
         return total
 
 
-def quantile(counts: Sequence[int], share: float) -> float | None:
-    """The age in seconds below which ``share`` of the events lie, interpolated within its bucket. Ages above the last
+def quantile(counts: Sequence[int], fraction: float) -> float | None:
+    """The age in seconds below which ``fraction`` of the events lie, interpolated within its bucket. Ages above the last
     bound count as the last bound. None if there are no events."""
     total = sum(counts)
     if not total:
         return None
-    wanted = share * total
+    wanted = fraction * total
     seen = 0
     lower = 0.0
     for count, upper in zip(counts, (*AGE_BOUNDS, AGE_BOUNDS[-1]), strict=True):

@@ -335,8 +335,8 @@ class AfterCommit:
         if batch:
             self._finish(batch, reason)
             # So that the poller need not wait for poller_delay.
-            self._claims.give_back(
-                self._token, sorted(waiting.event.id for waiting in batch), 0.0, source=Status.PENDING
+            self._claims.release(
+                self._token, sorted(waiting.event.id for waiting in batch), 0.0, expected_status=Status.PENDING
             )
             self._wake_poller()
 

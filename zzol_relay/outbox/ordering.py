@@ -122,7 +122,7 @@ def plan_batch(
     *,
     max_bytes: int,
     limit: Callable[[int], int],
-    in_delivery: Collection[ChannelPosition] = (),
+    in_flight: Collection[ChannelPosition] = (),
     probably_sent: Collection[ChannelPosition] = (),
 ) -> BatchPlan:
     """Choose which of the locked ``rows`` to publish now. They are in claim order (``due_at, id``).
@@ -131,13 +131,13 @@ def plan_batch(
     may be out of date. All events of a batch have failed equally often, and there are at most ``limit(attempts)`` of
     them (see ``batch_limit``). The batch ends at ``max_bytes``, but holds at least one event.
 
-    ``in_delivery`` are the positions of the batch that the same poller is still sending. Its successors may go. But
+    ``in_flight`` are the positions of the batch that the same poller is still sending. Its successors may go. But
     if the oldest event has failed before, this batch must wait: it may crash the process, or the other batch may, and
     each would cost the events of the other an attempt.
 
     ``probably_sent`` are positions that other processes have yet to mark. Their successors may be sent too.
     """
-    in_flight = {*in_delivery, *probably_sent}
+    unconfirmed = {*in_flight, *probably_sent}
     positions = {row.position: row.id for row in rows}
     modes: dict[int, Mode] = {}
     follows: dict[int, int] = {}
@@ -145,7 +145,7 @@ def plan_batch(
     leave: list[OutgoingEvent] = []
     ready: list[OutgoingEvent] = []
     for row in sorted(rows, key=channel_order):
-        mode = _mode(row, predecessors.get(row.id), policy, in_flight)
+        mode = _mode(row, predecessors.get(row.id), policy, unconfirmed)
         before = positions.get(row.previous_position)
         if mode is None and before is not None and modes.get(before) in (Mode.HEAD, Mode.NEXT):
             mode = Mode.NEXT
@@ -162,7 +162,7 @@ def plan_batch(
         return BatchPlan((), tuple(wait), ())
 
     attempts = next(row.retry_count for row in rows if row.id in modes and row.id not in follows)
-    if attempts and in_delivery:
+    if attempts and in_flight:
         return BatchPlan((), tuple(wait), (*ready, *leave))
     max_rows = limit(attempts)
     send: list[tuple[OutgoingEvent, Mode]] = []
@@ -180,7 +180,7 @@ def plan_batch(
 
 
 def _mode(
-    row: OutgoingEvent, predecessor: Status | None, policy: DeadLetterPolicy, in_flight: Collection[ChannelPosition]
+    row: OutgoingEvent, predecessor: Status | None, policy: DeadLetterPolicy, unconfirmed: Collection[ChannelPosition]
 ) -> Mode | None:
     """The mode to publish a row in, or None if nothing outside its batch proves its order."""
     if row.replays and policy == "skip":
@@ -188,6 +188,6 @@ def _mode(
         return None if row.former_entry_ids and not predecessor_done(predecessor, policy) else Mode.REPLAY
     if not row.event.ordered:
         return Mode.UNORDERED
-    if row.previous_position in in_flight:
+    if row.previous_position in unconfirmed:
         return Mode.NEXT
     return Mode.HEAD if predecessor_done(predecessor, policy) else None

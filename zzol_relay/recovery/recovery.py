@@ -168,27 +168,27 @@ class Recovery(Part, Safeguards):
 
     # The hooks of Safeguards
 
-    def began_polling(self) -> None:
+    def on_lease_acquired(self) -> None:
         self._jobs.wake_job("loss-check")
 
     def before_sending(self, events: Sequence[OutgoingEvent]) -> Mapping[int, str]:
         foreign = set(filter(self._prefixes.has_living_owner, {row.stream_key for row in events}))
         return {row.id: _why_foreign(row) for row in events if row.stream_key in foreign}
 
-    def may_skip(self, gaps: Sequence[Gap]) -> Sequence[Gap]:
+    def skippable_gaps(self, gaps: Sequence[Gap]) -> Sequence[Gap]:
         harmless = self._gaps.harmless([SequenceGap(gap.row, gap.last) for gap in gaps])
         return [Gap(gap.row, gap.last) for gap in harmless]
 
-    def must_send_again(self, duplicates: Sequence[Duplicate]) -> Sequence[Duplicate]:
+    def duplicates_to_resend(self, duplicates: Sequence[Duplicate]) -> Sequence[Duplicate]:
         return false_duplicates(duplicates, self._undone, self._shards)
 
-    def sequence_was_used(self, row: OutgoingEvent, last: int) -> str | None:
+    def sequence_conflict_error(self, row: OutgoingEvent, last: int) -> str | None:
         return _why_past(row, last, self._prefixes.own) if self._refusals.is_final(row) else None
 
-    def gave_back(self, rows: Iterable[OutgoingEvent]) -> None:
+    def on_released(self, rows: Iterable[OutgoingEvent]) -> None:
         self._refusals.add(rows)
 
-    def marked(self, result: DeliveryResult) -> None:
+    def on_published(self, result: DeliveryResult) -> None:
         self.loss_check.cache_batch(result)
 
     # The job, and what the parts call

@@ -18,7 +18,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import key_among, logical_stream
-from zzol_relay.recovery.losses.shard_state import BEGINNING, behind, later
+from zzol_relay.recovery.losses.shard_state import BEGINNING, id_after, later
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.reshard.redis.shards import ShardMover
 from zzol_relay.reshard.sql import ReshardStore
@@ -36,7 +36,7 @@ def update_moved_rows(
     views = redis.inspect(keys)
     progress = checks.read()
     plan = views[keys[0]].installed
-    sealed = behind(plan.moved) if plan else ""
+    sealed = id_after(plan.moved) if plan else ""
     waiting = [key for key in keys if key in progress.shards and progress.shards[key].given_up_until == sealed]
     if plan is None or plan.shards != len(keys) or not waiting:
         return 0
@@ -72,7 +72,7 @@ def update_moved_rows(
             for (id_, _), entry_id in zip(events, found, strict=True):
                 row = rows[id_]
                 if not entry_id and row.stream_key in bounds:
-                    bounds[row.stream_key] = later(bounds[row.stream_key], behind(row.entry_id))
+                    bounds[row.stream_key] = later(bounds[row.stream_key], id_after(row.entry_id))
                 elif entry_id and (key, entry_id) != (row.stream_key, row.entry_id):
                     locations[row] = key, entry_id
         changed += store.relocate(locations)

@@ -28,7 +28,7 @@ from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore
 from zzol_relay.base.errors import ReshardError
 from zzol_relay.outbox.sql.poller.parking import update_by_id
-from zzol_relay.recovery.losses.shard_state import PublishedEntry, behind, later
+from zzol_relay.recovery.losses.shard_state import PublishedEntry, id_after, later
 
 _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
 
@@ -152,8 +152,8 @@ class ReshardStore:
             chosen = select(c.stream_key, c.given_up_until).where(c.stream_key.in_(ends))
             known = {key: until or "" for key, until in connection.execute(chosen)}
             for key, end in sorted(ends.items()):
-                until = later(behind(end), known.get(key, ""))
-                values = {"kept_from": behind(end), "given_up_until": until}
+                until = later(id_after(end), known.get(key, ""))
+                values = {"kept_from": id_after(end), "given_up_until": until}
                 if key in known:
                     connection.execute(update(self._t.shard).where(c.stream_key == key).values(values))
                 else:
@@ -173,7 +173,7 @@ class ReshardStore:
                 raise ReshardError(f"somebody else has changed the shards of {stream}")
             self._outdate_checks(connection)
             sealed = update(t.shard).where(t.shard.c.stream_key.in_(new))
-            connection.execute(sealed.values(given_up_until=behind(moved), left_out=None))
+            connection.execute(sealed.values(given_up_until=id_after(moved), left_out=None))
             for keys, names in ((new, groups), (old[len(new) :], [])):
                 chosen = update(t.shard).where(t.shard.c.stream_key.in_(keys))
                 connection.execute(chosen.values(group_names=orjson.dumps(names)))

@@ -69,7 +69,7 @@ async def _send_empty_lists(client: WebhookClient) -> tuple[int, WebhookError | 
             accepted += 1
             continue
         last_error = error
-        if not error.allows_more:
+        if not error.can_resend_at_once:
             break
     return accepted, last_error
 

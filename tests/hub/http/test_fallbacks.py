@@ -16,7 +16,7 @@ from tests.support.patience import SHORT
 from tests.support.waiting import until
 from zzol_relay.hub import CloseCode, Forward
 from zzol_relay.hub.http.response import AsgiResponse
-from zzol_relay.hub.wire.asgi_server import ServerSide
+from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 
 ON_BOTH_SERVERS = pytest.mark.parametrize("adapter", ["listener", "asgi"])
 SUBSCRIBE = '\n{"id": 1, "subscribe": {"channel": "room:A"}}'
@@ -245,7 +245,7 @@ async def test_a_close_does_not_wait_long_for_a_client_that_does_not_read(monkey
     monkeypatch.setattr("zzol_relay.hub.http.response.CLOSE_TIMEOUT", 0.01)
     never = asyncio.Event()
     tasks_before = asyncio.all_tasks()
-    response = AsgiResponse(never.wait, lambda message: never.wait(), [], ServerSide({}))
+    response = AsgiResponse(never.wait, lambda message: never.wait(), [], ConnectionHandle({}))
     response.write(b"x")
     await asyncio.wait_for(response.finish(), 30)
     assert asyncio.all_tasks() == tasks_before

@@ -155,7 +155,7 @@ class Lanes:
         return [item.received for item in items if item.received.key == stream_key]
 
     def take(self, *, joining: bool = False, max_entries: int | None = None) -> LaneBatch | None:
-        """Take the next entries of the lane that has been ready for longest. Return them with ``give_back``.
+        """Take the next entries of the lane that has been ready for longest. Return them with ``release_batch``.
 
         ``joining``: they join a transaction that has begun. Lanes that are slow or may fail are left out then.
         ``max_entries``: the caller needs at most this many.
@@ -232,7 +232,7 @@ class Lanes:
                 self._after_change(lane, goes_first=True)
             self._queue.extendleft(reversed(passed))
 
-    def give_back(self, result: LaneResult) -> None:
+    def release_batch(self, result: LaneResult) -> None:
         """Return a lane after its batch was handled, or failed."""
         now = time.monotonic()
         with self._lock:

@@ -176,7 +176,7 @@ class WebhookExecution:
                 # The first entry goes, however large it is.
                 if count and is_full:
                     if not fitting:
-                        self._lanes.give_back(LaneResult(batch))
+                        self._lanes.release_batch(LaneResult(batch))
                         return batches
                     return [*batches, dataclasses.replace(batch, entries=tuple(fitting))]
                 fitting.append(received)
@@ -190,7 +190,7 @@ class WebhookExecution:
             batch = self._lanes.take(joining=True)
             if batch is None or not self._refused.has(batch.lane):
                 return batch
-            self._lanes.give_back(LaneResult(batch, limit=self._settings.consumer_batch))
+            self._lanes.release_batch(LaneResult(batch, limit=self._settings.consumer_batch))
 
     async def _deliver(self, batches: list[LaneBatch]) -> list[LaneResult]:
         began = time.monotonic()

@@ -99,7 +99,7 @@ class WebhookError(Exception):
         return self.status in _OVERLOAD_STATUSES
 
     @property
-    def allows_more(self) -> bool:
+    def can_resend_at_once(self) -> bool:
         """Whether another request may follow at once. Without a response, that could take the whole timeout again."""
         asks_for_delay = self.retry_after > 0 and not self.refuses_content
         return self.reached and self.status is not None and not asks_for_delay

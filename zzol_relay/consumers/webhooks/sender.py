@@ -130,7 +130,7 @@ class WebhookSender:
             # A server that starts or stops returns 503. We know that another one works.
             is_one_server_unavailable = error.status == 503 and self._is_flaky()
             is_overloaded = all(each.is_overload for each in errors) and not is_one_server_unavailable
-            if is_overloaded or not error.allows_more:
+            if is_overloaded or not error.can_resend_at_once:
                 return errors
             self._record_failed(request)
             if len(errors) >= self._max_sends(errors, penalty) or time.monotonic() >= deadline:
@@ -167,7 +167,7 @@ class WebhookSender:
                 accepted += 1
                 continue
             errors.append(error)
-            if not error.allows_more or (not accepted and len(errors) == outage_threshold):
+            if not error.can_resend_at_once or (not accepted and len(errors) == outage_threshold):
                 break
         self._is_down = not accepted
         if not accepted:

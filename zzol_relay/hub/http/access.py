@@ -11,7 +11,7 @@ from zzol_relay.hub.backend.backend import Backend
 from zzol_relay.hub.client import Client, Identify
 from zzol_relay.hub.http.request import HttpError, HttpRequest
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.wire.asgi_server import ServerSide
+from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 from zzol_relay.hub.wire.codes import CloseCode
 from zzol_relay.hub.wire.connection import Connection
 from zzol_relay.hub.wire.heads import SEND_A_LENGTH
@@ -77,6 +77,6 @@ class HubAccess:
             return self.serve_client(client, connect_fields)
         return self._run_until_stop(request.server, client, connect_fields)
 
-    async def _run_until_stop(self, server: ServerSide, client: Client, connect_fields: Reply | None) -> None:
-        with server.at_stop(functools.partial(client.close, CloseCode.SHUTDOWN, "the server restarts")):
+    async def _run_until_stop(self, server: ConnectionHandle, client: Client, connect_fields: Reply | None) -> None:
+        with server.on_shutdown(functools.partial(client.close, CloseCode.SHUTDOWN, "the server restarts")):
             await self.serve_client(client, connect_fields)

@@ -21,7 +21,7 @@ from zzol_relay.hub.http.response import (
     SocketOffer,
 )
 from zzol_relay.hub.wire import asgi
-from zzol_relay.hub.wire.asgi_server import ServerSide
+from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 from zzol_relay.hub.wire.heads import possible_trailers
 from zzol_relay.hub.wire.origins import origin_allowed
 
@@ -100,7 +100,7 @@ class HttpRequest:
         # It refers to the scope. If it stayed there, both would wait for a full garbage collection.
         self.socket_offer: SocketOffer | None = scope.pop(SOCKET_OFFER, None)
         self.response: EndlessResponse | None = None
-        self.server: ServerSide | None = None
+        self.server: ConnectionHandle | None = None
         """Set for a streaming response that is sent through ASGI."""
         # A copy, because the server empties its own when it hands the socket over.
         self._scope = dict(scope)
@@ -208,7 +208,7 @@ class HttpRequest:
         """Begin a streaming response. The application finishes it when the endpoint returns."""
         headers = [*self._common_headers(), (b"content-type", content_type.encode()), _NO_BUFFERING]
         if self.socket_offer is None:
-            self.server = ServerSide(self._scope)
+            self.server = ConnectionHandle(self._scope)
             self.response = AsgiResponse(self._receive, self._send, headers, self.server)
         else:
             self.response = self.socket_offer.take(headers)

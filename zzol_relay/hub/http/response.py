@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.log import get_logger
-from zzol_relay.hub.wire.asgi_server import ServerSide
+from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 
 _log = get_logger("zzol_relay.hub")
 
@@ -81,7 +81,7 @@ class AsgiResponse:
     ``buffered`` does not include the server's own buffer (uvicorn: 64 KiB and one piece).
     """
 
-    def __init__(self, receive: Receive, send: Send, headers: Headers, server: ServerSide) -> None:
+    def __init__(self, receive: Receive, send: Send, headers: Headers, server: ConnectionHandle) -> None:
         self._send = send
         self._server = server
         self._client_has_left = False

@@ -70,7 +70,7 @@ class Room(abc.ABC):
         self.buffer = buffer
         self.members: dict[Member, str] = {}
         """Each member, with the user whose connection limit it counts against."""
-        self.visitors = 0
+        self.ref_count = 0
         """Reference count of callers that use the room without being members, such as joining clients."""
         self.removed = False
         self.history_size: int | None = None

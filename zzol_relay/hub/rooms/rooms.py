@@ -182,12 +182,12 @@ class Rooms:
             shard = present
         room = self._rooms.get(channel) or self._add(channel, shard)
         self._empty_since.pop(room, None)
-        room.visitors += 1
+        room.ref_count += 1
         try:
             await room.open()
             yield room
         finally:
-            room.visitors -= 1
+            room.ref_count -= 1
             self._mark_if_empty(room)
 
     def leave(self, member: Member) -> None:
@@ -245,7 +245,7 @@ class Rooms:
         return self._opening[shard]
 
     def _mark_if_empty(self, room: Room) -> None:
-        if not room.members and not room.visitors and not room.removed:
+        if not room.members and not room.ref_count and not room.removed:
             self._empty_since[room] = time.monotonic()
 
     def _remove(self, room: Room) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, Protocol
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.hub.wire.asgi_server import ServerSide
+from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 from zzol_relay.hub.wire.codes import CloseCode
 from zzol_relay.hub.wire.connection import Frames
 
@@ -38,7 +38,7 @@ class AsgiConnection:
 
     def __init__(self, socket: AsgiSocket) -> None:
         self._socket = socket
-        self._server = ServerSide(getattr(socket, "scope", {}))
+        self._server = ConnectionHandle(getattr(socket, "scope", {}))
         self._queue: deque[bytes] = deque()
         self._bytes = 0
         self._binary = False

@@ -35,7 +35,7 @@ _ABORT_INTERVAL_SECONDS = 1.0
 _MODULES_OF_SERVERS = ("uvicorn.server", "gunicorn.workers.gasgi")
 
 
-class ServerSide:
+class ConnectionHandle:
     """A handle on the connection of one request or WebSocket. It does nothing under other servers, such as Daphne."""
 
     __slots__ = ("_watch", "client", "state")
@@ -47,7 +47,7 @@ class ServerSide:
         """uvicorn makes one for each request. It stays the same object if a middleware copies the scope."""
 
     @contextlib.contextmanager
-    def at_stop(self, callback: Callable[[], None]) -> Iterator[None]:
+    def on_shutdown(self, callback: Callable[[], None]) -> Iterator[None]:
         """Within this block, call ``callback`` once if the server stops listening. It must not raise."""
         if self._watch is None:
             yield
@@ -71,7 +71,7 @@ class _ServerWatcher:
         self._server = weakref.ref(server)
         self._shutdown_callbacks: set[Callable[[], None]] = set()
         self._next_check: asyncio.TimerHandle | None = None
-        self._to_abort: list[ServerSide] = []
+        self._to_abort: list[ConnectionHandle] = []
         self._last_abort = -math.inf
 
     @property
@@ -102,7 +102,7 @@ class _ServerWatcher:
             callback = self._shutdown_callbacks.pop()
             callback()
 
-    def abort_soon(self, handle: ServerSide) -> None:
+    def abort_soon(self, handle: ConnectionHandle) -> None:
         if not self._to_abort:
             delay = max(0.0, self._last_abort + _ABORT_INTERVAL_SECONDS - time.monotonic())
             asyncio.get_running_loop().call_later(delay, self._abort)

@@ -20,7 +20,7 @@ import orjson
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, UnansweredError
-from zzol_relay.loadtest.plan import shown
+from zzol_relay.loadtest.plan import redact_url
 from zzol_relay.loadtest.sdk import (
     MAX_BACKOFF_SECONDS,
     OVERLOAD_CODES,
@@ -70,7 +70,7 @@ class Connection:
         self._entered = self._add(channel)
 
     @property
-    def is_inside(self) -> bool:
+    def is_subscribed(self) -> bool:
         """Whether it is in each channel that it has not left."""
         return self._entered.membership.state == "inside" and not self._is_missing_somewhere()
 
@@ -89,7 +89,7 @@ class Connection:
     async def open(self) -> Any:
         """Connect and subscribe. Returns the snapshot. Raises ``RefusedError`` and ``ConnectionError``."""
         await self._subscribe_to(self._entered, token="")
-        await self.come_back()
+        await self.connect()
         return self._snapshot_of(self._entered)
 
     async def subscribe(self, name: str, token: str) -> Any:
@@ -108,7 +108,7 @@ class Connection:
             channel.mark_disconnected()
         await self._client.disconnect()
 
-    async def come_back(self) -> None:
+    async def connect(self) -> None:
         """Connect, and wait until the player is in its channels, is rejected, or times out."""
         self._connect_started_at = time.monotonic()
         with contextlib.suppress(TimeoutError):
@@ -188,7 +188,9 @@ class Connection:
         advice = self._shared.connect_hint
         if failure and failure.code == ErrorCode.INTERNAL:
             advice = _READ_THE_LOG
-        return ConnectionError(f"{shown(self._target)} does not let the player in ({failure or 'no answer'}). {advice}")
+        return ConnectionError(
+            f"{redact_url(self._target)} does not let the player in ({failure or 'no answer'}). {advice}"
+        )
 
     def _reloads_in(self, name: str) -> int:
         return self._channels[name].reloads if name in self._channels else 0

@@ -40,12 +40,12 @@ class Device:
     """Its last input got no answer. So the server may be silent, although the connection is open."""
     was_used: bool = False
     """In this turn, the player has sent something, or waited for something."""
-    last_input_broke: bool = False
+    last_input_failed: bool = False
     """The last input of this turn got an internal error or no answer, even if the test script has caught that."""
     has_tried_to_move: bool = False
     """In this turn, the player has sent a move. Each input is one, except for a GET or HEAD request."""
-    last_move_broke: bool = False
-    """As ``last_input_broke``, but a later request that only reads does not change it."""
+    last_move_failed: bool = False
+    """As ``last_input_failed``, but a later request that only reads does not change it."""
     has_moved: bool = False
     """The game has accepted a move of this turn."""
     is_joining: bool = False
@@ -135,8 +135,8 @@ class Player:
         Returns False if the server could not recover them, so that a real client would load its state again.
         """
         connection = self._connection()
-        await connection.come_back()
-        if not connection.is_inside:
+        await connection.connect()
+        if not connection.is_subscribed:
             raise connection.explain_absence()
         return connection.has_recovered
 
@@ -256,7 +256,7 @@ class Player:
         self._shared.meter.counts["sent"] += 1
         self._shared.meter.counts[outcome] += 1
         self._device.is_in_doubt = outcome == "uncertain"
-        self._device.last_input_broke = broke
+        self._device.last_input_failed = broke
         if is_move:
-            self._device.last_move_broke = broke
+            self._device.last_move_failed = broke
             self._device.has_moved |= outcome == "acknowledged"

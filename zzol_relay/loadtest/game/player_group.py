@@ -130,7 +130,7 @@ class _GameGroup(PlayerGroup[Compare]):
     def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
         self._shared.load_has_begun = True
         self._shared.connect_hint = _ADDRESS_IS_RIGHT
-        if not self._plan.plays_on:
+        if not self._plan.runs_until_recovered:
             self._may_finish.set()
         if self._watch_error:
             self._pipe.send(self._watch_error)
@@ -223,7 +223,7 @@ class _GameGroup(PlayerGroup[Compare]):
     async def _report_until_done(self, playing: asyncio.Task[None], began: float) -> None:
         is_over = False
         while not is_over:
-            await asyncio.wait([playing], timeout=_REPORT_INTERVAL_SECONDS if self._plan.plays_on else None)
+            await asyncio.wait([playing], timeout=_REPORT_INTERVAL_SECONDS if self._plan.runs_until_recovered else None)
             is_over = playing.done()
             self._report_progress(began)
         # Only a new connection shows whether a silent server still lets its players in.
@@ -232,7 +232,7 @@ class _GameGroup(PlayerGroup[Compare]):
                 if device.is_in_doubt and device.connection:
                     await device.connection.drop()
         away = [each for each in self._connections() if each.is_returning]
-        await asyncio.gather(*(each.come_back() for each in away))
+        await asyncio.gather(*(each.connect() for each in away))
         self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams()))
 
     def _report_progress(self, began: float) -> None:
@@ -253,7 +253,7 @@ class _GameGroup(PlayerGroup[Compare]):
 
     def _inside(self) -> int:
         self._meter.counts["away after a cut"] = sum(connection.is_cut_off for connection in self._connections())
-        return sum(connection.is_inside for connection in self._connections())
+        return sum(connection.is_subscribed for connection in self._connections())
 
     def _types(self) -> set[str]:
         return {event.type for log in self._shared.logs.values() for event in log.events.values()}
@@ -267,8 +267,10 @@ class _GameGroup(PlayerGroup[Compare]):
         for channel, log in self._shared.logs.items():
             rows = None if command.outbox is None else command.outbox.get(channel, ())
             # A render may hide some types. But nobody subscribes players to a stream of which they may see nothing.
-            shown = types if _stream_of(channel) in streams else {row.type for row in rows or () if row.during_load}
-            yield Verifier(channel, log, rows, shown, command.in_doubt)
+            visible_types = (
+                types if _stream_of(channel) in streams else {row.type for row in rows or () if row.during_load}
+            )
+            yield Verifier(channel, log, rows, visible_types, command.in_doubt)
 
     async def _catch_up(self, command: Compare) -> Findings:
         """Wait until all are back and have everything, or nothing has come for ``patience``."""
@@ -276,7 +278,7 @@ class _GameGroup(PlayerGroup[Compare]):
         await asyncio.sleep(0.5)
         verifiers = list(self._verifiers(command))
         patience = self._plan.patience
-        began = moved_at = time.monotonic()
+        began = progress_at = time.monotonic()
         min_outstanding = None
         while True:
             findings = Findings()
@@ -288,8 +290,8 @@ class _GameGroup(PlayerGroup[Compare]):
             now = time.monotonic()
             if min_outstanding is None or outstanding < min_outstanding:
                 min_outstanding = outstanding
-                moved_at = now
-            if not outstanding or now > min(moved_at + patience, began + MAX_WAIT_FACTOR * patience):
-                findings.counts["still_arriving"] = int(bool(outstanding) and now <= moved_at + patience)
+                progress_at = now
+            if not outstanding or now > min(progress_at + patience, began + MAX_WAIT_FACTOR * patience):
+                findings.counts["still_arriving"] = int(bool(outstanding) and now <= progress_at + patience)
                 return findings
             await asyncio.sleep(0.5)

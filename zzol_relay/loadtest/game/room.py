@@ -77,7 +77,7 @@ class Room:
         A turn may wait for another player's move. So all play on until the turns from before the end are over.
         """
         async with asyncio.TaskGroup() as tasks:
-            seats = [
+            player_tasks = [
                 tasks.create_task(self._keep_playing(player, device, end))
                 for player, device in zip(self._players, self.devices, strict=True)
             ]
@@ -88,7 +88,7 @@ class Room:
             # Each turn has a time limit, so this ends.
             while any(began < end for began in self.open_turns):
                 await asyncio.sleep(_POLL_INTERVAL_SECONDS)
-            for seat in seats:
+            for seat in player_tasks:
                 seat.cancel()
 
     async def _keep_playing(self, player: Player, device: Device, end: float) -> None:
@@ -118,9 +118,9 @@ class Room:
     async def _turn(self, player: Player, device: Device, load_began: float) -> None:
         began = self._turn_began[player.seat] = time.monotonic()
         device.was_used = False
-        device.last_input_broke = False
+        device.last_input_failed = False
         device.has_tried_to_move = False
-        device.last_move_broke = False
+        device.last_move_failed = False
         device.has_moved = False
         device.counted_errors.clear()
         device.cancelled_inputs = 0
@@ -140,12 +140,12 @@ class Room:
         if is_idle:
             return
         # A script that catches the game's refusals also catches its internal errors.
-        has_caught_a_break = cause is None and (device.last_input_broke or device.last_move_broke)
-        has_raised_a_break = isinstance(cause, ServerError | ConnectionError | TimeoutError)
+        has_caught_failure = cause is None and (device.last_input_failed or device.last_move_failed)
+        has_raised_failure = isinstance(cause, ServerError | ConnectionError | TimeoutError)
         turn = Turn(
             began=int(began - load_began),
             ended=int(time.monotonic() - load_began),
-            broken=has_caught_a_break or (has_raised_a_break and not isinstance(cause, SentAwayError)),
+            broken=has_caught_failure or (has_raised_failure and not isinstance(cause, SentAwayError)),
             unanswered=isinstance(cause, UnansweredError),
             refused=isinstance(cause, RefusedError),
             is_move=device.has_tried_to_move,
@@ -194,7 +194,7 @@ def _first(error: BaseException) -> BaseException:
 
 async def _drop_out(device: Device) -> None:
     connection = device.connection
-    if connection and connection.is_inside:
+    if connection and connection.is_subscribed:
         await connection.drop()
         await asyncio.sleep(random.uniform(0.1, 0.5))
-        await connection.come_back()
+        await connection.connect()

@@ -18,7 +18,7 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.loadtest.game.player_group import Broken, ChannelsJoined, Compare, Hidden, Played, Progress, run_group
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.script import Script
-from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.runner import NO_ANSWER, Load, Scenario, Watcher, check_open_files, gather
@@ -41,7 +41,7 @@ def run(plan: LoadPlan, watcher: Watcher) -> GameResult:
             database = Database(plan.settings.database_url, plan.settings)
             exits.callback(database.engine.dispose)
             outbox = RecordedEvents(database)
-        result = GameResult(plan, ", ".join(map(shown, plan.targets)))
+        result = GameResult(plan, ", ".join(map(redact_url, plan.targets)))
         watcher.say(result.description)
         groups = exits.enter_context(gather_players(plan, watcher))
         if outbox:

@@ -52,7 +52,7 @@ class _Gap(NamedTuple):
 class Verifier:
     """Verifies one channel against the events known at construction, so a game that is never idle gets a verdict too.
 
-    ``outbox`` has the channel's rows, or is None if they are unknown. ``shown`` has the types that any player has got.
+    ``outbox`` has the channel's rows, or is None if they are unknown. ``visible_types`` has the types that any player has got.
     In the times ``in_doubt``, Redis may have lost direct events that only some of the hubs had read.
     """
 
@@ -61,7 +61,7 @@ class Verifier:
         channel: str,
         log: ChannelLog,
         outbox: Sequence[PublishedRow] | None,
-        shown: Collection[str],
+        visible_types: Collection[str],
         in_doubt: Sequence[tuple[float, float]] = (),
     ) -> None:
         self._in_doubt = in_doubt
@@ -72,7 +72,7 @@ class Verifier:
         self._during_load: set[LoggedEvent] = set()
         by_sequence: dict[int, LoggedEvent] = {}
         for row in outbox or ():
-            is_hidden = row.type not in shown
+            is_hidden = row.type not in visible_types
             # One from before the load may be older than every player.
             if is_hidden and not row.during_load:
                 continue

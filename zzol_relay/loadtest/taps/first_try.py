@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode
 from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import SOCKET_PATH, LoadPlan, shown
+from zzol_relay.loadtest.plan import SOCKET_PATH, LoadPlan, redact_url
 from zzol_relay.loadtest.sdk import Trouble
 from zzol_relay.loadtest.taps.player import ALTERED, Player, api_of
 from zzol_relay.loadtest.taps.room_writer import RoomWriter
@@ -39,7 +39,7 @@ def first_try(plan: LoadPlan, writer: RoomWriter | None) -> tuple[LoadPlan, list
         takes_no_inputs = _NO_INPUTS in str(error)
     else:
         return plan, []
-    if plan.api_key and (first := shown(plan.targets[0])).endswith(SOCKET_PATH):
+    if plan.api_key and (first := redact_url(plan.targets[0])).endswith(SOCKET_PATH):
         plan = dataclasses.replace(plan, api=f"http{first.removeprefix('ws').removesuffix(SOCKET_PATH)}/api")
         note = f"{forbidden}, so the taps go through the HTTP API at {plan.api}."
     elif writer and takes_no_inputs and plan.taps_are_optional:
@@ -64,7 +64,7 @@ async def _try(plan: LoadPlan, writer: RoomWriter | None) -> None:
             try:
                 await player.enter(gives_up=lambda failure: failure.code not in _TRY_AGAIN)
             except EntryError:
-                raise _why_not_in(plan, player) from None
+                raise _join_error(plan, player) from None
         if plan.publishers:
             await _tap(plan, players[0])
             cause = "Your publish callback must pass it on, and all targets must belong to one deployment."
@@ -93,9 +93,9 @@ async def _tap(plan: LoadPlan, player: Player) -> None:
         elif not plan.api and failure.code in _MAY_NOT_PUBLISH:
             raise _ForbiddenError(str(failure))
         elif plan.api and failure.code == 401:
-            raise PlanError(f"The HTTP API at {shown(plan.api)} refuses the key. Check ZZOL_API_KEY or --api-key.")
+            raise PlanError(f"The HTTP API at {redact_url(plan.api)} refuses the key. Check ZZOL_API_KEY or --api-key.")
         elif plan.api and failure.code in (0, 200, 403, 404, 405):
-            raise PlanError(f"There is no HTTP API at {shown(plan.api)} ({failure}). Give its address with --api.")
+            raise PlanError(f"There is no HTTP API at {redact_url(plan.api)} ({failure}). Give its address with --api.")
         elif failure.code in (*_TRY_AGAIN, 0):
             raise UnreachableError(f"The server takes no taps ({failure}). Look at 'zzol-relay status' and its log.")
         else:
@@ -114,11 +114,13 @@ async def _arrives(plan: LoadPlan, players: Sequence[Player], meter: Meter, seat
     if waiting := [player for player in players if not player.received[seat].numbers]:
         if meter.errors[ALTERED]:
             raise PlanError(f"{what}, but players got other data. Your publish and render must pass it on unchanged.")
-        raise PlanError(f"{what}, but did not reach {shown(waiting[0].target)} within {plan.patience:g} s. {cause}")
+        raise PlanError(
+            f"{what}, but did not reach {redact_url(waiting[0].target)} within {plan.patience:g} s. {cause}"
+        )
 
 
-def _why_not_in(plan: LoadPlan, player: Player) -> PlanError:
-    failure, target = player.failure or Trouble("no answer"), shown(player.target)
+def _join_error(plan: LoadPlan, player: Player) -> PlanError:
+    failure, target = player.failure or Trouble("no answer"), redact_url(player.target)
     match failure.code:
         case CloseCode.INVALID_TOKEN | ErrorCode.PERMISSION_DENIED if not plan.secret:
             advice = f"It needs tokens: give its key with {_KEY}."

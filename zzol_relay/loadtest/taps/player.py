@@ -79,7 +79,7 @@ class Player(ChannelClient):
         self._has_left = True
         await self._client.disconnect()
 
-    async def come_back(self) -> None:
+    async def reconnect(self) -> None:
         """Reconnect after a deliberate disconnect."""
         if self._has_left:
             self._has_left = False
@@ -120,7 +120,7 @@ class Player(ChannelClient):
             if self.inside.is_set():
                 await self.leave()
                 await asyncio.sleep(random.uniform(0.1, 0.5))
-                await self.come_back()
+                await self.reconnect()
 
     async def _tap_until(self, end: float) -> None:
         """Tap at the planned rate. Each tap waits for the answer to the one before, so that their order is defined."""

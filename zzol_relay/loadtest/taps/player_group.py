@@ -20,7 +20,7 @@ from typing import NamedTuple
 from zzol_relay.base.batches import batched
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, Entered, PlayerGroup, Verdict, run_process
 from zzol_relay.loadtest.tally import AllowedGap, Received, Sent, is_complete, verify
 from zzol_relay.loadtest.taps.player import Player, api_of
@@ -91,7 +91,7 @@ class _TapGroup(PlayerGroup[LoadOver]):
 
     async def _verify(self, command: LoadOver) -> Verdict:
         await asyncio.wait(self._playing)
-        await asyncio.gather(*(player.come_back() for player in self._players))
+        await asyncio.gather(*(player.reconnect() for player in self._players))
         for player, (since, until) in itertools.product(self._players, command.in_doubt):
             # The players of a durable stream are not told about a loss in Redis.
             for received in player.received[:-1] if player.durable else ():
@@ -138,16 +138,16 @@ class _TapGroup(PlayerGroup[LoadOver]):
 
     async def _catch_up(self, command: LoadOver) -> bool:
         """Wait until all are back and have everything, or nothing has come for ``patience``. False on a timeout."""
-        began = moved_at = time.monotonic()
+        began = progress_at = time.monotonic()
         patience, known = self._plan.patience, -1
-        while (now := time.monotonic()) < min(moved_at + patience, began + MAX_WAIT_FACTOR * patience):
+        while (now := time.monotonic()) < min(progress_at + patience, began + MAX_WAIT_FACTOR * patience):
             # Also at first, because a duplicate may still be in flight.
             await asyncio.sleep(0.5)
             if self._has_all(command):
                 return True
             if (got := sum(len(received.numbers) for *_, received in self._pairs(command))) != known:
-                known, moved_at = got, now
-        return now >= moved_at + patience
+                known, progress_at = got, now
+        return now >= progress_at + patience
 
     def _verdict(self, command: LoadOver) -> Verdict:
         counts = Counter(stranded=sum(not player.inside.is_set() for player in self._players))
@@ -159,6 +159,6 @@ class _TapGroup(PlayerGroup[LoadOver]):
             if flaws and len(examples) < 3:
                 what = "recorded events" if received is player.received[-1] else "one player's taps"
                 flawed = ", ".join(flaws).replace("inverted", "out of order")
-                where = f"a player of {shown(player.target)} in {self._plan.channel(room)}"
+                where = f"a player of {redact_url(player.target)} in {self._plan.channel(room)}"
                 examples.append(f"For example, {where}: {flawed}, of {what}.")
         return Verdict(counts, examples, any(player.durable for player in self._players), self._meter.take())

@@ -10,7 +10,7 @@ import dataclasses
 import time
 
 from zzol_relay.loadtest.deployment import private_deployment
-from zzol_relay.loadtest.plan import LoadPlan, shown
+from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, RoomJoined
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Load, Scenario, Watcher, check_open_files, gather
@@ -30,7 +30,7 @@ def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = Tru
     plan = dataclasses.replace(plan, processes=min(plan.processes, plan.rooms))
     check_open_files(plan)
     with contextlib.ExitStack() as exits:
-        deployment, where = None, ", ".join(map(shown, plan.targets))
+        deployment, where = None, ", ".join(map(redact_url, plan.targets))
         if not plan.targets:
             watcher.say("Starting a private deployment.")
             deployment = exits.enter_context(private_deployment(plan))

@@ -49,15 +49,15 @@ def _check_procedures(procedures: Procedures) -> FailingCalls | None:
         return None
     if lost := procedures.lost_grants():
         return FailingCalls(lost.found, lost.steps, is_certain=True)
-    if doubt := procedures.restore_warning():
-        return FailingCalls(doubt.found, doubt.steps, is_certain=False)
+    if warning := procedures.restore_warning():
+        return FailingCalls(warning.found, warning.steps, is_certain=False)
     return None
 
 
 @contextmanager
 def _unless_locked(connection: Connection) -> Iterator[None]:
     """Abort the block after waiting 1 s for a table lock. A backup may lock it for much longer."""
-    former = int(connection.exec_driver_sql("SELECT @@SESSION.lock_wait_timeout").scalar_one())
+    previous_timeout = int(connection.exec_driver_sql("SELECT @@SESSION.lock_wait_timeout").scalar_one())
     connection.exec_driver_sql("SET SESSION lock_wait_timeout = 1")
     try:
         yield
@@ -66,4 +66,4 @@ def _unless_locked(connection: Connection) -> Iterator[None]:
             raise
     finally:
         if not connection.invalidated:
-            connection.exec_driver_sql(f"SET SESSION lock_wait_timeout = {former}")
+            connection.exec_driver_sql(f"SET SESSION lock_wait_timeout = {previous_timeout}")

@@ -136,7 +136,7 @@ class StatisticsStore:
                 waiting=waiting,
                 cleanup_load=cleanup_load,
                 replay_ages=read_replay_ages(connection, self._tables, backlog.consumer_replays),
-                asked=self._count_asked(connection) if len(waiting) >= MAX_WAITING else {},
+                asked=self._count_retry_later(connection) if len(waiting) >= MAX_WAITING else {},
                 is_blocked_partial=min(dead, unpublished) > MAX_BLOCK_CHECKS,
             )
 
@@ -172,7 +172,7 @@ class StatisticsStore:
         dead = select(func.count()).select_from(t).where(t.c.status == Status.DEAD_LETTER.value)
         return connection.execute(dead).scalar_one()
 
-    def _count_asked(self, connection: Connection) -> dict[str, int]:
+    def _count_retry_later(self, connection: Connection) -> dict[str, int]:
         t = self._tables.failure
         has_asked = t.c.last_error.startswith(Wait.ASKED.before(""))
         return _count_by_consumer(connection, t, is_retrying(self._tables) & has_asked, MAX_RETRIES)

@@ -22,7 +22,7 @@ from zzol_relay.base.redis.formats import check_format
 from zzol_relay.base.redis.info import stream_info
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.recovery.losses.shard_state import behind
+from zzol_relay.recovery.losses.shard_state import id_after
 from zzol_relay.subscriptions.seen_events import SeenEvents
 
 _ENTRIES_PER_PAGE = 200
@@ -158,7 +158,7 @@ class ProjectionStore:
             last=len(found) < _ENTRIES_PER_PAGE,
             epoch=epoch.decode(),
             trimmed=(added or length) - length,
-            kept_from=first or behind(last),
+            kept_from=first or id_after(last),
         )
 
     def close(self) -> None:

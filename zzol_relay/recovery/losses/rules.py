@@ -26,8 +26,8 @@ from zzol_relay.recovery.losses.shard_state import (
     EntryState,
     Holdings,
     ShardState,
-    behind,
     earlier,
+    id_after,
     later,
 )
 from zzol_relay.recovery.losses.sql.verification import MAX_MARK_COMMIT_LAG
@@ -126,7 +126,7 @@ def without_deleted_rows(state: ShardState, holdings: Holdings, loss: EntryRange
 
     If no row has such an old entry any more, the next loss must not seem to reach back that far.
     """
-    oldest_left = holdings.first or behind(loss.newest)
+    oldest_left = holdings.first or id_after(loss.newest)
     old_entries_have_survived = entry_order(oldest_left) <= entry_order(loss.newest)
     if has_all_rows and old_entries_have_survived:
         return state

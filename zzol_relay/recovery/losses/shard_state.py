@@ -119,7 +119,7 @@ class Holdings(NamedTuple):
         A search for lost events reads the rows from that time on. So it must not lag in an idle
         shard. But mostly it stays what it was ``before``, so that it need not be written.
         """
-        end = behind(self.last_id)
+        end = id_after(self.last_id)
         if not retention_ms or self.needs is None:
             needed = self.first or end
         else:
@@ -200,7 +200,7 @@ def earlier(*entry_ids: str) -> str:
     return min(entry_ids, key=entry_order)
 
 
-def behind(entry_id: str) -> str:
+def id_after(entry_id: str) -> str:
     """The lowest id above this one."""
     milliseconds, number = entry_order(entry_id)
     return f"{milliseconds}-{number + 1}"

@@ -17,7 +17,7 @@ from zzol_relay.loadtest.game.private.commands import Command
 _ACTOR = "zzol-relay loadtest"
 
 
-def by_stopping_workers(workers: Sequence[Command], backlog: GameBacklog, wait: Callable[[], object]) -> int:
+def by_suspending_workers(workers: Sequence[Command], backlog: GameBacklog, wait: Callable[[], object]) -> int:
     with contextlib.ExitStack() as held:
         for worker in workers:
             worker.pause()

@@ -105,7 +105,7 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
                 has_backend=bool(backends),
             )
         if workers:
-            keep_busy = functools.partial(busy.by_stopping_workers, workers, backlog)
+            keep_busy = functools.partial(busy.by_suspending_workers, workers, backlog)
         else:
             keep_busy = functools.partial(busy.by_pausing_consumers, database, backlog)
         urls = tuple(f"ws://{HOST}:{server.port}{game.path}" for server in servers)

@@ -80,7 +80,7 @@ class _GameWithFaults(Game):
         self._overtime += MAX_WAIT_FACTOR * result.plan.patience
         self._complete_until = dict.fromkeys(range(result.plan.processes), 0.0)
         """``Progress.complete_until`` of each process."""
-        self._is_playing_on = result.plan.plays_on
+        self._is_playing_on = result.plan.runs_until_recovered
 
     def play(self, load: Load) -> None:
         if self._is_playing_on:

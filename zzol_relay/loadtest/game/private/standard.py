@@ -51,8 +51,8 @@ def standard_faults(
         # Right after another fault, the players may not be back yet, and an idle backend has nothing to lose.
         planned.insert(0, (_BACKEND_AT, ("kill-backend", 1.0)))
     faults = []
-    for share, (kind, length) in planned:
-        at = round((share + rng.uniform(0, _SHIFT)) * seconds, 1)
+    for fraction, (kind, length) in planned:
+        at = round((fraction + rng.uniform(0, _SHIFT)) * seconds, 1)
         waits_for_work = wait_for_work if kind == "kill-busy-worker" else 0.0
         faults.append(Fault(kind, at, length, waits_for_others=True, waits_for_work=waits_for_work))
     return faults

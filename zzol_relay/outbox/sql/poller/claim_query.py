@@ -67,9 +67,9 @@ class DueRows:
         self._none_due_before = 0.0
         self._search_all = True
         self._next_full_search = 0.0
-        self.has_released = False
+        self.has_resumed_rows = False
         """Whether rows were found that are parked and no longer held."""
-        self._released_go_first = False
+        self._resumed_go_first = False
         self._next_parked_check = 0.0
         self._expects_rows = False
 
@@ -88,12 +88,12 @@ class DueRows:
         """
         free = [~hold.covers(self._t) for hold in holds]
         released = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]
-        self._released_go_first = self.has_released and not self._released_go_first
-        if self._released_go_first:
+        self._resumed_go_first = self.has_resumed_rows and not self._resumed_go_first
+        if self._resumed_go_first:
             rows = self._lock(connection, self._parked, released, {})
             if rows:
                 return rows
-            self.has_released = self._released_go_first = False
+            self.has_resumed_rows = self._resumed_go_first = False
         started = time.monotonic()
         was_asked_for = self._search_all
         full = was_asked_for or started >= self._next_full_search
@@ -108,15 +108,17 @@ class DueRows:
         self._none_due_before = started - (rows[0].age if rows else 0.0)
         if full:
             if was_asked_for or not rows or started >= self._next_parked_check:
-                self.has_released = connection.execute(self._parked[0].statement.where(*released)).first() is not None
+                self.has_resumed_rows = (
+                    connection.execute(self._parked[0].statement.where(*released)).first() is not None
+                )
                 self._next_parked_check = started + _PARKED_CHECK_INTERVAL_SECONDS
             ended = time.monotonic()
             delay = throttle_delay(ended - started, _FULL_SEARCH_SHARE, max_delay=_MAX_FULL_SEARCH_INTERVAL_SECONDS)
             self._next_full_search = ended + delay
-        if not rows and self.has_released:
-            self._released_go_first = True
+        if not rows and self.has_resumed_rows:
+            self._resumed_go_first = True
             rows = self._lock(connection, self._parked, released, {})
-            self.has_released = bool(rows)
+            self.has_resumed_rows = bool(rows)
         return rows
 
     def _lock(

@@ -94,13 +94,13 @@ class ClaimStore:
         database: Database,
         settings: Settings,
         process: bytes,
-        present_key: Callable[[Event, str], str] = lambda event, key: key,
+        current_shard_key: Callable[[Event, str], str] = lambda event, key: key,
     ) -> None:
         """The tokens of all claims begin like the id of this ``process``, so that others can take them over.
 
-        ``present_key`` returns the shard that an event belongs to now, given the one that its row names.
+        ``current_shard_key`` returns the shard that an event belongs to now, given the one that its row names.
         """
-        self._present_key = present_key
+        self._current_shard_key = current_shard_key
         self._db = database
         self._settings = settings
         self._process = process
@@ -125,14 +125,14 @@ class ClaimStore:
         """Let the next claim skip its non-locking read, because the waker's frequent query has just found due rows."""
         self._due_rows.expect_rows()
 
-    def claim(self, in_delivery: Collection[ChannelPosition] = (), holds: Collection[Hold] = ()) -> Claim:
+    def claim(self, in_flight: Collection[ChannelPosition] = (), holds: Collection[Hold] = ()) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
-        ``in_delivery`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
+        ``in_flight`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
         ``holds`` cover are not claimed.
         """
         token = self._process[:_TOKEN_PREFIX_BYTES] + os.urandom(_TOKEN_PREFIX_BYTES)
-        return self._db.run("claim", lambda connection: self._claim(connection, token, in_delivery, holds))
+        return self._db.run("claim", lambda connection: self._claim(connection, token, in_flight, holds))
 
     @property
     def on_dead_letter(self) -> Literal["skip", "block"]:
@@ -143,39 +143,39 @@ class ClaimStore:
         self,
         connection: Connection,
         token: bytes,
-        in_delivery: Collection[ChannelPosition],
+        in_flight: Collection[ChannelPosition],
         holds: Collection[Hold] = (),
     ) -> Claim:
         rows = self._due_rows.lock(connection, holds)
         if not rows:
             return Claim(token, (), (), False)
-        before = predecessors_of_locked(connection, self._t, rows, in_delivery)
-        unmarked = probably_sent(rows, before)
+        predecessors = predecessors_of_locked(connection, self._t, rows, in_flight)
+        unconfirmed = probably_sent(rows, predecessors)
         plan = plan_batch(
             rows,
-            {id_: each.status for id_, each in before.items()},
+            {id_: each.status for id_, each in predecessors.items()},
             self.on_dead_letter,
             max_bytes=self._settings.batch_bytes,
             limit=lambda attempts: batch_limit(attempts, self._settings.batch_rows, self._settings.max_attempts),
-            in_delivery=in_delivery,
-            probably_sent=unmarked,
+            in_flight=in_flight,
+            probably_sent=unconfirmed,
         )
         for row, mode in plan.send:
             row.mode = mode
         send = tuple(row for row, _ in plan.send)
         if send:
             self._mark_claimed.execute(connection, {"ids": [row.id for row in send], "token": token})
-            self._move(connection, send)
+            self._reassign_shards(connection, send)
         if plan.wait:
-            postpone(connection, self._t, plan.wait, before, self._settings)
-        more = len(rows) == self._settings.batch_rows or bool(plan.leave) or self._due_rows.has_released
-        return Claim(token, send, tuple(row.event_id for row in plan.wait), more, probably_sent=unmarked)
+            postpone(connection, self._t, plan.wait, predecessors, self._settings)
+        more = len(rows) == self._settings.batch_rows or bool(plan.leave) or self._due_rows.has_resumed_rows
+        return Claim(token, send, tuple(row.event_id for row in plan.wait), more, probably_sent=unconfirmed)
 
-    def _move(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
+    def _reassign_shards(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
         """Correct the rows that were recorded for another number of shards."""
         moved = {}
         for row in rows:
-            key = self._present_key(row.event, row.stream_key)
+            key = self._current_shard_key(row.event, row.stream_key)
             if key != row.stream_key:
                 # Entry ids mean nothing in another shard.
                 moved[row.id] = key
@@ -200,18 +200,18 @@ class ClaimStore:
     def settle(
         self,
         token: bytes,
-        source: Status,
+        expected_status: Status,
         entries: Sequence[tuple[int, str]],
         events: Mapping[int, uuid.UUID] | None = None,
     ) -> frozenset[int]:
         """Mark rows PUBLISHED. ``entries`` are pairs of row id and stream entry id.
 
-        ``source`` is IN_PROGRESS for claimed rows, and PENDING for rows that this process published after
+        ``expected_status`` is IN_PROGRESS for claimed rows, and PENDING for rows that this process published after
         the commit. Those need ``events``: the id of each row's event.
         """
         # In id order, like every other writer of these rows, to avoid deadlocks.
         by_id = dict(sorted(entries))
-        path = "after_commit" if source is Status.PENDING else "poller"
+        path = "after_commit" if expected_status is Status.PENDING else "poller"
 
         def mark(connection: Connection, ids: Sequence[int]) -> int:
             if self._db.is_sqlite:
@@ -219,7 +219,7 @@ class ClaimStore:
                     "status": Status.PUBLISHED.value, "claim_token": UNCLAIMED, "due_at": utc_now(),
                     "stream_entry_id": case({id_: by_id[id_] for id_ in ids}, value=self._t.c.id), "published_by": path,
                 }  # fmt: skip
-                ours = self._owned(token, ids, source)
+                ours = self._owned(token, ids, expected_status)
                 if events is not None:
                     ours = ours.where(
                         self._t.c.event_id == case({id_: events[id_].bytes for id_ in ids}, value=self._t.c.id)
@@ -227,29 +227,36 @@ class ClaimStore:
                 return connection.execute(ours.values(published)).rowcount
             # Written as text, because SQLAlchemy would compile a new statement for each batch: 20 µs per row. INTERVAL
             # finds the index of an id among the sorted ones, and ELT the entry at that index.
-            numbers = ",".join(map(str, ids))
+            id_list = ",".join(map(str, ids))
             text = (
                 f"UPDATE {self._table_name} {_BY_ID}"  # noqa: S608
                 " SET status = %s, claim_token = %s, due_at = UTC_TIMESTAMP(6),"
-                f" published_by = %s, stream_entry_id = ELT(INTERVAL(id, {numbers}), {','.join(['%s'] * len(ids))})"
-                f" WHERE id IN ({numbers}) AND status = %s AND claim_token = %s"
+                f" published_by = %s, stream_entry_id = ELT(INTERVAL(id, {id_list}), {','.join(['%s'] * len(ids))})"
+                f" WHERE id IN ({id_list}) AND status = %s AND claim_token = %s"
             )
             if events is not None:
                 event_ids = ",".join(f"x'{events[id_].hex}'" for id_ in ids)
-                text += f" AND event_id = ELT(INTERVAL(id, {numbers}), {event_ids})"
-            parameters = (Status.PUBLISHED.value, UNCLAIMED, path, *map(by_id.__getitem__, ids), source.value, token)
+                text += f" AND event_id = ELT(INTERVAL(id, {id_list}), {event_ids})"
+            parameters = (
+                Status.PUBLISHED.value,
+                UNCLAIMED,
+                path,
+                *map(by_id.__getitem__, ids),
+                expected_status.value,
+                token,
+            )
             return connection.exec_driver_sql(text, parameters).rowcount
 
         return self._change("settle", list(by_id), mark)
 
-    def give_back(
+    def release(
         self,
         token: bytes,
         ids: Sequence[int],
         delay: float,
         *,
         in_front: bool = False,
-        source: Status = Status.IN_PROGRESS,
+        expected_status: Status = Status.IN_PROGRESS,
         error: str = "",
     ) -> frozenset[int]:
         """Return rows to PENDING without counting an attempt. They are due after ``delay`` seconds.
@@ -257,7 +264,7 @@ class ClaimStore:
         With ``in_front`` they are due before all other rows instead. Otherwise their successors would be claimed
         first, only to be postponed.
 
-        ``source`` is PENDING for rows that this process inserted and will not publish itself.
+        ``expected_status`` is PENDING for rows that this process inserted and will not publish itself.
         (If another event has such a row's id by now, the poller sends that one too, which does no harm.)
         ``error`` tells operators why they wait.
         """
@@ -265,20 +272,22 @@ class ClaimStore:
         values = {"status": Status.PENDING.value, "claim_token": UNCLAIMED, "due_at": due}
         if error:
             values["last_error"] = error[:MAX_ERROR]
-        kept = self._update("give_back", token, ids, source, values)
+        kept = self._update("give_back", token, ids, expected_status, values)
         if in_front:
             self.search_from_start()
         return kept
 
-    def give_back_all(self) -> None:
+    def release_all(self) -> None:
         """Release all rows that this process has claimed, also those of a claim whose response was lost."""
         t = self._t
-        claimed = select(t.c.claim_token, t.c.id).where(t.c.status == Status.IN_PROGRESS.value, self._of(self._process))
+        claimed = select(t.c.claim_token, t.c.id).where(
+            t.c.status == Status.IN_PROGRESS.value, self._claimed_by(self._process)
+        )
         by_token: dict[bytes, list[int]] = {}
         for token, id_ in self._db.read("give_back", self._db.tables.by_due(claimed)):
             by_token.setdefault(bytes(token), []).append(id_)
         for token, ids in by_token.items():
-            self.give_back(token, sorted(ids), 0.0, in_front=True)
+            self.release(token, sorted(ids), 0.0, in_front=True)
 
     def renew(self, token: bytes, ids: Sequence[int]) -> frozenset[int]:
         """Extend a claim by another lease. Do not publish rows whose ids are missing in the result."""
@@ -316,7 +325,7 @@ class ClaimStore:
         if process is None:
             which.append(t.c.due_at <= utc_now())
         else:
-            which.append(self._of(process))
+            which.append(self._claimed_by(process))
             which.append(t.c.retry_count < self._settings.max_attempts - 1)
         chosen: Any = self._db.tables.by_due(select(t.c.id, t.c.retry_count).where(*which))
 
@@ -351,18 +360,18 @@ class ClaimStore:
             self.search_from_start()
             yield count
 
-    def _of(self, process: bytes) -> Any:
+    def _claimed_by(self, process: bytes) -> Any:
         return func.substr(self._t.c.claim_token, 1, _TOKEN_PREFIX_BYTES) == process[:_TOKEN_PREFIX_BYTES]
 
-    def _owned(self, token: bytes, ids: Sequence[int], source: Status = Status.IN_PROGRESS) -> Any:
+    def _owned(self, token: bytes, ids: Sequence[int], expected_status: Status = Status.IN_PROGRESS) -> Any:
         t = self._t
-        return self._by_id.where(t.c.id.in_(ids), t.c.status == source.value, t.c.claim_token == token)
+        return self._by_id.where(t.c.id.in_(ids), t.c.status == expected_status.value, t.c.claim_token == token)
 
     def _update(
-        self, operation: str, token: bytes, ids: Sequence[int], source: Status, values: dict[str, Any]
+        self, operation: str, token: bytes, ids: Sequence[int], expected_status: Status, values: dict[str, Any]
     ) -> frozenset[int]:
         def change(connection: Connection, some: Sequence[int]) -> int:
-            return connection.execute(self._owned(token, some, source).values(values)).rowcount
+            return connection.execute(self._owned(token, some, expected_status).values(values)).rowcount
 
         return self._change(operation, ids, change)
 

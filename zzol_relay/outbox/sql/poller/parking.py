@@ -85,9 +85,9 @@ class ParkingStore:
         channel = self._db.tables.channel
         chosen = select(t.c.channel, t.c.sequence).where(t.c.status == Status.DEAD_LETTER.value)
         dead = self._db.tables.by_due(chosen.limit(_MAX_DEAD_LETTERS_SCANNED)).subquery()
-        behind = channel.c.last_sequence - dead.c.sequence
-        longest = select(dead).join(channel, channel.c.channel == dead.c.channel).where(behind >= at_least)
-        rows = self._db.read("parking", longest.order_by(behind.desc()).limit(_MAX_BLOCKED_CHANNELS))
+        blocked_count = channel.c.last_sequence - dead.c.sequence
+        longest = select(dead).join(channel, channel.c.channel == dead.c.channel).where(blocked_count >= at_least)
+        rows = self._db.read("parking", longest.order_by(blocked_count.desc()).limit(_MAX_BLOCKED_CHANNELS))
         return frozenset(Hold("order", channel=name, after=sequence) for name, sequence in rows)
 
     def park(self, hold: Hold, holds: Collection[Hold]) -> Iterator[int]:

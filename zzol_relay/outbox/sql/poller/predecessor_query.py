@@ -120,14 +120,14 @@ def _select_predecessors(outbox: Table) -> Prepared:
 
 
 def predecessors_of_locked(
-    connection: Connection, outbox: Table, rows: Sequence[OutgoingEvent], in_delivery: Collection[ChannelPosition]
+    connection: Connection, outbox: Table, rows: Sequence[OutgoingEvent], in_flight: Collection[ChannelPosition]
 ) -> dict[int, Predecessor]:
-    """Like ``read_predecessors``, for rows locked by this transaction, except successors of ``in_delivery``."""
+    """Like ``read_predecessors``, for rows locked by this transaction, except successors of ``in_flight``."""
     locked = {row.position for row in rows}
     found: dict[int, Predecessor] = {}
     others = []
     for row in rows:
-        if not row.prev_sequence or row.previous_position in in_delivery:
+        if not row.prev_sequence or row.previous_position in in_flight:
             continue
         if row.previous_position in locked:
             # We hold its lock too, so it is still what the claim has read.
