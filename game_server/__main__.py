@@ -39,7 +39,7 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
         prog="python -m game_server",
         description="The reference game of zzol_relay.",
         epilog="You can also set each option that takes a value in the environment, for example GAME_PORT. The relay's"
-        " own settings start with ZZOL_; see docs/settings.md.",
+        " own settings start with ZZOL_; see docs/reference/settings.md.",
     )
 
     def option(name: str, default: str | None, help: str, type: type = str) -> None:

@@ -38,7 +38,7 @@ def migrate(
     process migrates for more than 60 seconds.
 
     If it finds the table ``zzol_outbox_aggregate``, it converts the tables together with their streams. That needs
-    ``redis_url``, and commits by itself. See ``docs/upgrading-early.md``.
+    ``redis_url``, and commits by itself. See ``zzol_relay/compat/UPGRADING.md``.
     """
     return _upgrade(engine, settings or Settings.load(**options))
 

@@ -8,7 +8,7 @@
 # - Keep query strings out of the logs, because they can hold a token.
 #
 # While no pod is ready the Gateway answers with an error, which closes a plain EventSource, but no ZzolEventSource.
-# See docs/http.md.
+# See docs/clients/http.md.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata:

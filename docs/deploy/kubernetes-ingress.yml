@@ -3,7 +3,7 @@
 # kubernetes-gateway.yml. With another Ingress controller, ask for the same three things as these annotations.
 #
 # The controller's error log has whole addresses too, and so tokens: set error-log-path in its ConfigMap to /dev/null.
-# While no pod is ready it answers 503, which closes a plain EventSource, but no ZzolEventSource. See docs/http.md.
+# While no pod is ready it answers 503, which closes a plain EventSource, but no ZzolEventSource. See docs/clients/http.md.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:

@@ -16,7 +16,7 @@ data:
     subscribe = "token"
 ---
 # Run it again for each new version and each new stream. The secret "zzol-relay-migrator" has a ZZOL_DATABASE_URL whose
-# user is set up as "One user for tables and procedures" in docs/grants.md says. Keep it: the procedures run as this user.
+# user is set up as "One user for tables and procedures" in docs/reference/grants.md says. Keep it: the procedures run as this user.
 # The first time, grant the servers' user its privileges when the job has ended, because these grants need the tables.
 # The servers restart until then.
 # The image of a job cannot be changed, so this one deletes itself a minute after its end. If it is still there, run

@@ -39,48 +39,76 @@ class Excuse(enum.Enum):
     exact conditions.
     """
 
-    LOST_BY_REDIS = ("lost by Redis", "guarantees.md", "If Redis loses the event, it is gone, also for consumers")
+    LOST_BY_REDIS = (
+        "lost by Redis",
+        "concepts/guarantees.md",
+        "If Redis loses the event, it is gone, also for consumers",
+    )
     OTHER_REDIS = (
         "on the other Redis",
-        "guarantees.md",
+        "concepts/guarantees.md",
         "gets only the direct events of the server that it reads from",
     )
-    REPEATED_BY_SENDER = ("repeated by its sender", "guarantees.md", "repeat it with `once=True`, it can arrive twice")
-    OLDER_COPY = ("back with an older copy", "guarantees.md", "After a loss in Redis, a direct event can arrive late")
-    HANDLING_LOST = ("handling lost", "guarantees.md", "For a direct event, that works only if Redis still has it")
-    TRIMMED = ("trimmed", "guarantees.md", "sends again only the events that are within the stream's retention")
+    REPEATED_BY_SENDER = (
+        "repeated by its sender",
+        "concepts/guarantees.md",
+        "repeat it with `once=True`, it can arrive twice",
+    )
+    OLDER_COPY = (
+        "back with an older copy",
+        "concepts/guarantees.md",
+        "After a loss in Redis, a direct event can arrive late",
+    )
+    HANDLING_LOST = (
+        "handling lost",
+        "concepts/guarantees.md",
+        "For a direct event, that works only if Redis still has it",
+    )
+    TRIMMED = (
+        "trimmed",
+        "concepts/guarantees.md",
+        "sends again only the events that are within the stream's retention",
+    )
     LOST_IN_THE_SWITCH = (
         "lost in a change of shards",
-        "scaling.md",
+        "running/scaling.md",
         "After a loss during the switch, the moved events are not sent again",
     )
-    RELOADED = ("told to load again", "guarantees.md", "and loads its state again")
-    NOT_RECOVERED = ("not recovered on a durable stream", "guarantees.md", "and on a durable stream, direct events")
-    UNDONE = ("undone", "guarantees.md", "Clients, subscriptions, projections and webhooks may have got it")
+    RELOADED = ("told to load again", "concepts/guarantees.md", "and loads its state again")
+    NOT_RECOVERED = (
+        "not recovered on a durable stream",
+        "concepts/guarantees.md",
+        "and on a durable stream, direct events",
+    )
+    UNDONE = ("undone", "concepts/guarantees.md", "Clients, subscriptions, projections and webhooks may have got it")
     SLIPPED_IN = (
         "slipped in",
-        "failovers.md",
+        "running/failovers.md",
         "a new 6 follows the old 5 in the stream before the new 4 and 5 are sent",
     )
     RECORDED_AGAIN = (
         "recorded again",
-        "guarantees.md",
+        "concepts/guarantees.md",
         "A subscription gets the event again, and a projection applies it once",
     )
-    SENT_AGAIN = ("trimmed and sent again", "guarantees.md", "deleted for its age, can come again behind newer ones")
+    SENT_AGAIN = (
+        "trimmed and sent again",
+        "concepts/guarantees.md",
+        "deleted for its age, can come again behind newer ones",
+    )
     FORGOTTEN_SENDING = (
         "sending forgotten",
-        "rare-limits.md",
+        "concepts/rare-limits.md",
         "if Redis has lost the event, and the database does not know that it was sent",
     )
     GONE_BEFORE_THE_LOOK = (
         "gone before the relay looked",
-        "failovers.md",
+        "running/failovers.md",
         "Redis has trimmed or lost it before the worker looked",
     )
     LEFT_BEHIND = (
         "left behind in a move",
-        "guarantees.md",
+        "concepts/guarantees.md",
         "a projection has only the events that the stream still had to keep",
     )
 

@@ -118,7 +118,8 @@ class _ClientVerifier:
     def _needless_loads(self) -> Iterator[Finding]:
         """Find unjustified reloads.
 
-        Of the causes in docs/recovery.md, a run has only two: lost commits, and an offset above the last sequence.
+        Of the causes in docs/clients/recovery.md, a run has only two: lost commits, and an offset above the last
+        sequence.
 
         Until the relay has reconciled the setbacks, hubs and database disagree, and a client may be refused several
         times. A position from after that time is refused only for a new epoch.

@@ -164,7 +164,7 @@ need_dump() {
     has mariadb-dump || install mariadb-client || lacks "mariadb-dump (Debian: mariadb-client)"
 }
 
-# For the code in docs/spring.md and docs/laravel.md.
+# For the code in docs/guides/spring.md and docs/guides/laravel.md.
 need_frameworks() {
     local packages=(libspring-orm-java libspring-web-servlet-java libspring-test-java libhibernate3-java libjavassist-java
         libjackson2-databind-java libjetty9-java junit4 php-cli php-laravel-framework phpunit)

@@ -142,7 +142,7 @@ def test_each_alert_names_a_runbook_that_is_there(everything):
 def test_the_runbooks_link_only_to_what_is_beside_them(everything):
     text = (everything[0] / "relay-runbooks.md").read_text()
     assert set(re.findall(r"\]\(([^#)]+)", text)) == {"alerts.yml"}
-    assert "see Troubleshooting (`docs/troubleshooting.md`)" in text
+    assert "see Troubleshooting (`docs/running/troubleshooting.md`)" in text
 
 
 def test_the_check_says_that_sqlite_has_no_procedure(sqlite_url, redis_server, tmp_path):

@@ -1,4 +1,4 @@
-"""``zzol-relay settings``, and the page docs/settings.md."""
+"""``zzol-relay settings``, and the page docs/reference/settings.md."""
 
 import socket
 

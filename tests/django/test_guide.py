@@ -1,4 +1,4 @@
-"""The guestbook of docs/django.md, built, run and broken as the guide says."""
+"""The guestbook of docs/tutorials/django.md, built, run and broken as the guide says."""
 
 import re
 import shutil
@@ -38,7 +38,7 @@ call_command("startapp", "notes")
 def write_files(project, url, redis_url):
     given = {'"guestbook"': url.database, '"app"': url.username, '"secret"': url.password or "", "3306": url.port}
     servers = {example: repr(real) for example, real in given.items()} | {"redis://127.0.0.1:6379/0": redis_url}
-    page = Page("django.md", servers)
+    page = Page("tutorials/django.md", servers)
     for name, code in page.programs.items():
         with (project / name).open("a" if name.endswith("settings.py") else "w", encoding="utf-8") as file:
             file.write(code)

@@ -157,7 +157,7 @@ def test_a_handler_that_reads_and_saves(route, engine, redis_client, caplog, is_
 async def test_a_snapshot(route, serve, caplog, is_cured):  # noqa: F811
     def change():
         manual = {}
-        exec(Page("django-reference.md").programs["routers.py"], manual)
+        exec(Page("reference/django-reference.md").programs["routers.py"], manual)
         route(manual["ReplicaRouter"]() if is_cured else Splitting())
         with transaction.atomic():
             Order.objects.update(total=F("total") + 1)

@@ -43,7 +43,7 @@ def migrate(*arguments):
 
 def setting_of(program):
     names = {}
-    exec(Page("django-reference.md").programs[program], names)
+    exec(Page("reference/django-reference.md").programs[program], names)
     return names["ZZOL_RELAY"]
 
 

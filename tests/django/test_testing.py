@@ -158,7 +158,7 @@ class WithCommits(TransactionTestCase):
     ids=["django", "pytest"],
 )
 def test_the_tests_of_a_project(command, passed, tmp_path, child_env, engine, redis_client):
-    Page("django-reference.md").write_programs(tmp_path)
+    Page("reference/django-reference.md").write_programs(tmp_path)
     (tmp_path / "settings.py").write_text(SETTINGS)
     (tmp_path / "test_more.py").write_text(MORE)
     done = subprocess.run(

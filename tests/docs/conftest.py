@@ -26,7 +26,7 @@ def patient() -> dict[str, str]:
 
 @pytest.fixture
 def page(engine: Engine, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Page]:
-    """``page("direct.md")``, with the addresses of the test's servers in its code."""
+    """``page("guides/direct.md")``, with the addresses of the test's servers in its code."""
     monkeypatch.setenv("ZZOL_REDIS_TIMEOUT", "10")
     servers = {
         "mysql+pymysql://app:secret@127.0.0.1/game": engine.url.render_as_string(hide_password=False),

@@ -1,4 +1,4 @@
-"""The recipe of docs/change-an-event.md loses nothing, on a stream with several types."""
+"""The recipe of docs/guides/change-an-event.md loses nothing, on a stream with several types."""
 
 import pytest
 from sqlalchemy.orm import Session
@@ -20,7 +20,7 @@ async def test_the_recipe(page, relay_tables, engine, make_relay, capsys):
             old.record(session, "room:A", "rolled", {"player": "ann", "pips": pips})
             old.record(session, "room:A", "closed")
 
-    page = page("change-an-event.md")
+    page = page("guides/change-an-event.md")
     await page.run(1)
     new = page.names["relay"]
     try:

@@ -1,4 +1,4 @@
-"""The chat of docs/chat.md, run and broken as the tutorial says."""
+"""The chat of docs/examples/chat/README.md, run and broken as the tutorial says."""
 
 import shlex
 import shutil

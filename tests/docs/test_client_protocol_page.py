@@ -44,7 +44,7 @@ class Examples:
 
 
 async def test_the_whole_conversation(sqlite_engine, make_relay):
-    frames = [(way, json.loads(text)) for way, text in FRAME.findall(Page("client-protocol.md").text)]
+    frames = [(way, json.loads(text)) for way, text in FRAME.findall(Page("reference/client-protocol.md").text)]
     assert len(frames) == 13
     token = TOKENS.issue("ann", allow=["room:ABCD"])
     examples = Examples(token)

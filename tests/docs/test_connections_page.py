@@ -1,4 +1,4 @@
-"""The timeouts that docs/connections.md advises do what it says. Here they are 3 seconds instead of 60."""
+"""The timeouts that docs/running/connections.md advises do what it says. Here they are 3 seconds instead of 60."""
 
 import asyncio
 import re
@@ -24,7 +24,7 @@ def proxy(engine):
 
 @pytest.fixture
 def advised(engine, proxy):
-    page = (ROOT / "docs/connections.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/running/connections.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"(?s)```python\n(limits = .*?)```", page)
     names = {"create_engine": create_engine, "url": engine.url.set(port=proxy.port)}
     exec(code.replace("60", "3"), names)

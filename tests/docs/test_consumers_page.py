@@ -40,7 +40,7 @@ def mail_service():
 
 
 def test_mails_survive_an_outage_and_a_deploy(page, run_program, mail_service, engine, redis_server, make_relay):
-    manual = page("consumers.md")
+    manual = page("guides/consumers.md")
     manual.programs["mails.py"] = manual.programs["mails.py"].replace(":8025", f":{mail_service.server_port}")
     env = {"ZZOL_DATABASE_URL": engine.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
     assert run_cli("migrate", **env).code == 0

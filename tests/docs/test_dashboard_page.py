@@ -21,7 +21,7 @@ def test_the_dashboard_inside_an_application(page, run_program, engine, relay_ta
     port = free_port()
     program = f"import uvicorn; uvicorn.run('fastapi_dashboard:app', port={port}, log_level='warning')"
     url = engine.url.render_as_string(hide_password=False)
-    answers(run_program(page("dashboard.md"), program, ZZOL_DATABASE_URL=url), port)
+    answers(run_program(page("running/dashboard.md"), program, ZZOL_DATABASE_URL=url), port)
     visitor = Visitor(port, "/outbox")
     assert visitor.get("/").status == 401
     assert "read-only" in visitor.get("/", X_User="bob").text
@@ -32,6 +32,6 @@ def test_every_finding_is_explained():
     checks = (diagnose, disagreements, slow_handlers)
     source = "".join(Path(each.__code__.co_filename).read_text(encoding="utf-8") for each in checks)
     findings = set(re.findall(r'(?:Finding|Problem|Suspicion)\(\s*f?"([a-z-]+:?)', source))
-    table = Page("metrics.md").text.partition("| Finding |")[2].partition("\n\n")[0]
+    table = Page("reference/metrics.md").text.partition("| Finding |")[2].partition("\n\n")[0]
     first_column = " ".join(re.findall(r"^\| ([^|]+) \|", table, re.MULTILINE))
     assert set(re.findall(r"`([a-z-]+:?)…?`", first_column)) == findings

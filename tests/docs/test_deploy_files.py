@@ -20,12 +20,12 @@ pytestmark = pytest.mark.docs
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGES = (
-    "deploy.md",
+    "running/deploy.md",
     "operations.md",
-    "cli.md",
-    "migrations.md",
-    "upgrading.md",
-    "upgrading-early.md",
+    "reference/cli.md",
+    "running/migrations.md",
+    "running/upgrading.md",
+    "../zzol_relay/compat/UPGRADING.md",
     "corrections.md",
 )
 UNITS = sorted((DOCS / "deploy").glob("*.service"))

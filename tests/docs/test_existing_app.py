@@ -1,4 +1,4 @@
-"""The programs of docs/existing-app.md, in two server processes and with real clients."""
+"""The programs of docs/tutorials/existing-app.md, in two server processes and with real clients."""
 
 import json
 import signal
@@ -29,7 +29,7 @@ LAST = 99
 @pytest.fixture
 def guide(page, engine, relay_tables):
     execute(engine, "CREATE TABLE move (id INT PRIMARY KEY AUTO_INCREMENT, room VARCHAR(20), square INT)")
-    return page("existing-app.md")
+    return page("tutorials/existing-app.md")
 
 
 def wait_for_log(servers, text):
@@ -130,7 +130,7 @@ def test_fastapi_websocket(guide, run_program, engine, redis_client):
 
 
 def test_flask_db_keeps_our_tables_and_starts_no_relay(page, run_program, engine, tmp_path):
-    guide = page("existing-app.md")
+    guide = page("tutorials/existing-app.md")
     subprocess.run(["/bin/sh", "-ec", guide.commands[0]], env={"PATH": str(Path(sys.executable).parent)}, check=True)
     program = """
         import os, sys, threading

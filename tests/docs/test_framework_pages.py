@@ -1,4 +1,5 @@
-"""The code of docs/spring.md and docs/laravel.md, beside ``serve``. The tests of a page share their servers."""
+"""The code of docs/guides/spring.md and docs/guides/laravel.md, beside ``serve``. The tests of a page share their
+servers."""
 
 import dataclasses
 import json

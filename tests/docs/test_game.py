@@ -1,4 +1,5 @@
-"""The dice game of docs/game.md and game-tests.md, built, played, tested, loaded and repaired with their commands."""
+"""The dice game of docs/tutorials/game.md and game-tests.md, built, played, tested, loaded and repaired with their
+commands."""
 
 import os
 import re
@@ -56,7 +57,7 @@ def servers(engine, redis_server, port):
 @pytest.fixture
 def first_page(tmp_path, servers, run_child):
     """The project with only the files of the first page."""
-    project = Project(tmp_path, Page("game.md", servers), run_child)
+    project = Project(tmp_path, Page("tutorials/game.md", servers), run_child)
     project.run("alembic init")
     project.page.write_programs(tmp_path)
     project.install_libraries()
@@ -65,7 +66,7 @@ def first_page(tmp_path, servers, run_child):
 
 
 def go_on_to_the_second_page(project, servers):
-    page = Page("game-tests.md", servers)
+    page = Page("tutorials/game-tests.md", servers)
     project.go_on_to(page)
     page.write_programs(project.folder)
     (project.folder / "pytest.ini").write_text(block(page, "ini"))
@@ -178,7 +179,7 @@ def test_the_game_survives_the_standard_faults(project, monkeypatch):
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(version("starlette").startswith("0."), reason="its TestClient needs httpx in place of httpx2")
 def test_the_fixture_with_a_test_client_serves_several_tests(project):
-    (fixture,) = [code for _, code in Page("testing.md")._snippets if "TestClient" in code]
+    (fixture,) = [code for _, code in Page("guides/testing.md")._snippets if "TestClient" in code]
     (project.folder / "test_routes.py").write_text(WITH_A_TEST_CLIENT.format(fixture=fixture))
     # The guide's conftest.py would start servers of its own.
     (project.folder / "conftest.py").unlink()
@@ -189,9 +190,9 @@ def test_the_fixture_with_a_test_client_serves_several_tests(project):
 
 
 def test_the_first_page_has_five_files():
-    page = Page("game.md")
+    page = Page("tutorials/game.md")
     assert len(page.programs) + len(re.findall(r"(?m)^```(html|js|ts)$", page.text)) == 5
 
 
 def test_the_player_has_at_most_30_lines():
-    assert len(Page("game-tests.md").programs["players.py"].splitlines()) <= 30
+    assert len(Page("tutorials/game-tests.md").programs["players.py"].splitlines()) <= 30

@@ -43,7 +43,7 @@ HUB = f"""
 
 
 def shard(room: str) -> int:
-    """As docs/scaling.md says."""
+    """As docs/running/scaling.md says."""
     return zlib.crc32(f"room:{room}".encode()) % SHARDS
 
 

@@ -59,4 +59,4 @@ def test_a_timer_of_an_earlier_test_does_not_fire(tmp_path):
 
 def test_both_guides_have_the_same_fixture():
     (fixture,) = [part for part in CARDS.split("\n\n\n") if "def no_old_timers" in part]
-    assert fixture in Page("game-tests.md").programs["conftest.py"]
+    assert fixture in Page("tutorials/game-tests.md").programs["conftest.py"]

@@ -39,7 +39,7 @@ def run(database_url, redis_server):
 
 
 def test_from_an_empty_database_through_the_checklist_an_upgrade_and_a_restore(run, engine, make_relay):
-    worker_with_consumers, *set_up, check = Page("deploy.md").commands
+    worker_with_consumers, *set_up, check = Page("running/deploy.md").commands
     # That one never ends. tests/cli/test_worker_application.py runs it.
     assert worker_with_consumers.startswith("zzol-relay worker game.consumers:relay --probe-port ")
     for block in set_up:
@@ -48,7 +48,7 @@ def test_from_an_empty_database_through_the_checklist_an_upgrade_and_a_restore(r
     wait_until(lambda: worker.health().ready)
     worker.facts.wait_for_beats("heartbeat", 2)
     outside_of_alerts = re.sub(r"\n## Alerts\n.*?\n## ", "", Page("operations.md").text, flags=re.S)
-    upgrade = Page("upgrading.md").commands
+    upgrade = Page("running/upgrading.md").commands
     for block in (check, *upgrade, *re.findall(r"```sh\n(.*?)```", outside_of_alerts, re.S)):
         run(block)
 
@@ -59,7 +59,7 @@ def test_the_page_of_the_command_line_has_every_command():
             return [path.strip()]
         return [each for name, below in command.commands.items() for each in names(below, f"{path} {name}")]
 
-    page = Page("cli.md").text
+    page = Page("reference/cli.md").text
     assert [name for name in names(typer.main.get_command(app), "") if not re.search(rf"`{name}[ `]", page)] == []
 
 
@@ -73,14 +73,14 @@ def test_the_page_of_the_command_line_has_every_command():
     ],
 )
 def test_the_page_of_the_metrics_explains_every_value_of_a_label(event, label):
-    page = Page("metrics.md").text
+    page = Page("reference/metrics.md").text
     values = get_args(get_type_hints(event)[label])
     assert values
     assert [value for value in values if f"`{value}`" not in page] == []
 
 
 def test_the_close_codes_have_the_names_of_the_metric():
-    rows = re.findall(r"^\| (\d+) \| `(\w+)` \|", Page("client-protocol.md").text, re.MULTILINE)
+    rows = re.findall(r"^\| (\d+) \| `(\w+)` \|", Page("reference/client-protocol.md").text, re.MULTILINE)
     assert {int(code): name for code, name in rows} == {code.value: code.name.lower() for code in CloseCode}
 
 
@@ -139,7 +139,7 @@ def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, ma
 
 def test_the_output_on_the_pages_has_the_columns_of_the_commands(sqlite_engine, make_relay, cli_env):
     record(make_relay(sqlite_engine, STREAMS, start=False, mode="polling"), sqlite_engine, "ABCD")
-    pages = Page("cli.md").text + Page("operations.md").text
+    pages = Page("reference/cli.md").text + Page("operations.md").text
     shown = re.findall(r"```console\n\$ zzol-relay ([^\n]+)\n[^`]*?^(┃[^\n]+)", pages, re.S | re.M)
     assert len(shown) == 4
     for command, header in shown:

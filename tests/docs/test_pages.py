@@ -47,7 +47,7 @@ async def test_the_readme(page, engine, relay_tables, redis_client):
 
 
 async def test_direct_events(page, redis_client, capsys, relay_tables):
-    direct = page("direct.md")
+    direct = page("guides/direct.md")
     mails = []
 
     async def send_mail(data, idempotency_key):
@@ -68,7 +68,7 @@ async def test_direct_events(page, redis_client, capsys, relay_tables):
 
 
 async def test_events(page, engine, relay, redis_client, capsys):
-    events = page("events.md")
+    events = page("reference/events.md")
     events.names |= {
         "engine": engine,
         "relay": relay,
@@ -85,13 +85,13 @@ async def test_events(page, engine, relay, redis_client, capsys):
 
 
 async def test_state_machine(page, capsys):
-    await page("consumers.md").run()
+    await page("guides/consumers.md").run()
     assert "captured" in capsys.readouterr().out
 
 
 async def test_sqlalchemy_core_and_a_listener(page, engine, relay):
     execute(engine, "CREATE TABLE room (code VARCHAR(8))")
-    core = page("embedding.md")
+    core = page("guides/embedding.md")
     execute(engine, "CREATE TABLE shop_order (id INT AUTO_INCREMENT PRIMARY KEY)")
 
     class Order(declarative_base()):
@@ -105,12 +105,12 @@ async def test_sqlalchemy_core_and_a_listener(page, engine, relay):
 
 
 async def test_projections(page, capsys, relay_tables):
-    await page("projections.md").run()
+    await page("guides/projections.md").run()
     assert capsys.readouterr().out == "accepted 30\nsold for 30\n"
 
 
 async def test_scheduled_events(page, engine, relay):
-    scheduled = page("scheduled.md")
+    scheduled = page("guides/scheduled.md")
     scheduled.names |= {"engine": engine, "relay": relay, "Session": Session}
     await scheduled.run()
     assert sorted(each.event_type for each in relay.events.of_channel("room:ABCD")) == ["round.ended", "round.started"]

@@ -1,4 +1,4 @@
-"""The wolves' chat of docs/private-data.md runs as it is written, and a dead wolf hears nothing more."""
+"""The wolves' chat of docs/clients/private-data.md runs as it is written, and a dead wolf hears nothing more."""
 
 import asyncio
 import json
@@ -53,7 +53,7 @@ async def village(page, engine, relay_tables, redis_server, monkeypatch):
     monkeypatch.setenv("ZZOL_REDIS_URL", redis_server.url)
     async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     sessions = async_sessionmaker(async_engine)
-    wolves = page("private-data.md")
+    wolves = page("clients/private-data.md")
     wolves.names |= {"engine": async_engine, "sessions": sessions, "tokens": TOKENS}
     await wolves.run()
     wolves.names["Base"].metadata.create_all(engine)

@@ -27,7 +27,7 @@ KEY = "k" * 32
 @pytest.fixture
 def embedding(page, engine, relay_tables):
     execute(engine, "CREATE TABLE room (code VARCHAR(20) PRIMARY KEY)")
-    return page("embedding.md")
+    return page("guides/embedding.md")
 
 
 def test_script(embedding, run_program, engine, redis_client):
@@ -168,7 +168,7 @@ def test_consumer(page, run_program, engine, redis_server, redis_client, relay_t
     results = Stream(name="results", groups=True)
     sender = Relay(engine, [results], settings=Settings.load({}, redis_url=redis_server.url))
     for wins in (1, 2):
-        child = run_program(page("consumers.md"), "ranking.py")
+        child = run_program(page("guides/consumers.md"), "ranking.py")
         event = Event("results", "finished", {"winner": "ann"}, event_id=uuid.uuid4())
         sender.publish_sync(event)
         sender.publish_sync(event)
@@ -190,7 +190,7 @@ async def join(port, path, token):
 async def test_websockets_server(page, run_program, relay_tables):
     """A client hears what it says, and is sent to another server when this one stops."""
     port = free_port()
-    websockets = page("websockets.md")
+    websockets = page("clients/websockets.md")
     websockets.programs["server.py"] = websockets.programs["server.py"].replace("8000", str(port))
     server = run_program(websockets, "server.py", JOIN_KEY=KEY)
     await asyncio.to_thread(answers, server, port)
@@ -208,7 +208,7 @@ async def test_fastapi_server(page, run_program, engine, relay_tables):
     """A client that joins gets the room's state, and then every later event."""
     port = free_port()
     server = run_program(
-        page("websockets.md"), UVICORN, "app:app", "--port", str(port), "--ws-max-size", "131072", JOIN_KEY=KEY
+        page("clients/websockets.md"), UVICORN, "app:app", "--port", str(port), "--ws-max-size", "131072", JOIN_KEY=KEY
     )
     await asyncio.to_thread(answers, server, port)
     execute(engine, "CREATE TABLE goal (room VARCHAR(8))")

@@ -1,4 +1,4 @@
-"""The snippets of docs/recovery.md run as they are written."""
+"""The snippets of docs/clients/recovery.md run as they are written."""
 
 import pytest
 from sqlalchemy.orm import Session
@@ -8,7 +8,7 @@ pytestmark = pytest.mark.docs
 
 async def test_durable_streams(page, engine, relay_tables, redis_server, monkeypatch):
     monkeypatch.setenv("ZZOL_REDIS_URL", redis_server.url)
-    durable = page("recovery.md")
+    durable = page("clients/recovery.md")
     durable.names |= {"engine": engine, "Session": Session, "read_messages": lambda session, key: [key]}
     await durable.run()
     async with durable.names["relay"] as relay, relay.hub("chat", tokens=None) as hub:

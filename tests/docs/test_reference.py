@@ -15,8 +15,8 @@ from zzol_relay.base.events.event import entry_fields, validate
 
 pytestmark = pytest.mark.docs
 
-EVENTS = (ROOT / "docs" / "events.md").read_text(encoding="utf-8")
-ENTRIES = (ROOT / "docs" / "read-streams.md").read_text(encoding="utf-8")
+EVENTS = (ROOT / "docs" / "reference/events.md").read_text(encoding="utf-8")
+ENTRIES = (ROOT / "docs" / "reference/read-streams.md").read_text(encoding="utf-8")
 
 
 def names(fields):
@@ -61,7 +61,8 @@ def test_the_largest_value_is_allowed_and_one_more_is_not(field):
     "name", ["architecture", "consumers", "direct", "embedding", "guarantees", "rare-limits", "sql", "webhooks"]
 )
 def test_settings_on_the_pages_exist(name):
-    text = (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
+    (page,) = (ROOT / "docs").glob(f"*/{name}.md")
+    text = page.read_text(encoding="utf-8")
     known = set(Settings.__struct_fields__)
     prefixes = tuple({setting.partition("_")[0] + "_" for setting in known})
     mentioned = {word for word in re.findall(r"\(`(\w+)`\)", text) if word.startswith(prefixes)}

@@ -12,7 +12,7 @@ from zzol_relay.base.database.migrate import head_revision
 pytestmark = pytest.mark.docs
 
 DOCS = ROOT / "docs"
-UPGRADE_PAGES = (DOCS / "upgrading.md", DOCS / "upgrading-early.md")
+UPGRADE_PAGES = (DOCS / "running/upgrading.md", ROOT / "zzol_relay/compat/UPGRADING.md")
 UPGRADING = "".join(page.read_text(encoding="utf-8") for page in UPGRADE_PAGES)
 COMMITS = sorted(path.stem for path in LISTS.rglob("*.txt"))
 HISTORY = re.compile(

@@ -14,7 +14,13 @@ pytestmark = pytest.mark.docs
 
 DOCS = ROOT / "docs"
 SHOWN = re.compile(r"^<!-- (All|Part) of (\S+) -->\n```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
-BLOCKS = {"any-language.md": 4, "cards.md": 8, "chat.md": 5, "node-game.md": 4, "read-streams.md": 1}
+BLOCKS = {
+    "tutorials/any-language.md": 4,
+    "tutorials/cards.md": 8,
+    "examples/chat/README.md": 5,
+    "tutorials/node-game.md": 4,
+    "reference/read-streams.md": 1,
+}
 
 
 def parts_of(source, length):

@@ -1,4 +1,4 @@
-"""The code of docs/typed-events.md."""
+"""The code of docs/guides/typed-events.md."""
 
 import json
 import subprocess
@@ -30,7 +30,7 @@ relay = get_relay()
 
 
 async def test_the_snippets(page, relay_tables, capsys):
-    page = page("typed-events.md")
+    page = page("guides/typed-events.md")
     await page.run()
     relay = page.names["relay"]
     error = capsys.readouterr().out.strip()
@@ -44,7 +44,7 @@ async def test_the_snippets(page, relay_tables, capsys):
 
 
 def test_django_declares_in_ready_and_prints_the_schema(page, tmp_path):
-    page("typed-events.md").write_programs(tmp_path)
+    page("guides/typed-events.md").write_programs(tmp_path)
     for name, code in PROJECT.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(code)

@@ -48,7 +48,7 @@ relay.webhook("a", stream="a", url="http://127.0.0.1", timeout=timedelta(seconds
 seconds: float = relay.streams["a"].retention
 Stream(name="a", kept="7d")  # type: ignore[call-arg]
 """
-"""What docs/settings.md allows. A wrong name is still found, or mypy would report the unused comment."""
+"""What docs/reference/settings.md allows. A wrong name is still found, or mypy would report the unused comment."""
 TYPED_EVENTS = """
 from typing import Any, assert_type
 from pydantic import BaseModel
@@ -74,16 +74,19 @@ def bare(session: Session, event: InboundEvent) -> None:
 
 def write_examples(folder):
     (folder / "typed_events.py").write_text(KNOWN_TO_SNIPPETS + TYPED_EVENTS)
-    for name in ("game.md", "game-tests.md"):
+    for name in ("tutorials/game.md", "tutorials/game-tests.md"):
         Page(name).write_programs(folder)
     examples = {"durations": KNOWN_TO_SNIPPETS + DURATIONS}
-    for path in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]:
+    manual = [path for path in (ROOT / "docs").rglob("*.md") if {"api", "node_modules"}.isdisjoint(path.parts)]
+    assert ROOT / "docs/guides/consumers.md" in manual
+    for path in [ROOT / "README.md", ROOT / "zzol_relay/compat/UPGRADING.md", *manual]:
         if path.name.startswith(("cards", "django", "game")):
             continue
         page = Page(str(path))
-        examples |= {f"{path.stem} {name}": code for name, code in page.programs.items()}
+        title = str(path.relative_to(ROOT).with_suffix(""))
+        examples |= {f"{title} {name}": code for name, code in page.programs.items()}
         snippets = textwrap.indent("\n".join(code for _, code in page._snippets), "    ")
-        examples[path.stem] = f"{KNOWN_TO_SNIPPETS}async def snippets() -> None:\n    pass\n{snippets}"
+        examples[title] = f"{KNOWN_TO_SNIPPETS}async def snippets() -> None:\n    pass\n{snippets}"
     for path in (ROOT / "docs/examples").rglob("*.py"):
         if path.parent.name == "cards":
             # Its modules import each other by name. Its page only shows parts of them.

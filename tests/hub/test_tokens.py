@@ -187,7 +187,7 @@ def test_limits_must_be_positive(value):
 
 
 def test_the_docs_name_every_code():
-    page = (Path(__file__).parents[2] / "docs" / "client-protocol.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "reference/client-protocol.md").read_text(encoding="utf-8")
     assert [code for code in (*CloseCode, *ErrorCode, *UnsubscribeCode) if f" {code}" not in page] == []
 
 

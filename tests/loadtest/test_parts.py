@@ -212,7 +212,7 @@ def test_a_comparison_counts_lost_invented_and_duplicated_events():
 
 def documented() -> list[list[str]]:
     found = []
-    for page in (ROOT / "loadtest/README.md", ROOT / "README.md", ROOT / "docs/performance.md"):
+    for page in (ROOT / "loadtest/README.md", ROOT / "README.md", ROOT / "docs/reference/performance.md"):
         for line in page.read_text().splitlines():
             line = line.strip().strip("`").split("`")[0]
             if line.startswith("python -m loadtest "):
@@ -233,7 +233,7 @@ def test_documented_load_tests_have_valid_options(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     lines = re.findall(
         r"(?:^|`)zzol-relay loadtest ([^`\n]+)",
-        (ROOT / "docs/loadtest.md").read_text().replace("\\\n", ""),
+        (ROOT / "docs/guides/loadtest.md").read_text().replace("\\\n", ""),
         re.MULTILINE,
     )
     command: Any = typer.main.get_command(program.app)
@@ -245,7 +245,7 @@ def test_documented_load_tests_have_valid_options(tmp_path, monkeypatch):
 
 
 def test_docs_list_every_fault():
-    page = (ROOT / "docs/loadtest.md").read_text().split("\n## Faults\n")[1].split("\n## ")[0]
+    page = (ROOT / "docs/guides/loadtest.md").read_text().split("\n## Faults\n")[1].split("\n## ")[0]
     page += (ROOT / "loadtest/README.md").read_text().split("\n### Faults in the game\n")[1].split("\n## ")[0]
     rows = {row[1]: row[2].strip() for row in re.finditer(r"^\| `([a-z-]+)` \|([^|]*)\|", page, re.MULTILINE)}
     usual = {

@@ -1,4 +1,4 @@
-"""Each metric has the right value, and docs/metrics.md lists them all."""
+"""Each metric has the right value, and docs/reference/metrics.md lists them all."""
 
 import re
 import sys
@@ -179,7 +179,7 @@ def exposed(name: str, kind: str) -> str:
 
 
 def test_docs_metrics_md_lists_all_metrics():
-    page = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference/metrics.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `(zzol_\w+)` \| (\w+) \| ([\w, ]*) ?\|", page, re.MULTILINE)
     on_page = {name: (kind, tuple(filter(None, labels.strip().split(", ")))) for name, kind, labels in rows}
     in_code = {exposed(metric.name, metric.kind): (metric.kind, metric.labels) for metric in METRICS}

@@ -95,7 +95,7 @@ def test_tables_and_procedures_with_another_prefix_and_schema(engine):
 
 
 def test_the_manual_reads_and_removes_the_events_of_a_test(engine, relay_tables):
-    section = (ROOT / "docs" / "sql.md").read_text(encoding="utf-8").partition("## Test your backend")[2]
+    section = (ROOT / "docs" / "guides/sql.md").read_text(encoding="utf-8").partition("## Test your backend")[2]
     read, remove, make_durable = re.findall(r"```sql\n(.*?)```", section, re.S)[:3]
     load(engine.url, printed("--stream", "room"))
     for _ in range(2):

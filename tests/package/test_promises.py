@@ -1,4 +1,5 @@
-"""``make test`` has a test for each promise of the README, and for each fault in the tables of docs/guarantees.md.
+"""``make test`` has a test for each promise of the README, and for each fault in the tables of
+docs/concepts/guarantees.md.
 
 If you add a promise or a fault, name its test here. The keys are the beginnings of the lines.
 """
@@ -96,9 +97,9 @@ OF_THE_DATABASE = {
 }
 SECTIONS = {
     ("README.md", "Promises"): PROMISES,
-    ("docs/guarantees.md", "When a process fails"): OF_A_PROCESS,
-    ("docs/guarantees.md", "When Redis fails"): OF_REDIS,
-    ("docs/guarantees.md", "When the database fails"): OF_THE_DATABASE,
+    ("docs/concepts/guarantees.md", "When a process fails"): OF_A_PROCESS,
+    ("docs/concepts/guarantees.md", "When Redis fails"): OF_REDIS,
+    ("docs/concepts/guarantees.md", "When the database fails"): OF_THE_DATABASE,
 }
 
 

@@ -146,7 +146,7 @@ def test_the_description_needs_no_file_beside_it(wheel, tmp_path):
     with tarfile.open(tmp_path / f"zzol_relay-{__version__}.tar.gz") as source:
         packed = {name.partition("/")[2] for name in source.getnames()}
     named = set(re.findall(r"`([\w/-]+\.md)`", description))
-    assert {"README.md", "docs/index.md", "docs/guarantees.md"} <= named <= packed
+    assert {"README.md", "docs/index.md", "docs/concepts/guarantees.md"} <= named <= packed
 
 
 def test_the_dockerfile_copies_all_that_the_wheel_is_built_from():

@@ -14,7 +14,7 @@ from tests.support.site import Site
 from tests.support.waiting import until
 
 SECRET = "the-secret-of-the-tests"
-(CONFIG,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/backend.md").read_text(), re.S)
+(CONFIG,) = re.findall(r"```toml\n(.*?)```", (ROOT / "docs/clients/backend.md").read_text(), re.S)
 ROOM = f'backend_secret = "{SECRET}"\n[streams.room]\n'
 RPC = '[backend]\nrpc = "http://127.0.0.1:1/"\n'
 

@@ -74,7 +74,7 @@ def test_the_configurations_in_the_documentation_are_valid(tmp_path):
     docs = ROOT / "docs"
     texts = [path.read_text() for path in docs.rglob("relay.toml")]
     texts.append(next(yaml.safe_load_all((docs / "deploy/kubernetes-serve.yml").read_text()))["data"]["relay.toml"])
-    for page in ("read-streams.md", "centrifugo.md", "serve.md"):
+    for page in ("reference/read-streams.md", "clients/centrifugo.md", "running/serve.md"):
         texts += re.findall(r"```toml\n(.*?)```", (docs / page).read_text(), re.S)
     (tmp_path / "secrets").mkdir()
     for name in ("database_url", "token_key", "api_key"):

@@ -1,4 +1,5 @@
-"""The limits of the HTTP and WebSocket libraries are those of docs/limits.md, and the log has each refusal."""
+"""The limits of the HTTP and WebSocket libraries are those of docs/reference/limits.md, and the log has each
+refusal."""
 
 import asyncio
 import socket

@@ -54,7 +54,7 @@ _TOOLS = {
 """The attributes of a relay, and their classes below ``zzol_relay.operations``."""
 
 _FIELDS_ELSEWHERE = {"Settings": "settings-of-a-relay", "Limits": "limits-of-the-hub"}
-"""docs/settings.md explains their fields, under these headings."""
+"""docs/reference/settings.md explains their fields, under these headings."""
 
 
 def pages() -> dict[str, str]:
@@ -68,7 +68,7 @@ def pages() -> dict[str, str]:
         "errors.md": _page("Errors", _import_from("zzol_relay"), *map(_entry, errors)),
         "telemetry.md": _page(
             "Telemetry events",
-            f"[Observers](../metrics.md#observers) are called with these. {_import_from(_TELEMETRY)}",
+            f"[Observers](../reference/metrics.md#observers) are called with these. {_import_from(_TELEMETRY)}",
             *map(_entry, exported(_TELEMETRY)),
         ),
     }
@@ -147,7 +147,7 @@ def _class(owner: Definition) -> list[str]:
     properties = [each for each in public if _is_property(each) and each.docstring]
     elsewhere = ""
     if owner.name in _FIELDS_ELSEWHERE:
-        elsewhere = f"[Settings](../settings.md#{_FIELDS_ELSEWHERE[owner.name]}) lists its fields."
+        elsewhere = f"[Settings](../reference/settings.md#{_FIELDS_ELSEWHERE[owner.name]}) lists its fields."
         fields = []
 
     lines = [_field(each) for each in fields]

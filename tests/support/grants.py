@@ -1,4 +1,4 @@
-"""Database users with the privileges of docs/grants.md."""
+"""Database users with the privileges of docs/reference/grants.md."""
 
 import re
 import uuid
@@ -8,7 +8,7 @@ from sqlalchemy import URL, Engine
 from tests.support.outbox import execute
 from tests.support.processes import ROOT
 
-PAGE = (ROOT / "docs" / "grants.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference/grants.md").read_text(encoding="utf-8")
 
 
 def sql_statements(user: str, *, additions: bool = False) -> list[str]:

@@ -25,7 +25,8 @@ _INTRODUCTION = f"""\
 
 This page is generated from `game_server/messages.py` and `game_server/rules`.
 
-The game is an application of the [hub](../docs/websockets.md), so any client of the Centrifuge protocol can play it.
+The game is an application of the [hub](../docs/clients/websockets.md), so any client of the Centrifuge protocol can
+play it.
 
 1. Connect to `/ws`. You need no token.
 2. Call the RPC `create` or `join`, with `"v": {VERSION}`. The answer has a join code and a token.

@@ -1,4 +1,4 @@
-"""Makes docs/settings.md from the code: ``python -m tests.support.settings_page``."""
+"""Makes docs/reference/settings.md from the code: ``python -m tests.support.settings_page``."""
 
 import ast
 import dataclasses
@@ -14,7 +14,7 @@ from zzol_relay.base.config.settings import DEFAULT_WAKE_INTERVAL, Settings
 from zzol_relay.hub import Limits
 from zzol_relay.server.config import ServerLimits
 
-PATH = ROOT / "docs" / "settings.md"
+PATH = ROOT / "docs" / "reference/settings.md"
 
 _PAGE = """# Settings
 
@@ -35,7 +35,7 @@ A setting comes from the first of these that has it:
 1. an argument, as in `Relay(engine, streams, poll_interval=1.0)` or `Settings.load(…)`, or an option of `zzol-relay`
 2. its environment variable, which is `ZZOL_` and the name in capitals: `ZZOL_REDIS_URL`. To read a secret from a file,
    add `_FILE` to the variable's name: `ZZOL_DATABASE_URL_FILE=/run/secrets/url`.
-3. for `zzol-relay`, the [file of `--config`](serve.md#configuration)
+3. for `zzol-relay`, the [file of `--config`](../running/serve.md#configuration)
 4. the default
 
 `zzol-relay settings` shows the current values and their sources. Unknown names and values out of range are refused
@@ -49,7 +49,7 @@ Most settings belong to one process. These belong to the whole deployment, so yo
 - `retention`, `inbox_retention`, `checkpoint_retention`, `audit_retention` and `on_dead_letter`
 - a stream's `retention`, `groups`, `durable` and `keep`
 
-[One deployment, one set of rules](deployment-settings.md) says which value holds. `zzol-relay settings`
+[One deployment, one set of rules](../running/retention.md) says which value holds. `zzol-relay settings`
 [shows it](cli.md#see-the-settings).
 
 ## How to write a value
@@ -62,7 +62,7 @@ Arguments, variables and the file take the same spellings, in small or capital l
 | Size | `4096` (bytes), `256KiB`, `4MB`. `MB` is 1,000,000 bytes; `MiB`, `Mi` and `M` are 1,048,576. |
 | Integer | `10000`, `10_000`, `10,000` |
 | Switch | `true`, `yes`, `on`, `1`; `false`, `no`, `off`, `0` |
-| URL | see [Connections](connections.md) |
+| URL | see [Connections](../running/connections.md) |
 
 On this page, durations are in seconds and sizes in bytes. Each number must be above 0, unless its row says otherwise.
 
@@ -86,17 +86,17 @@ start, and its error names the rule.
 ## Streams
 
 Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the file, a stream also has
-[rules for clients](rules.md), such as `subscribe` and `publish`.
+[rules for clients](../clients/rules.md), such as `subscribe` and `publish`.
 
 | Setting | Default | Meaning |
 |---|---|---|
 | `shards` | 1 | How many Redis keys share the stream, up to 1024. [`reshard`]({reshard}) changes it later. |
 | `retention` | 600 (10 min) | How long Redis keeps the events. 0 keeps them all. |
-| `groups` | `false` | Redis keeps the events until all [consumers](consumers.md) have handled them. |
-| `durable` | off | Clients get the recorded events that they have missed [from the database](recovery.md). |
+| `groups` | `false` | Redis keeps the events until all [consumers](../guides/consumers.md) have handled them. |
+| `durable` | off | Clients get the recorded events that they have missed [from the database](../clients/recovery.md). |
 | `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
 
-The database [remembers](deployment-settings.md) `retention`, `durable` and `keep`. A process that leaves them out
+The database [remembers](../running/retention.md) `retention`, `durable` and `keep`. A process that leaves them out
 does not change them.
 
 ## Limits of the hub
@@ -117,11 +117,12 @@ _COMMON = {
     "key_prefix": "several deployments share one Redis. Each needs its own prefix, or they mix their events.",
     "token_key": "clients connect to `zzol-relay serve`. The server checks their tokens with this key.",
     "api_key": "your backend calls the [HTTP API](http-api.md) of `zzol-relay serve`.",
-    "dashboard_password": "you run the [dashboard](dashboard.md).",
+    "dashboard_password": "you run the [dashboard](../running/dashboard.md).",
     "retention": "the database should keep published events for a longer or a shorter time.",
     "cleanup_at": "your users are busy at that hour. The daily cleanup begins then, in `cleanup_timezone`.",
     "max_attempts": "an event should get more or fewer attempts before it becomes a dead letter.",
-    "consumer_concurrency": "a [consumer](consumers.md) falls behind. It handles this many channels at the same time.",
+    "consumer_concurrency": "a [consumer](../guides/consumers.md) falls behind. It handles this many channels"
+    " at the same time.",
 }
 """The settings that the page begins with, and when to set each."""
 
@@ -150,12 +151,12 @@ _API_LIMITS = {
 
 
 def markdown() -> str:
-    """The text of docs/settings.md."""
+    """The text of docs/reference/settings.md."""
     hub = _docstrings(Limits)
     return _PAGE.format(
         common=_common_settings(),
         settings=_settings(),
-        reshard="scaling.md#change-the-number-of-shards",
+        reshard="running/scaling.md#change-the-number-of-shards",
         hub=_limits(dataclasses.fields(Limits), hub),
         api=_limits([each for each in dataclasses.fields(ServerLimits) if each.name not in hub], _API_LIMITS),
     )

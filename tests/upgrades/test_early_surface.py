@@ -20,7 +20,7 @@ from zzol_relay.base.early.old_settings import OLD_SETTINGS
 pytestmark = [pytest.mark.upgrades, pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")]
 
 DICTIONARY = (ROOT / "zzol_relay" / "compat" / "README.md").read_text(encoding="utf-8")
-UPGRADING = (ROOT / "docs" / "upgrading-early.md").read_text(encoding="utf-8")
+UPGRADING = (ROOT / "zzol_relay/compat/UPGRADING.md").read_text(encoding="utf-8")
 PAGE = DICTIONARY + UPGRADING.partition("\n## From release 0.1\n")[2].partition("\n## ")[0]
 # These have their own folder, because their processes cannot run beside today's.
 EARLY = sorted((LISTS / "early").glob("*.txt"))

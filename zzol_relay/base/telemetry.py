@@ -271,7 +271,7 @@ class BackendCalled(TelemetryEvent):
 
 
 class BackendFailed(TelemetryEvent):
-    """A hub's ``call`` got no usable answer. docs/backend.md lists the reasons."""
+    """A hub's ``call`` got no usable answer. docs/clients/backend.md lists the reasons."""
 
     call: str
     reason: str

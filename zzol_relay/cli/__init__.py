@@ -1,4 +1,4 @@
-"""The command ``zzol-relay``, described in docs/cli.md.
+"""The command ``zzol-relay``, described in docs/reference/cli.md.
 
 1. ``program``: the global options, and the list of commands. ``base/config/settings_file.py`` reads ``--config``.
 2. ``context``: the options and the relay that a command works with.

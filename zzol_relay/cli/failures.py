@@ -26,7 +26,7 @@ _log = get_logger("zzol_relay.cli")
 
 
 class Exit(IntEnum):
-    """The exit codes that ``--help`` and docs/cli.md list."""
+    """The exit codes that ``--help`` and docs/reference/cli.md list."""
 
     OK = 0
     FAILED = 1

@@ -1,4 +1,4 @@
-"""The extension for Flask and Flask-SQLAlchemy. docs/existing-app.md is its guide."""
+"""The extension for Flask and Flask-SQLAlchemy. docs/tutorials/existing-app.md is its guide."""
 
 from zzol_relay.flask.extension import FlaskRelay
 

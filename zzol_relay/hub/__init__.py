@@ -1,8 +1,8 @@
 """WebSocket clients in rooms, with the official Centrifugo SDKs. ``Relay.hub()`` creates a ``Hub``.
 
-``docs/websockets.md`` shows how to use it. ``hub`` wires the parts, ``context`` has what they need from the relay, and
-each folder explains itself. A *room* is a channel with its subscribers (*members*) on this server. An *input* is a
-client's command that has effects: ``publish``, ``rpc`` or ``send``.
+``docs/clients/websockets.md`` shows how to use it. ``hub`` wires the parts, ``context`` has what they need from the
+relay, and each folder explains itself. A *room* is a channel with its subscribers (*members*) on this server. An
+*input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``.
 
 A client's command, file by file:
 

@@ -1,4 +1,4 @@
-"""Prometheus metrics of a relay. docs/metrics.md describes each one. They need the extra ``metrics``.
+"""Prometheus metrics of a relay. docs/reference/metrics.md describes each one. They need the extra ``metrics``.
 
 To read the code, begin with ``families``, the list of all metrics. ``samples`` turns telemetry into their values, and
 ``collector`` hands these to Prometheus, with the ``durations`` of handlers and callbacks.

@@ -32,8 +32,8 @@ def retention_mismatch(
 ) -> list[Check]:
     """Warn if Redis retains events for longer than the outbox or the inbox does.
 
-    ``has_outbox_events`` says whether these shards get outbox events. A stream with ``retention=0`` is left out: it is meant
-    to outlast the outbox, and no ``keep`` would be long enough.
+    ``has_outbox_events`` says whether these shards get outbox events. A stream with ``retention=0`` is left out: it is
+    meant to outlast the outbox, and no ``keep`` would be long enough.
     """
     worker_settings = deployment_settings(sample, settings)
     resolver = settings_resolver(sample, settings)

@@ -174,7 +174,8 @@ def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSe
             sources = [each.process for each in effective_settings.running if each.values.get(name) == effective]
             yield Problem(
                 f"contradiction:{name}",
-                f"{name} is {_format_value(name, effective)} in {_first_five(sources) or 'the deployment'}, which is shorter than"
+                f"{name} is {_format_value(name, effective)} in {_first_five(sources) or 'the deployment'},"
+                " which is shorter than"
                 f" {other} of {process}, {_format_value(other, seconds)}.",
                 f"Make {name} much longer than {other}. Otherwise {harm}.",
             )
@@ -200,7 +201,8 @@ def _earlier_releases(running: Sequence[_Process], effective_settings: Effective
         keys = sorted({key for keys in ignored.values() for key in keys})
         yield Problem(
             "settings-ignored",
-            f"Some processes do not follow the deployment's stored values of {_first_five(keys)}: {_first_five(names)}.",
+            f"Some processes do not follow the deployment's stored values of {_first_five(keys)}:"
+            f" {_first_five(names)}.",
             "They run release 1.2 or earlier, and use only their own settings. Upgrade them. Until then, give them"
             " these settings too, or they may delete or pass events that the others keep.",
         )
@@ -244,7 +246,8 @@ def _undeclared_groups(
                 f"No process declares the consumer group {name}, and it is {format_duration(behind)} behind. Redis"
                 " keeps every event that it has not handled, so the stream grows.",
                 "If another program reads with this group, let it catch up. Otherwise run"
-                f" 'XGROUP DESTROY KEY {name}' in Redis for each key: {_first_five(list(sample.redis.shards_of(name)))}.",
+                f" 'XGROUP DESTROY KEY {name}' in Redis for each key:"
+                f" {_first_five(list(sample.redis.shards_of(name)))}.",
                 link="#streams",
             )
 

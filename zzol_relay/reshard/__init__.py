@@ -45,9 +45,9 @@ for each attempt. A ``ReshardError`` cancels the change. Until the timeout, a ``
 attempt, and a ``_NotYetError`` waits in the pause. Do not put a new condition into ``Resharding.run``: a change that
 was interrupted must always be able to finish. Dead letters stop no change: ``Drafts._unsent`` leaves out the channels
 that they block, and ``test_reshard_live.py`` requires it.
-``docs/scaling.md`` lists what the command waits for, and the privileges that it needs beyond those of an operator in
-``docs/grants.md``. The tests are ``tests/reshard/test_reshard*.py``. ``tests/app/test_deployment_view.py`` also
-changes shards, once with dead letters in the outbox.
+``docs/running/scaling.md`` lists what the command waits for, and the privileges that it needs beyond those of an
+operator in ``docs/reference/grants.md``. The tests are ``tests/reshard/test_reshard*.py``.
+``tests/app/test_deployment_view.py`` also changes shards, once with dead letters in the outbox.
 
 **A failure.** Four shards become two. The command installs shard 0 and is killed. The stream stays paused, and events
 wait in the outbox. The next call finds the pause, which names both numbers, and the plan in the hash of shard 0. It

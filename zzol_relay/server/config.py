@@ -63,7 +63,7 @@ class ServerLimits(Limits):
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """What the file has beside the settings. docs/serve.md explains each name.
+    """What the file has beside the settings. docs/running/serve.md explains each name.
 
     Add a new name to ``settings_file.SERVER_KEYS`` too.
     """

@@ -1,4 +1,4 @@
-"""The web server of the card game. docs/cards.md says how to run it."""
+"""The web server of the card game. docs/tutorials/cards.md says how to run it."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""A chat that loses no message. docs/chat.md explains it, and how to run it."""
+"""A chat that loses no message. docs/examples/chat/README.md explains it, and how to run it."""
 
 import asyncio
 import os

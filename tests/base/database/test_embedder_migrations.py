@@ -1,4 +1,5 @@
-"""The relay's migrations within those of an application. The application is the one printed in docs/migrations.md."""
+"""The relay's migrations within those of an application. The application is the one printed in
+docs/running/migrations.md."""
 
 import io
 import sys
@@ -39,7 +40,7 @@ class Player(Base):
 def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The application's migrations."""
     (tmp_path / "models.py").write_text(MODELS, encoding="utf-8")
-    Page("migrations.md").write_programs(tmp_path)
+    Page("running/migrations.md").write_programs(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "models", raising=False)
     return tmp_path

@@ -1,4 +1,4 @@
-"""The privileges in docs/grants.md are sufficient, and the relay uses each of them.
+"""The privileges in docs/reference/grants.md are sufficient, and the relay uses each of them.
 
 Each test creates a user with the statements of that page, and does all that the user's role does. Meanwhile it reads
 which statements and commands the user sends.

@@ -1,4 +1,5 @@
-"""The relay's tables in a database of their own, as docs/migrations.md recommends, with the least privileges."""
+"""The relay's tables in a database of their own, as docs/running/migrations.md recommends, with the least
+privileges."""
 
 import re
 import uuid
@@ -17,7 +18,7 @@ from tests.support.procedures import connect, run
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 
-_, _, GRANT, TRANSACTION, _ = re.findall(r"```sql\n(.*?)```", Page("migrations.md").text, re.S)
+_, _, GRANT, TRANSACTION, _ = re.findall(r"```sql\n(.*?)```", Page("running/migrations.md").text, re.S)
 
 
 @pytest.fixture

@@ -1,4 +1,5 @@
-"""A site with the pages of docs/http.md, as they are written there. gunicorn runs it for ``test_manual_in_browser``.
+"""A site with the pages of docs/clients/http.md, as they are written there. gunicorn runs it for
+``test_manual_in_browser``.
 
 A row in the table ``switch`` makes one request fail.
 """
@@ -18,7 +19,7 @@ from zzol_relay import Relay, Stream
 from zzol_relay.hub import Tokens
 from zzol_relay.hub.http import event_format
 
-MANUAL = (Path(__file__).parents[3] / "docs/http.md").read_text()
+MANUAL = (Path(__file__).parents[3] / "docs/clients/http.md").read_text()
 LINKS = '<a id="next" href="/{{ kind }}/{{ number + 1 }}">next</a> <h1>{{ number }}</h1>'
 PLAIN = """
 <ul id="messages">{% for text in messages %}<li>{{ text }}</li>{% endfor %}</ul>

@@ -47,7 +47,7 @@ async def test_the_routes_of_the_manual_leave_the_application_its_own_answers(se
     server = await serve_http("asgi")
     app = FastAPI(exception_handlers={404: lambda request, error: PlainTextResponse("our own page", 404)})
     app.get("/items")(list)
-    manual = Page("http.md")
+    manual = Page("clients/http.md")
     manual.names |= {"app": app, "hub": server.hub}
     await manual.run()
     async with running_app(app) as url:

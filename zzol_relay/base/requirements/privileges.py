@@ -1,6 +1,6 @@
 """The privileges that each kind of process needs in MySQL and in Redis.
 
-``docs/grants.md`` has the statements that grant them. ``zzol-relay check`` tries each of them.
+``docs/reference/grants.md`` has the statements that grant them. ``zzol-relay check`` tries each of them.
 """
 
 from __future__ import annotations

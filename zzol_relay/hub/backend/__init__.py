@@ -1,4 +1,4 @@
-"""Asks a backend in any language over HTTP, in the format of Centrifugo's proxies. See ``docs/backend.md``.
+"""Asks a backend in any language over HTTP, in the format of Centrifugo's proxies. See ``docs/clients/backend.md``.
 
 1. ``backend``: the public settings, and which headers of a client are passed on.
 2. ``calls``: the requests and the results of ``connect``, ``subscribe``, ``publish`` and ``rpc``.

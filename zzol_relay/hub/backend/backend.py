@@ -37,7 +37,7 @@ _KINDS: dict[str, Any] = {
 class Backend:
     """The URLs at which your backend decides: ``relay.hub(..., backend=Backend(rpc=url, secret=secret))``.
 
-    Requests and answers are those of Centrifugo's proxies. docs/backend.md describes them. Raises
+    Requests and answers are those of Centrifugo's proxies. docs/clients/backend.md describes them. Raises
     ``ConfigurationError`` if a value is invalid.
     """
 

@@ -1,4 +1,4 @@
-"""What the server does to clients. See ``docs/subscriptions.md``.
+"""What the server does to clients. See ``docs/clients/subscriptions.md``.
 
 A *directive* is a control command to all hubs about a user or a client: subscribe, unsubscribe, disconnect, refresh,
 block or unblock. In Redis and in the log it is called ``order``, which other releases and operators rely on.

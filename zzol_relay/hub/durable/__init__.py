@@ -1,7 +1,7 @@
 """Rooms whose history is in the outbox. Their members get every recorded event once and in order, whatever Redis does.
 
 A client's offset is the sequence of its last event, and its epoch is that of the stream in the database. Redis only
-makes delivery quick. Direct events are live only. ``docs/recovery.md`` says what users see.
+makes delivery quick. Direct events are live only. ``docs/clients/recovery.md`` says what users see.
 
 A position does not show its age, because a sequence has no time in it. In the log, even the id of a publication is
 made of its sequence. A ``LogRow`` has the event's ``occurred_at``, but the application may set that to any time. The

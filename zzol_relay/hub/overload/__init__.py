@@ -1,6 +1,6 @@
 """Load shedding: refuses inputs and new connections while more arrive than the process can handle.
 
-``docs/scaling.md`` says what users see. This note says how the hub decides. Times are for ``max_delay = 0.25``.
+``docs/running/scaling.md`` says what users see. This note says how the hub decides. Times are for ``max_delay = 0.25``.
 
 Work queues up in the sockets, which makes each event loop iteration longer, and in the streams, when the hub's reader
 lags. The hub samples both in *periods* of 10 ms, or of one iteration if that is longer. A period is *late* if it had

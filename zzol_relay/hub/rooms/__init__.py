@@ -49,9 +49,11 @@ To add a reason:
    room, ``oldest_position`` and the positions of snapshots and of the backend do not ask ``missed_since`` either.
 4. If it can also arise after the client has joined, end the subscription with ``UnsubscribeCode.SUBSCRIBE_AGAIN``, as
    ``Room.close`` does. The client comes back, and ``missed_since`` must then give the reason.
-5. Name it in the list above, in that for ``how`` in ``docs/metrics.md``, and among the reasons in ``docs/recovery.md``.
-   ``docs/choose.md`` sums up how far each kind of stream recovers.
-   A new limit is a field of ``hub.limits.Limits``; ``CONTRIBUTING.md`` says how to make ``docs/settings.md`` again.
+5. Name it in the list above, in that for ``how`` in ``docs/reference/metrics.md``, and among the reasons in
+   ``docs/clients/recovery.md``.
+   ``docs/tutorials/choose.md`` sums up how far each kind of stream recovers.
+   A new limit is a field of ``hub.limits.Limits``; ``CONTRIBUTING.md`` says how to make ``docs/reference/settings.md``
+   again.
    Test it in ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
 
 Nothing else lists the words. The snapshot, error 112 for ``getState``, the metric and ``compat`` follow by themselves.

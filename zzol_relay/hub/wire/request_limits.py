@@ -1,4 +1,5 @@
-"""The limits for an HTTP request or a handshake, which the libraries would otherwise choose. See docs/limits.md."""
+"""The limits for an HTTP request or a handshake, which the libraries would otherwise choose. See
+docs/reference/limits.md."""
 
 from __future__ import annotations
 

@@ -52,7 +52,8 @@ class _Gap(NamedTuple):
 class Verifier:
     """Verifies one channel against the events known at construction, so a game that is never idle gets a verdict too.
 
-    ``outbox`` has the channel's rows, or is None if they are unknown. ``visible_types`` has the types that any player has got.
+    ``outbox`` has the channel's rows, or is None if they are unknown. ``visible_types`` has the types that any player
+    has got.
     In the times ``in_doubt``, Redis may have lost direct events that only some of the hubs had read.
     """
 
