@@ -1,4 +1,4 @@
-"""The cost of publishing direct events, compared with plain redis-py pipelines."""
+"""The cost of publishing direct events (no outbox), compared with plain ("bare") redis-py pipelines."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ def _event(number: int, once: bool = False) -> Event:
 
 
 async def _bare(client: redis.asyncio.Redis, count: int, ready: bool) -> None:
+    """The baseline: pipelined XADDs. With ``ready``, it reuses one prebuilt entry."""
     entry = _entry(0)
     for start in range(0, count, _PIPELINE):
         pipeline = client.pipeline(transaction=False)

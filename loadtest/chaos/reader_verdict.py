@@ -3,6 +3,15 @@
 Recorded events go through the outbox, and direct events straight to Redis. A setback is a database failover or restore
 that loses commits. An event is undone if the database has lost its commit. An excuse is an anomaly that the manual
 allows. An event is "owed" if the reader must receive it.
+
+Each ``verify_*`` yields a ``Finding`` for a violation, and a ``Case`` to count an event as verified or excused.
+
+Terms (``Evidence`` explains its own fields):
+
+- loss: a fault in which Redis may have lost entries. A *repaired* event was sent again from the outbox after one.
+- deploy: a fault in which the processes get another ``redis_url``.
+- scan: one read of a shard by the test, identified by its time. An entry's *sightings* are the scans that saw it.
+- passed: the reader has read past the event, so no loss excuses missing it.
 """
 
 from __future__ import annotations
@@ -95,8 +104,8 @@ def _arrivals_at_backend(history: History, first: Iterable[str]) -> Iterator[Arr
 
     A request has no entry ids. Those of direct events are known from their acknowledgements.
 
-    A recorded event came by one of the entries that it had by then. Around a loss, it may have had an unknown one.
-    A deploy hides none, because the run reads each Redis.
+    A recorded event gets a new entry id each time it is sent, and any entry older than the request can be its source.
+    A loss may have erased an entry before the test saw it. A deploy erases none, and the test scans each Redis.
     """
     evidence = history.evidence
     erasing = [one for one in evidence.lossy if one not in evidence.deploys]
@@ -126,7 +135,7 @@ def _arrivals_at_backend(history: History, first: Iterable[str]) -> Iterator[Arr
 def _may_have_lost_twice(evidence: Evidence, sent: float, posted: float, sent_again: float) -> bool:
     """Whether an unobserved entry can have come between two known ones, before the event was posted."""
     losses = [one for one in during(evidence.lossy, sent, sent_again) if one not in evidence.deploys]
-    # One fault may restore a copy twice.
+    # One fault may restore an older copy of Redis twice.
     is_twice = len(losses) > 1 or any(one in evidence.copies for one in losses)
     return is_twice and bool(during(losses, sent, posted))
 
@@ -164,7 +173,7 @@ def verify_subscription(history: History, heard: Sequence[tuple[str, str]]) -> I
 def _was_notified(evidence: Evidence, on_loss: OnLoss, direct: Direct, losses: Sequence[Period]) -> bool:
     """Whether ``on_loss`` was called in time for this lost event.
 
-    With two servers, later entries can come from one while the event is on the other.
+    In a split brain, later entries can come from one Redis while the event is on the other.
     """
     first_loss = min(losses)
     if first_loss in evidence.split:
@@ -198,7 +207,7 @@ def verify_projection(history: History) -> Iterator[Remark]:
     rows = {id_: row for id_, row in evidence.rows.items() if _is_of(evidence.projected, row.channel)}
     ids = {(row.channel, (row.sequence, mark_of(event_id))): event_id for event_id, row in rows.items()}
     on_new_redis = {event_id for (_, event_id), is_new in evidence.is_on_new_redis.items() if is_new}
-    # A subscription skips a repaired event that is older than itself. A projection does not.
+    # A subscription skips a repaired event from before the subscription began. A projection does not.
     on_new_redis |= {event_id for (_, event_id), scans in evidence.sightings.items() if scans[-1] > evidence.moved}
     for process, states in evidence.states.items():
         applied, excused = surviving_state(history, [(channel, one) for channel in states for one in states[channel]])

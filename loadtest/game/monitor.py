@@ -1,4 +1,7 @@
-"""Watches the load: once a second the CPU and memory of each part, and what the servers count."""
+"""Samples CPU, memory, the outbox backlog, and the command rates of Redis and the database, once a second.
+
+A *part* is the clients, a game server, a worker, Redis or the database. The *stack* is the servers that the test runs.
+"""
 
 from __future__ import annotations
 

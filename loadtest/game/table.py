@@ -30,7 +30,11 @@ def progress_line(at: float, seconds: float, counts: Counts, reading: Reading | 
 
 
 def conclusion(result: Result) -> Iterator[RenderableType]:
-    """The tables at the end."""
+    """The final report.
+
+    In ``result``, ``ways`` has the latencies by delivery path, ``work`` each game server's counters, and ``broken`` the
+    violated thresholds.
+    """
     yield Rule("Latency, ms" + (" (without what faults did)" if result.recoveries else ""), align="left")
     table = Table(box=None, pad_edge=False)
     table.add_column("")

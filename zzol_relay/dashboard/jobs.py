@@ -60,7 +60,10 @@ class Jobs:
         self._stop = threading.Event()
 
     def start(self, title: str, *, kind: str, actor: str, expected: int, above: int, work: Work) -> BulkAction:
-        """Start a job. Its audit entries have ids above ``above``. Raises ``Busy`` while another job is running."""
+        """Start a job. Raises ``Busy`` while another job is running.
+
+        ``above`` is an audit log id that precedes all of the job's entries. It becomes the prefix of the job's id.
+        """
         with self._lock:
             for other in self._jobs.values():
                 if other.state == "running":

@@ -103,7 +103,10 @@ def consumer(
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _WithoutSession:
-    """Adapts a handler that takes no session. ``Consumer.package`` reads ``func``, as with a partial."""
+    """Adapts ``handler(event)`` to ``handler(session, event)``. A Django handler needs no SQLAlchemy session.
+
+    The field must be named ``func``, as in a partial: ``Consumer.package`` reads it to find the handler's package.
+    """
 
     func: Callable[[InboundEvent], Any]
 

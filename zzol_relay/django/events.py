@@ -1,4 +1,8 @@
-"""What Django code calls to record and publish events. ``using`` is the alias of a database that has an outbox."""
+"""What Django code calls to record and publish events. ``using`` is the alias of a database that has an outbox.
+
+To *record* is to insert into the outbox. ``publish`` bypasses it and writes straight to Redis. A *position* is a
+client's cursor in a channel. A *durable* stream takes positions from the outbox, so they survive data loss in Redis.
+"""
 
 from __future__ import annotations
 
@@ -174,12 +178,12 @@ def _event(channel: str | Event, type: str, data: Any, latest: str | None = None
 def _plain_data_of(event: Event) -> Any:
     """The event's data as plain JSON values.
 
-    A row or a subclass loses its undeclared keys here, because the relay will see only a dict.
+    Fields of an ORM object or a subclass that the declared model lacks are removed here: the relay sees only a dict.
     """
     data = plain(event.data)
     if event.stream not in event_types.events or data == event.data:
         return data
-    # The relay refuses the event, after its other checks.
+    # Safe to suppress: the relay checks the event again, and rejects it after its other checks.
     with suppress(InvalidEventError):
         text = encode_data(data, sys.maxsize)
         pruned = event_types.check(event, text)

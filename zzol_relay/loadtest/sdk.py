@@ -18,7 +18,7 @@ from zzol_relay.loadtest.plan import LoadPlan
 MAX_BACKOFF_SECONDS = 2.0
 """The max backoff between two attempts to connect or to subscribe."""
 OVERLOAD_CODES = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, HTTPStatus.TOO_MANY_REQUESTS)
-"""Refusals that count as errors. All others come from a rule of the game."""
+"""Rejections that the load test counts as errors. Others are expected: the application's own rules cause them."""
 
 
 class Trouble(Exception):  # noqa: N818
@@ -37,7 +37,7 @@ def failure_of(what: str, error: BaseException) -> Trouble:
         return Trouble(f"{what}: {error.code} {error.message}", error.code, refused=refused)
     status = getattr(getattr(error, "response", None), "status_code", 0)
     if isinstance(error, centrifuge.ClientDisconnectedError | centrifuge.OperationTimeoutError):
-        # Their texts have the number of the command.
+        # Use fixed texts: the SDK's contain the command id, so equal failures would not be grouped.
         lost = isinstance(error, centrifuge.ClientDisconnectedError)
         return Trouble(f"{what}: {'the connection ended before the answer' if lost else 'no answer in time'}")
     if isinstance(error, ConnectionRefusedError):
@@ -71,7 +71,7 @@ def new_client(
         events,
         token,
         use_protobuf=protobuf,
-        # It passes them on to websockets, which takes any mapping. A copy would miss later cookies.
+        # The SDK passes them to websockets, which takes any mapping. A copy would miss later cookies.
         headers=cast("dict[str, str] | None", headers),
         timeout=timeout,
         max_reconnect_delay=MAX_BACKOFF_SECONDS,

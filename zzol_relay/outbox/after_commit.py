@@ -2,8 +2,8 @@
 
 The thread that has committed sends its own events, over a connection to Redis that is open already. What it cannot do
 in one round trip is done by the dispatcher: a thread that waits for earlier events of a channel, opens connections, and
-serves event loops. Whatever cannot be published here is left to the poller at once. Another thread, the settler, marks
-the rows of many commits as published in one UPDATE, as often as ``mark_throttle`` allows.
+sends for asyncio callers. Whatever cannot be published here is left to the poller at once. Another thread, the settler,
+marks the rows of many commits as published in one UPDATE, as often as ``mark_throttle`` allows.
 
 The thread that commits also publishes, because a hand-over to another thread costs more than the call.
 ``mode="polling"`` leaves all events to the poller.
@@ -12,7 +12,9 @@ Terms:
 
 - epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
 - hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
-- HEAD, NEXT: the order is proven by the database (HEAD), or by the channel's last sequence in Redis (NEXT).
+- NEXT: a send mode. Redis accepts the event only if its predecessor was the last one published in the channel.
+- HEAD: a send mode. The database shows that no earlier event waits, so Redis only checks that no later one was sent.
+- undecided: one round trip gave no final result, so the dispatcher retries the event.
 """
 
 from __future__ import annotations
@@ -156,6 +158,7 @@ class AfterCommit:
 
         Returns when they are published or left to the poller, but after ``commit_wait`` at the latest.
         """
+        # Shared holds are those that every process knows: pauses.
         if self._holds.may_have_shared:
             events = self._without_held(events)
             if not events:
@@ -199,7 +202,8 @@ class AfterCommit:
     def _defer_reason(self, row: OutgoingEvent) -> DeferReason | None:
         """Why the poller must send this event, if it must.
 
-        Call it after its epoch was chosen: see ``DeploymentView``.
+        Call it after ``row.epoch`` is set. Then a reshard is either seen here, or Redis rejects the stale epoch: see
+        ``DeploymentView``.
         """
         reason = self._holds.reason_for(row)
         if reason:
@@ -324,6 +328,7 @@ class AfterCommit:
                 row.epoch = epochs.get(row.stream_key, "")
                 self._retries.append(waiting)
             elif before.held and now + waiting.backoff < waiting.commit.deadline and not self._stopping:
+                # ``held`` is unrelated to holds: a process has an unexpired claim on the predecessor.
                 waiting.not_before = now + waiting.backoff
                 waiting.backoff = min(waiting.backoff * 2, _MAX_BACKOFF_SECONDS)
                 self._retries.append(waiting)

@@ -1,4 +1,4 @@
-"""The patterns of the call ``channels``, as in Centrifugo: ``*``, ``?``, ``[a-c]``, ``[!a]``, ``{a,b}``, ``\\*``."""
+"""Globs for the API method ``channels``, as in Centrifugo: ``*``, ``?``, ``[a-c]``, ``[!a]``, ``{a,b}``, ``\\*``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PART = re.compile(r"\\.|\[!?.[^\]]*\]|.", re.DOTALL)
 def matcher(pattern: str) -> Callable[[str], object]:
     """A test for the names of channels. Raises ``ValueError`` if the pattern has too many alternatives."""
     parts = [glob.escape(part[1]) if _is_escaped_wildcard(part) else part for part in _PART.findall(pattern)]
-    # A channel may have braces or backslashes in its name, so the pattern also counts as it is written.
+    # A channel may have braces or backslashes in its name, so the unexpanded pattern is tried too.
     alternatives = {pattern, *_without_braces(parts)}
     return re.compile("|".join(map(fnmatch.translate, sorted(alternatives)))).match
 

@@ -1,7 +1,7 @@
-"""``EventTypes``: what a relay has declared, and the checks against it.
+"""``EventTypes``: a relay's in-process schema registry, and validation against it.
 
 A declaration maps each event type of a stream to a Pydantic model. An input is a message that a client publishes to the
-hub (the WebSocket gateway).
+hub (the WebSocket gateway). A hub with a ``Forward`` publishes inputs as events, without a callback.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from zzol_relay.typed.private_names import check_private_field
 from zzol_relay.typed.writing import TypeWriter
 
 _OWN_TYPES = ("join", "leave")
-"""Hubs record these for ``record_joins``. A consumer may name them, and its process need not have the hub."""
+"""Built-in types that hubs emit with ``Rules.record_joins``. Consumers need no declaration and no hub to use them."""
 
 
 class EventTypes:
@@ -33,7 +33,7 @@ class EventTypes:
         self.forwarded: dict[str, dict[str, list[DataType]]] = {}
         """By stream and type, the inputs that become events of a type that is not declared."""
         self._first_readers: dict[str, str] = {}
-        """By stream, a consumer or hub that a later declaration could not check any more."""
+        """By undeclared stream, the first consumer or hub that went unchecked. A later ``declare`` raises."""
 
     def declare(self, stream: str, models: Mapping[str, Any]) -> None:
         """Register the model of each event type of a stream. Implements ``Relay.declare``."""
@@ -67,7 +67,7 @@ class EventTypes:
         return {name: each.annotation for name, each in self.events[stream].items()}
 
     def check(self, event: Event, data: bytes) -> bytes:
-        """The ``DataCheck`` of all that is recorded or published."""
+        """Validate an outgoing event, and return its JSON with undeclared keys pruned. This is a ``DataCheck``."""
         if not self.events:
             return data
         writers = self._writers.get(event.stream)
@@ -95,7 +95,11 @@ class EventTypes:
                 raise ConfigurationError(f"consumer {name!r}: {self._undeclared(stream, each)}")
 
     def check_per_user(self, stream: str, field: str) -> str | None:
-        """Check that the rule ``per_user`` hides the field. A stream without declared types passes."""
+        """Check ``Rules.per_user``, the field of which each user gets only their own value, against the models.
+
+        Raises ``ConfigurationError`` if the field would leak, and returns a warning if that is uncertain. A stream
+        without declared types passes.
+        """
         if stream not in self.events:
             self._first_readers.setdefault(stream, "its hub")
             return None
@@ -115,7 +119,7 @@ class EventTypes:
         return data_type.read_input
 
     def _forwarded_input(self, stream: str, input_type: DataType | None, event_type: str) -> DataType | None:
-        """Forwarded inputs are events too, but do not pass ``check``. So their model must fit the declaration."""
+        """Forwarded inputs are events too, but bypass ``check``. So their model must fit the declaration."""
         if stream not in self.events:
             self._first_readers.setdefault(stream, "its hub")
         declared = self.events.get(stream, {}).get(event_type)

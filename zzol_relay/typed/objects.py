@@ -1,4 +1,7 @@
-"""The models, rows and dataclasses in an event's data, and the class that is declared at the position of each.
+"""Walks an event's data along its declared type, and pairs each object with the class declared at that path.
+
+This finds fields that would leak: if ``User`` is declared and the data has a subclass with a ``password``, that key is
+undeclared. To *write* is to serialize to JSON.
 
 A shape (see ``shapes``) is the JSON structure of a declared type. A record is the shape of a class with fields, and its
 slots are those fields by JSON key. A row is an ORM object.
@@ -25,7 +28,7 @@ UNKNOWN = object()
 
 
 class Match(NamedTuple):
-    """An object or a dict, and the class that is declared at its position."""
+    """An object or a dict, and the class that is declared at its path in the data."""
 
     value: Any
     record: Record
@@ -163,7 +166,7 @@ def subclasses_of(cls: type) -> Iterator[type]:
 
 
 def _forms(shapes: Iterable[Shape | None]) -> list[Shape]:
-    """The records and collections behind references, unions and serializers."""
+    """Unwrap references, unions and serializers, down to ``Record``, ``Items`` (array) and ``Entries`` (map)."""
     found = [each for each in dict.fromkeys(shapes) if each is not None]
     # The list grows during the loop.
     for shape in found:

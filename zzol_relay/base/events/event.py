@@ -1,4 +1,8 @@
-"""``Event``, its validation, and its fields in a Redis stream."""
+"""``Event``, its validation, and its fields in a Redis stream.
+
+A *recorded* event goes through the outbox, and a *direct* event straight to Redis. In Kafka's terms, a stream is a
+topic, a shard is a partition, and a channel's key is the partition key.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ MAX_TYPE = 128
 MAX_SEQUENCE = (1 << 53) - 1
 
 ORIGIN = "zzolorigin"
-"""The field in which a recorded entry names its database."""
+"""The stream entry field with the id of the database whose outbox the event came from."""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*\Z")
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}\Z")
@@ -38,7 +42,7 @@ _FIRST_TIME = datetime(1000, 1, 1, tzinfo=UTC)
 _LAST_TIME = datetime.max.replace(tzinfo=UTC)
 
 
-# old_names.attach() wraps the constructor: old calls go to compat.events.make_event.
+# Backward compatibility: old_names.attach() routes legacy constructor calls to compat.events.make_event.
 @dataclasses.dataclass(frozen=True, slots=True)
 class Event:
     """Something that happened. It never changes.
@@ -118,6 +122,7 @@ class Event:
         return Event(type=type, data=data, **(fields | changes))
 
 
+# Lets a subclass set a field with a class attribute, such as ``schema_version = 2``.
 keep_class_values(Event)
 
 DataCheck = Callable[[Event, bytes], bytes]
@@ -219,8 +224,8 @@ def attribute_fields(id: str, time: str, channel: str, type: str, source: str, v
 def entry_fields(event: Event, data: bytes, source: str, marks: Sequence[str] = ()) -> list[str | bytes]:
     """The fields of a stream entry, as a flat list: name, value, name, value, ...
 
-    They are CloudEvents 1.0 attributes (binary mode), then the sender's own ``marks``, then ``data`` as JSON. The event
-    must have its id and time.
+    They are CloudEvents 1.0 attributes (binary mode), then ``marks`` (extra names and values, such as
+    ``prevsequence``), then ``data`` as JSON. The event must have its id and time.
     """
     if event.event_id is None or event.occurred_at is None:
         raise InvalidEventError("event_id", "missing; use the event that record() or publish_soon() returned")

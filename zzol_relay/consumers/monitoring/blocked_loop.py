@@ -14,7 +14,7 @@ _SAMPLES_PER_LEASE = 20
 
 
 class BlockedLoopMonitor:
-    """Adds up the event loop's lag during one term of a lease. ``log_fields`` has the fields of the warning.
+    """Adds up the event loop's lag between renewals of a lease. ``log_fields`` has the fields of the warning.
 
     A renewal takes several iterations of the loop, so many short blocking calls do the same harm as a long one.
     """

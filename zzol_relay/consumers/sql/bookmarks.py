@@ -3,8 +3,11 @@
 An offset is stored as a *bookmark*: a row of ``inbox_checkpoint``. Its ``last_sequence`` encodes an entry id, and its
 ``updated_at`` rises with each save.
 
-An entry id says nothing about another Redis. So each save also writes a row for the Redis that the consumer reads. For
+Entry ids are local to one Redis. So each save also writes a second row, for the Redis that the consumer reads. For
 example, a consumer has got to 100 in one Redis, and then to 900 in another. Back in the first, it needs 101 to 899 too.
+
+The *inbox* is the table of handled event ids, for deduplication. *Watermark events* are events that the consumer knows
+to be in the inbox: if one is missing, the database has lost commits.
 """
 
 from __future__ import annotations
@@ -32,7 +35,8 @@ _PER_MILLISECOND = 1_000_000
 class SavedBookmark(NamedTuple):
     """A stored offset. ``position`` is '' and ``saved_at`` is None if the shard has none.
 
-    ``handled`` are the queried events that the inbox has. ``deployment`` is the id of the tables.
+    ``handled`` are the queried events that the inbox has. ``deployment`` is the random id that tells this
+    installation's tables from another's.
     """
 
     position: str
@@ -45,8 +49,10 @@ class SavedBookmark(NamedTuple):
 class EventLookup:
     """What the database has stored about some events.
 
-    ``handled`` are in the inbox. ``rows`` has the sequence of each that the outbox has. ``listed`` has the ids of each
-    one's undone entries. ``saved_at`` is the time of the committed offset that was requested.
+    - ``handled``: the event ids found in the inbox.
+    - ``rows``: the sequence of each event found in the outbox.
+    - ``listed``: by event, its entry ids in the table of undone events (sent to Redis, but their commit was lost).
+    - ``saved_at``: when the shard's offset was last saved.
     """
 
     handled: set[uuid.UUID] = dataclasses.field(default_factory=set)
@@ -81,7 +87,10 @@ class BookmarkStore:
         events: Collection[uuid.UUID],
         redis: str = "",
     ) -> SavedBookmark | None:
-        """Save and return the committed offset, if ``holds`` is true of the present one. Otherwise returns None."""
+        """Compare-and-set: save and return the offset if the predicate ``holds`` accepts the stored one, else None.
+
+        ``events`` are looked up in the inbox, and ``holds`` gets those found as ``handled``.
+        """
         t = self._tables.checkpoint
         milliseconds, number = entry_order(position)
         # Other programs may choose ids that are not timestamps.
@@ -145,12 +154,14 @@ class BookmarkStore:
         return found
 
     def timeline(self, connection: Connection) -> Timeline | None:
+        """The failover detector's checkpoint: how far Redis entries have been checked against the outbox."""
         t = self._tables.lease
         stored = connection.execute(select(t.c.progress).where(t.c.name == TIMELINE)).scalar()
         return None if stored is None else msgspec.json.decode(bytes(stored), type=Timeline)
 
     def _read(self, connection: Connection, key: str, events: Collection[uuid.UUID], redis: str = "") -> SavedBookmark:
         c = self._tables.checkpoint.c
+        # The deployment id is stored as a row of the lease table.
         duty = self._tables.lease.c
         deployment = select(duty.holder).where(duty.name == DEPLOYMENT)
         is_bookmark = (c.consumer == self._consumer) & c.channel.in_(_lanes(key, redis))
@@ -186,7 +197,7 @@ def read_bookmarks(
 
 
 def _lane(key: str) -> str:
-    """No channel has such a name, because the name of a stream has no slash."""
+    """The ``channel`` column of a shard's offset row. It cannot clash with a channel: stream names have no slash."""
     return f"bookmark/{key}"
 
 

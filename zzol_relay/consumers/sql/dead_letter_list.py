@@ -38,7 +38,7 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         return [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
 
     def payloads(self, numbers: Sequence[int]) -> dict[int, bytes]:
-        """The field ``data`` of the entries that have one."""
+        """The stream entry's ``data`` field, if it has one, by dead letter id. ``numbers`` are those ids."""
         found = {}
         for number, fields in super().payloads(numbers).items():
             with suppress(KeyError, msgspec.DecodeError):
@@ -49,6 +49,7 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         return self._t.c.fields
 
     def _location_column(self) -> Any:
+        """A subquery for the file and line at which the handler raised."""
         failure = self._db.tables.failure.c
         same = (failure.consumer == self._t.c.consumer, failure.event_id == self._t.c.event_id)
         return select(failure.location).where(*same).correlate(self._t).scalar_subquery()

@@ -1,9 +1,13 @@
 """Recovery in a ``StreamRoom``: what a client has missed, what came after a snapshot, and its history.
 
-Each result is complete until the caller's next ``await``. All functions raise ``BrokerUnavailableError``.
+Use a result before the next ``await``, or it may lack newer events. All functions raise ``BrokerUnavailableError``.
 
 To *recover* is to resume a subscription from an offset. A *room* is a channel with its subscribers (*members*) on this
 server. An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data.
+
+A *publication* is an event as clients get it. A *snapshot* is a room's application state at a point of the stream.
+A *repaired* event was sent again from the outbox after Redis lost it; ``former`` is its original entry id. ``State``
+says where the client's state came from, which decides whether it has those events already: see ``repairs``.
 """
 
 from __future__ import annotations
@@ -71,9 +75,11 @@ class Missed(NamedTuple):
 async def missed_since(
     room: RoomWithPast, offset: int, epoch: str, max_bytes: int, state: State, *, by_directive: bool = False
 ) -> Missed:
-    """All that a client has missed since its position, or nothing. ``state`` counts unless the epoch has a sequence.
+    """All that a client has missed since its position, or nothing.
 
-    ``by_directive``: the position is that of a directive, which ``Rules.history`` does not limit.
+    A client's ``epoch`` may end in ``~N``: its snapshot has the events up to sequence N. Then ``state`` is ignored.
+
+    ``by_directive``: the position comes from a server-side subscribe command, so ``Rules.history`` does not limit it.
     """
     if not epoch and not offset:
         epoch = await room.shard.first_epoch()
@@ -91,7 +97,7 @@ async def missed_since(
         return Missed("invalid")
     if room.shard.may_have_gap_before(after):
         return Missed("trimmed")
-    # A whole room may reconnect from the same position. It is measured for the first one only.
+    # A whole room may reconnect from the same position. The first client's "far" is cached for the rest.
     if not by_directive and _is_too_far(room, after, sequence):
         return Missed("far")
     missed = await _read_after(room, after)
@@ -206,7 +212,7 @@ async def history(
     found = list(buffer.publications)
     if room.history_size is not None:
         del found[: max(0, len(found) - room.history_size)]
-    # Repaired events belong to the history. The epoch of the answer keeps them in the next pages too.
+    # Repaired events belong to the history. The reply's epoch ends in "~0", so that later pages include them too.
     has_repaired = limit and any(each.former for each in found)
     sequence = 0 if has_repaired else None
     if since is not None and limit:
@@ -283,7 +289,7 @@ def _is_too_far(room: RoomWithPast, after: str, sequence: int) -> bool:
 
 
 def _filter_repaired_by_id(publications: Sequence[Publication], after: str, position: str) -> list[Publication]:
-    """Drop the repaired events that a lagging state has: those whose first entry id it had reached."""
+    """Drop the repaired events that a lagging snapshot has: those whose original entry id is at most ``after``."""
     needed = []
     for each in publications:
         if not each.former or entry_order(each.id) > entry_order(position):
@@ -294,6 +300,7 @@ def _filter_repaired_by_id(publications: Sequence[Publication], after: str, posi
 
 
 def _shorten(missed: Missed, max_bytes: int) -> Missed:
+    """Drop events that the client has, or that a newer one with the same ``latest`` replaces. Then check the size."""
     if not missed.complete:
         return missed
     lacking = news(missed.publications, missed.state, missed.sequence)

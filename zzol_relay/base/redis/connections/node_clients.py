@@ -21,9 +21,9 @@ T = TypeVar("T")
 
 
 class NodeClients:
-    """One client per server, by address. None is the only server, or in a cluster stands for slots without a node.
+    """One client per server, by address. The methods raise ``BrokerError``.
 
-    The methods raise ``BrokerError``.
+    Without Redis Cluster, the address is always None. In a cluster, None stands for hash slots that no node serves.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -53,7 +53,10 @@ class NodeClients:
         return found
 
     async def run(self, node: Address | None, *commands: Command, wait: float = 0.0) -> list[Any]:
-        """Send the commands to ``node``, and return their replies. An error reply raises ``BrokerError``."""
+        """Send the commands to ``node``, and return their replies. An error reply raises ``BrokerError``.
+
+        ``wait`` is added to the timeout, in seconds.
+        """
         try:
             return await self._client(node).run(*commands, wait=wait)
         except BrokerError:

@@ -59,6 +59,7 @@ _PASSED: dict[str, Callable[[str], Any]] = {
     "client_name": str,
     "socket_keepalive": boolean,
 }
+"""The options that are passed on to redis-py, each with its parser."""
 _NON_SECURITY_OPTIONS = frozenset(("db", "client_name", "socket_keepalive", *_SYNC_ONLY_OPTIONS))
 _NO_EFFECT = frozenset(map(plain_name, (
     "protocol", "decode_responses", "legacy_responses", "encoding", "encoding_errors", "retry_on_timeout",
@@ -67,6 +68,7 @@ _NO_EFFECT = frozenset(map(plain_name, (
 )))  # fmt: skip
 """Options that tune other tools, or that the relay decides itself. None of them concerns security."""
 _OWN = ("ssl", "db", "username", "password", "host", "port", "sentinel_ssl", "sentinel_username", "sentinel_password")
+"""The options that ``read_url`` interprets itself."""
 _NAMES = {plain_name(name): name for name in (*_PASSED, *_OWN)} | {
     "tls": "ssl",
     "database": "db",
@@ -79,7 +81,7 @@ _NAMES = {plain_name(name): name for name in (*_PASSED, *_OWN)} | {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Login:
-    """How to connect to a server, wherever it is."""
+    """The connection parameters of a server, without its address."""
 
     tls: bool
     username: str
@@ -225,7 +227,7 @@ def _database(path: str, options: dict[str, str], kind: Kind) -> int:
 
 
 def _as_redis_py_reads(path: str, *, is_overridden: bool) -> str:
-    """The database of a path that is not a number. The data of such a URL is there, so no other one may be chosen.
+    """The database that redis-py selects for a non-numeric path. Existing data is there, so we must select the same.
 
     ``/main``, ``/db1`` and ``/1/cache`` are database 0. redis-py drops slashes, so ``/1/2`` is 12.
     """
@@ -248,7 +250,10 @@ def _either(name: str, value: str, options: dict[str, str]) -> str:
 
 
 def _passed(options: dict[str, str], kind: Kind, *, has_tls: bool, named: bool) -> tuple[tuple[str, str], ...]:
-    """The options for redis-py. Without ``named``, an unknown name may be a part of the password."""
+    """Validate and return the options for redis-py.
+
+    ``named``: errors may quote an unknown option's name. False if that could be part of an unescaped password.
+    """
     passed = {}
     for name in tuple(options):
         if name in _TLS and not has_tls:
