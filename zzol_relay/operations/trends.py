@@ -114,11 +114,20 @@ class Trends:
 
 
 def quantile(counts: Sequence[int], fraction: float) -> float | None:
-    """The age in seconds below which ``fraction`` of the events lie, interpolated within its bucket. Ages above the
-    last bound count as the last bound. None if there are no events.""" total = sum(counts) if not total: return None
-    wanted = fraction * total seen = 0 lower = 0.0 for count, upper in zip(counts, (*AGE_BOUNDS, AGE_BOUNDS[-1]),
-    strict=True): if seen + count >= wanted and count: return lower + (upper - lower) * (wanted - seen) / count seen +=
-    count lower = upper return AGE_BOUNDS[-1]
+    """The age (seconds) below which ``fraction`` of the events lie, interpolated within its bucket. Ages above the last
+    bound count as the last bound. None if there are no events."""
+    total = sum(counts)
+    if not total:
+        return None
+    wanted = fraction * total
+    seen = 0
+    lower = 0.0
+    for count, upper in zip(counts, (*AGE_BOUNDS, AGE_BOUNDS[-1]), strict=True):
+        if seen + count >= wanted and count:
+            return lower + (upper - lower) * (wanted - seen) / count
+        seen += count
+        lower = upper
+    return AGE_BOUNDS[-1]
 
 
 def _growth(before: _Heartbeat, after: _Heartbeat, name: str) -> int:
