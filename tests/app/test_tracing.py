@@ -158,7 +158,7 @@ def test_each_attempt_has_a_span_without_the_data(tracing, start_consumer, redis
 
 
 def test_the_snippets_of_the_manual(start_consumer, redis_client, tracer, exporter, relay_spans):
-    section = Page("reference/metrics.md").text.partition("## Traces")[2].partition("\n## ")[0]
+    section = Page("running/monitoring.md").text.partition("## Traces")[2].partition("\n##")[0]
     (snippet,) = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     add_numbers(redis_client, "A", [1], traceparent=GIVEN)
     start_consumer(

@@ -45,7 +45,7 @@ def trace_statement(connection, cursor, statement, *rest):
 CAN_BE_SUPPRESSED = Version(version("opentelemetry-instrumentation-redis")) >= Version("0.60b1")
 OPENTELEMETRY = PROVIDER.format(sampler="ALWAYS_ON" if CAN_BE_SUPPRESSED else None) + INSTRUMENTATIONS
 SAMPLER = (
-    Page("reference/metrics.md").programs["sampler.py"]
+    Page("running/monitoring.md").programs["sampler.py"]
     + PROVIDER.format(sampler="WithoutPolling(ALWAYS_ON)")
     + OWN_INSTRUMENTATION
 )
