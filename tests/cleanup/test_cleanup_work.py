@@ -161,7 +161,7 @@ def test_rows_that_wait_for_a_group_are_not_read_again_and_go_with_the_group(dep
 @pytest.mark.extended
 @ON_SERVERS
 def test_the_manual_removes_only_channels_that_have_ended(producer, worker, engine, redis_client):
-    section = Page("operations.md").text.split("\n## Remove channels that have ended\n")[1]
+    section = Page("running/retention.md").text.split("\n## Remove channels that have ended\n")[1]
     find, remove = re.findall(r"```sql\n(.*?)```", section, re.S)[:2]
     for key in ("ended", "wakes", "remembered", "recent"):
         record(producer, engine, key, 2)

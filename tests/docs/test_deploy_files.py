@@ -13,20 +13,17 @@ import pytest
 import typer
 import yaml
 
-from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.config.settings import _SERVER_VARIABLES, Settings
 from zzol_relay.cli.program import app
 
 pytestmark = pytest.mark.docs
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGES = (
-    "running/deploy.md",
+    *(f"running/{page.name}" for page in (DOCS / "running").glob("*.md")),
     "operations.md",
     "reference/cli.md",
-    "running/migrations.md",
-    "running/upgrading.md",
     "../zzol_relay/compat/UPGRADING.md",
-    "corrections.md",
 )
 UNITS = sorted((DOCS / "deploy").glob("*.service"))
 
@@ -60,7 +57,7 @@ def test_every_command_exists(words):
 
 def test_every_variable_exists():
     texts = [path.read_text() for path in (*(DOCS / name for name in PAGES), *(DOCS / "deploy").glob("*"))]
-    known = {field.upper() for field in Settings.__struct_fields__}
+    known = {field.upper() for field in (*Settings.__struct_fields__, *_SERVER_VARIABLES)}
     known |= {"OLD_METRICS", "OLD_ROOMS"}  # zzol_relay.compat reads these
     for name in {name for text in texts for name in re.findall(r"\bZZOL_([A-Z_]+)", text)}:
         assert name.removesuffix("_FILE") in known, name

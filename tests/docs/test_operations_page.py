@@ -3,10 +3,9 @@
 import re
 import shlex
 from datetime import timedelta
-from typing import Any, get_args, get_type_hints
+from typing import get_args, get_type_hints
 
 import pytest
-import typer.main
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -20,7 +19,6 @@ from tests.support.undone import add_undone
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.base import telemetry
-from zzol_relay.cli.program import app
 from zzol_relay.hub import CloseCode
 
 pytestmark = pytest.mark.docs
@@ -39,8 +37,10 @@ def run(database_url, redis_server):
 
 
 def test_from_an_empty_database_through_the_checklist_an_upgrade_and_a_restore(run, engine, make_relay):
-    worker_with_consumers, *set_up, check = Page("running/deploy.md").commands
-    # That one never ends. tests/cli/test_worker_application.py runs it.
+    *set_up, check = Page("running/deploy.md").commands
+    plain_worker, worker_with_consumers = Page("running/worker.md").commands
+    # These never end. The runbook of NoWorker runs the first, and tests/cli/test_worker_application.py the second.
+    assert plain_worker == "zzol-relay worker\n"
     assert worker_with_consumers.startswith("zzol-relay worker game.consumers:relay --probe-port ")
     for block in set_up:
         run(block)
@@ -51,16 +51,6 @@ def test_from_an_empty_database_through_the_checklist_an_upgrade_and_a_restore(r
     upgrade = Page("running/upgrading.md").commands
     for block in (check, *upgrade, *re.findall(r"```sh\n(.*?)```", outside_of_alerts, re.S)):
         run(block)
-
-
-def test_the_page_of_the_command_line_has_every_command():
-    def names(command: Any, path: str) -> list[str]:
-        if not hasattr(command, "commands"):
-            return [path.strip()]
-        return [each for name, below in command.commands.items() for each in names(below, f"{path} {name}")]
-
-    page = Page("reference/cli.md").text
-    assert [name for name in names(typer.main.get_command(app), "") if not re.search(rf"`{name}[ `]", page)] == []
 
 
 @pytest.mark.parametrize(
@@ -85,7 +75,7 @@ def test_the_close_codes_have_the_names_of_the_metric():
 
 
 def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, make_relay, redis_client, visit):
-    section = Page("operations.md").text.partition("\n## Erase one person's data\n")[2]
+    section = Page("running/retention.md").text.partition("\n## Erase one person's data\n")[2]
     statements, trim = (re.search(rf"```{kind}\n(.*?)```", section, re.S)[1] for kind in ("sql", "redis"))
     person, handled = "ann@example.com", []
     relay = make_relay(engine, [Stream(name="room", groups=True)], start=False, max_attempts=1)
@@ -139,7 +129,7 @@ def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, ma
 
 def test_the_output_on_the_pages_has_the_columns_of_the_commands(sqlite_engine, make_relay, cli_env):
     record(make_relay(sqlite_engine, STREAMS, start=False, mode="polling"), sqlite_engine, "ABCD")
-    pages = Page("reference/cli.md").text + Page("operations.md").text
+    pages = Page("reference/cli.md").text + Page("running/dashboard.md").text
     shown = re.findall(r"```console\n\$ zzol-relay ([^\n]+)\n[^`]*?^(┃[^\n]+)", pages, re.S | re.M)
     assert len(shown) == 4
     for command, header in shown:

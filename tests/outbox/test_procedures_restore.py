@@ -18,7 +18,7 @@ from zzol_relay.embedded import DatabaseServer
 
 pytestmark = pytest.mark.extended
 
-PAGE = (ROOT / "docs" / "running/migrations.md").read_text(encoding="utf-8").partition("## Back up and restore")[2]
+PAGE = (ROOT / "docs" / "running/failovers.md").read_text(encoding="utf-8").partition("## Back up and restore")[2]
 DUMP_OPTIONS = re.findall(r"mysqldump (.*) game > game.sql", PAGE)[0].split()
 GRANTS = re.findall(r"^GRANT .*;", PAGE.partition("\n## ")[0], re.M)
 USERS = ("migrate", "procedures", "app", "operator", "caller")
