@@ -152,7 +152,7 @@ check: lint ## Lint, formatting, types, shell scripts, and the direction of impo
 	fi
 
 .PHONY: format
-format: $(DEV_READY) ## Format the code and mend what the linter can
+format: $(DEV_READY) ## Format the code and fix what the linter can
 	$(BIN)/ruff check --fix $(CODE)
 	$(BIN)/ruff format $(CODE)
 

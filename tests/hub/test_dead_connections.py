@@ -20,7 +20,7 @@ UNCONFIRMED = "zzol:{hubs}:unconfirmed"
 
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
-    monkeypatch.setattr(directives, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(directives, "CHECK_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)

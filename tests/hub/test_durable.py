@@ -28,7 +28,7 @@ START = {"recover": True}
 
 @pytest.fixture(autouse=True)
 def _quick_checks(monkeypatch):
-    monkeypatch.setattr(hub, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(hub, "CHECK_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(durable_streams, "LIVE_GRACE_SECONDS", 0.05)
 
 
@@ -42,7 +42,7 @@ def _patient_hubs(monkeypatch):
 @pytest.fixture
 def no_checks(monkeypatch, _quick_checks):
     """Only entries and clients make the hub read the database."""
-    monkeypatch.setattr(hub, "CHECK_INTERVAL", 3600)
+    monkeypatch.setattr(hub, "CHECK_INTERVAL_SECONDS", 3600)
 
 
 class Backend:

@@ -475,7 +475,7 @@ def test_two_deployments_that_share_their_streams_take_turns(old_sqlite, setting
 
 def test_it_stops_if_its_turn_has_passed_to_another(old_sqlite, settings, redis_client, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(redis_link, "_RENEW_AFTER", 0)
+        patch.setattr(redis_link, "_RENEW_AFTER_SECONDS", 0)
         patch.setattr(redis_link.RedisLink, "refuse_if_full", lambda _: redis_client.set("shop:conversion", "x", px=50))
         with pytest.raises(BrokerUnavailableError, match="lost its turn"):
             migrate(old_sqlite, settings=settings)

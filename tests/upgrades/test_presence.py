@@ -48,7 +48,7 @@ async def test_presence_beside_an_earlier_release(
 ):
     if not check_out(commit, tmp_path):
         pytest.skip(f"this clone does not have the commit {commit}")
-    monkeypatch.setattr(hub_registry, "LIFETIME", 3.0)
+    monkeypatch.setattr(hub_registry, "LIFETIME_SECONDS", 3.0)
     relay = make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False, redis_timeout=10)
     async with relay, serving(relay, presence=True) as new, serving(relay, presence=True) as other:
         ann = await new.peer()

@@ -41,7 +41,7 @@ from zzol_relay.hub.control.directives import User
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.drain import DrainSignal, close_all
-from zzol_relay.hub.durable.streams import CHECK_INTERVAL
+from zzol_relay.hub.durable.streams import CHECK_INTERVAL_SECONDS
 from zzol_relay.hub.forwarding import Forward, Forwarder
 from zzol_relay.hub.http.access import HubAccess
 from zzol_relay.hub.http.access_log import mask_access_logs
@@ -227,10 +227,10 @@ class Hub:
         loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
             ("hub", self._maintenance.check, self._maintenance.interval),
             ("hub positions", self._maintenance.record_quiet_rooms, self.limits.position_interval),
-            ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL),
+            ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL_SECONDS),
             ("hub presence", self._presence.wait_and_write, 0.0),
             ("hub announcements", functools.partial(self._presence.follow, self._directives.received), 0.0),
-            ("hub orders", self._directives.check, directives.CHECK_INTERVAL),
+            ("hub orders", self._directives.check, directives.CHECK_INTERVAL_SECONDS),
         ]
         if self._forwarder is not None:
             loops.append(("hub inputs", self._forwarder.end_overdue, self.limits.command_timeout / 10))

@@ -21,7 +21,7 @@ OVERLOAD_CODES = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, HTTPStatus.TO
 """Rejections that the load test counts as errors. Others are expected: the application's own rules cause them."""
 
 
-class Trouble(Exception):  # noqa: N818
+class PlayerError(Exception):
     """A failure that a player saw. ``code`` is a protocol code or an HTTP status, or 0 if there was no response."""
 
     def __init__(self, text: str, code: int = 0, *, refused: bool = False) -> None:
@@ -31,22 +31,22 @@ class Trouble(Exception):  # noqa: N818
         """The command certainly had no effect."""
 
 
-def failure_of(what: str, error: BaseException) -> Trouble:
+def failure_of(what: str, error: BaseException) -> PlayerError:
     if isinstance(error, centrifuge.ReplyError):
         refused = error.temporary or error.code != ErrorCode.INTERNAL
-        return Trouble(f"{what}: {error.code} {error.message}", error.code, refused=refused)
+        return PlayerError(f"{what}: {error.code} {error.message}", error.code, refused=refused)
     status = getattr(getattr(error, "response", None), "status_code", 0)
     if isinstance(error, centrifuge.ClientDisconnectedError | centrifuge.OperationTimeoutError):
         # Use fixed texts: the SDK's contain the command id, so equal failures would not be grouped.
         lost = isinstance(error, centrifuge.ClientDisconnectedError)
-        return Trouble(f"{what}: {'the connection ended before the answer' if lost else 'no answer in time'}")
+        return PlayerError(f"{what}: {'the connection ended before the answer' if lost else 'no answer in time'}")
     if isinstance(error, ConnectionRefusedError):
-        return Trouble(f"{what}: connection refused")
-    return Trouble(f"{what}: {str(error) or type(error).__name__}", status)
+        return PlayerError(f"{what}: connection refused")
+    return PlayerError(f"{what}: {str(error) or type(error).__name__}", status)
 
 
 class ConnectionEvents(centrifuge.ClientEventHandler):
-    def __init__(self, on_failure: Callable[[Trouble, bool], None]) -> None:
+    def __init__(self, on_failure: Callable[[PlayerError, bool], None]) -> None:
         self._record_failure = on_failure
 
     async def on_error(self, ctx: centrifuge.ErrorContext) -> None:
@@ -54,7 +54,7 @@ class ConnectionEvents(centrifuge.ClientEventHandler):
 
     async def on_disconnected(self, ctx: centrifuge.DisconnectedContext) -> None:
         if ctx.code:
-            self._record_failure(Trouble(f"disconnected: {ctx.code} {ctx.reason}", ctx.code), True)
+            self._record_failure(PlayerError(f"disconnected: {ctx.code} {ctx.reason}", ctx.code), True)
 
 
 def new_client(
@@ -95,7 +95,7 @@ class ChannelClient(centrifuge.SubscriptionEventHandler, abc.ABC):
         channel_token: str = "",
     ) -> None:
         self.target = target
-        self.failure: Trouble | None = None
+        self.failure: PlayerError | None = None
         """The last failure of its connection or subscription."""
         self.is_rejected = False
         """The server has ended the connection or the subscription, and the SDK does not try again."""
@@ -122,7 +122,7 @@ class ChannelClient(centrifuge.SubscriptionEventHandler, abc.ABC):
         self._changed.clear()
         await self._changed.wait()
 
-    def _record_failure(self, failure: Trouble, is_terminal: bool) -> None:
+    def _record_failure(self, failure: PlayerError, is_terminal: bool) -> None:
         self._meter.record_error(str(failure))
         self.failure = failure
         if is_terminal:
@@ -135,7 +135,7 @@ class ChannelClient(centrifuge.SubscriptionEventHandler, abc.ABC):
         self._mark_disconnected()
 
     async def on_unsubscribed(self, ctx: centrifuge.UnsubscribedContext) -> None:
-        self._record_failure(Trouble(f"unsubscribed: {ctx.code} {ctx.reason}", ctx.code), True)
+        self._record_failure(PlayerError(f"unsubscribed: {ctx.code} {ctx.reason}", ctx.code), True)
 
     async def on_error(self, ctx: centrifuge.SubscriptionErrorContext) -> None:
         self._record_failure(failure_of("subscribe", ctx.error), False)

@@ -12,7 +12,7 @@ import gc
 import sys
 from collections.abc import Iterator, Sized
 
-INTERVAL = 10.0
+CHECK_INTERVAL_SECONDS = 10.0
 """Seconds between two calls of ``check``."""
 
 _BLOCKS_PER_CLIENT = 200

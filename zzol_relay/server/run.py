@@ -86,9 +86,10 @@ async def _serve(settings: Settings, config: LoadedConfig, dev: bool) -> None:
         )
         collections = garbage.FullCollections(hub)
         stack.enter_context(collections.disabling_automatic())
-        health = LoopHealth("garbage", _log, metrics, retry_delays=(garbage.INTERVAL, garbage.INTERVAL))
+        interval = garbage.CHECK_INTERVAL_SECONDS
+        health = LoopHealth("garbage", _log, metrics, retry_delays=(interval, interval))
         async with asyncio.TaskGroup() as tasks:
-            collecting = tasks.create_task(repeat(collections.check, garbage.INTERVAL, health))
+            collecting = tasks.create_task(repeat(collections.check, interval, health))
             tasks.create_task(listener.serve(sockets))
             _log.info("serving", extra={"address": address, "streams": ",".join(config.streams)})
             if dev:

@@ -9,7 +9,7 @@ import asyncio
 import socket
 from contextlib import suppress
 
-from zzol_relay.hub.http.response import CLOSE_TIMEOUT, Headers
+from zzol_relay.hub.http.response import CLOSE_TIMEOUT_SECONDS, Headers
 from zzol_relay.hub.wire.request_limits import MAX_HEAD
 from zzol_relay.hub.wire.websockets import KERNEL_UNSENT
 
@@ -86,7 +86,7 @@ class SocketResponse(asyncio.Protocol):
     def _abort_later(self) -> None:
         """Schedule an abort. A transport that is closed waits for ever for a client that does not read."""
         if self._closing is None:
-            self._closing = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT, self.abort)
+            self._closing = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_SECONDS, self.abort)
 
     # asyncio calls the following methods.
 

@@ -242,7 +242,7 @@ async def test_middleware_neither_compresses_nor_hides_a_disconnect(serve_http, 
 
 @pytest.mark.extended
 async def test_a_close_does_not_wait_long_for_a_client_that_does_not_read(monkeypatch):
-    monkeypatch.setattr("zzol_relay.hub.http.response.CLOSE_TIMEOUT", 0.01)
+    monkeypatch.setattr("zzol_relay.hub.http.response.CLOSE_TIMEOUT_SECONDS", 0.01)
     never = asyncio.Event()
     tasks_before = asyncio.all_tasks()
     response = AsgiResponse(never.wait, lambda message: never.wait(), [], ConnectionHandle({}))

@@ -114,8 +114,8 @@ HANDSHAKE = (
     ids=["events", "h11", "pipelined", "sse", "all is in the server's buffer", "websocket"],
 )
 async def test_the_socket_of_a_client_that_does_not_read_is_closed(serve_http, monkeypatch, sent, size, parser):
-    monkeypatch.setattr(response, "CLOSE_TIMEOUT", 0.2)
-    monkeypatch.setattr(asgi, "_CLOSE_TIMEOUT", 0.2)
+    monkeypatch.setattr(response, "CLOSE_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(asgi, "_CLOSE_TIMEOUT_SECONDS", 0.2)
     served = await serve_http("asgi", tokens=None, max_buffered=200_000)
     app = FastAPI()
 

@@ -23,14 +23,14 @@ from zzol_relay.base.reporting.masking import mask_url
 
 Command = tuple[Any, ...]
 
-_TIMEOUT = 10.0
+_MIN_TIMEOUT_SECONDS = 10.0
 _SCAN_COUNT = 2000
 _FULL = 0.9
 """The share of ``maxmemory`` at which copying stops. Beyond it, Redis might evict what is not copied yet."""
 _NO_ROOM = "Redis has no room for a second copy of a stream; raise its maxmemory, and migrate again"
 _LEASE_MS = 30_000
 """A killed conversion blocks the next one until this lease expires."""
-_RENEW_AFTER = 2.0
+_RENEW_AFTER_SECONDS = 2.0
 _RENEW = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('PEXPIRE', KEYS[1], ARGV[2])"
 
 
@@ -65,7 +65,7 @@ class RedisLink:
             self._leased_keys.append(key)
 
     def _renew_lease(self) -> None:
-        if self._leased_keys and time.monotonic() - self._renewed_at >= _RENEW_AFTER:
+        if self._leased_keys and time.monotonic() - self._renewed_at >= _RENEW_AFTER_SECONDS:
             self._renewed_at = time.monotonic()
             if not all(self._send([("EVAL", _RENEW, 1, key, self._token, _LEASE_MS) for key in self._leased_keys])):
                 raise BrokerUnavailableError("the conversion has lost its turn in Redis; migrate again")
@@ -105,7 +105,7 @@ class RedisLink:
 @contextmanager
 def open_redis(settings: Settings) -> Iterator[RedisLink]:
     """Errors of Redis in the block become ``BrokerError``."""
-    servers = Servers(settings.redis_url, timeout=max(settings.redis_timeout, _TIMEOUT))
+    servers = Servers(settings.redis_url, timeout=max(settings.redis_timeout, _MIN_TIMEOUT_SECONDS))
     try:
         yield RedisLink(servers)
     except OutOfMemoryError as error:

@@ -30,7 +30,7 @@ from zzol_relay.compat.conversion.tables import TableConversion
 _log = get_logger("zzol_relay.database")
 
 _MISSED_BEATS = 3
-_TELL_EVERY = 2.0
+_PROGRESS_INTERVAL_SECONDS = 2.0
 
 
 def convert(
@@ -197,7 +197,7 @@ class _Conversion:
 
         def count(done: int, total: int) -> None:
             nonlocal told_at
-            if done >= total or time.monotonic() - told_at >= _TELL_EVERY:
+            if done >= total or time.monotonic() - told_at >= _PROGRESS_INTERVAL_SECONDS:
                 told_at = time.monotonic()
                 self.tell(f"{what}: {done:,} of {total:,} {unit}")
 

@@ -42,7 +42,7 @@ _log = get_logger("zzol_relay.hub")
 User = str | int | uuid.UUID
 """A user id. Integers and UUIDs are converted to strings."""
 
-CHECK_INTERVAL = 1.0
+CHECK_INTERVAL_SECONDS = 1.0
 _DAY_SECONDS = 24 * 3600.0
 _MAX_UNIX_TIME = 9_999_999_999
 """The year 2286. A larger number is most likely in milliseconds."""

@@ -22,7 +22,7 @@ from zzol_relay.hub.durable.log_reader import MAX_ENDS_PER_BATCH, LogReader
 from zzol_relay.hub.durable.room import LIVE_GRACE_SECONDS, DurableRoom
 from zzol_relay.hub.rooms.room import Room
 
-CHECK_INTERVAL = 1.0
+CHECK_INTERVAL_SECONDS = 1.0
 _STARTUP_TIMEOUT_SECONDS = 1.0
 """Seconds that the start of a hub waits for the database."""
 _IDLE_CHECKS = 5

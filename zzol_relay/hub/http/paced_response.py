@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from zzol_relay.hub.http.response import CLOSE_TIMEOUT, EndlessResponse
+from zzol_relay.hub.http.response import CLOSE_TIMEOUT_SECONDS, EndlessResponse
 
 _CHUNK_BYTES = 64 * 1024
 """Bytes that are generated in one step, unless as many still wait for the network."""
@@ -64,7 +64,7 @@ class PacedResponse:
         if not self._waiting:
             self._response.close()
         elif not self.closed:
-            self._abort_at = time.monotonic() + CLOSE_TIMEOUT
+            self._abort_at = time.monotonic() + CLOSE_TIMEOUT_SECONDS
 
     def abort(self) -> None:
         self._waiting.clear()

@@ -18,7 +18,7 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Headers = Sequence[tuple[bytes, bytes]]
 
-CLOSE_TIMEOUT = 5.0
+CLOSE_TIMEOUT_SECONDS = 5.0
 SOCKET_OFFER = "zzol_relay.socket_offer"
 """The key of a ``SocketOffer`` in the scope of a request."""
 
@@ -113,7 +113,7 @@ class AsgiResponse:
 
     def close(self) -> None:
         if not self.closed:
-            self._closing = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT, self.abort)
+            self._closing = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_SECONDS, self.abort)
             self._wake_sender.set()
 
     def abort(self) -> None:
@@ -133,7 +133,7 @@ class AsgiResponse:
                 self._closing.cancel()
             await end_tasks(self._tasks)
         if not self._client_has_left:
-            self._server.abort_if_unread(after=CLOSE_TIMEOUT if self._is_complete else 0)
+            self._server.abort_if_unread(after=CLOSE_TIMEOUT_SECONDS if self._is_complete else 0)
         if not self._is_complete:
             # Servers log an error for a response that was left open, and Daphne keeps its socket.
             with suppress(Exception):

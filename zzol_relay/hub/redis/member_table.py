@@ -29,7 +29,7 @@ MemberKey = tuple[str, str]
 
 _HUB_REGISTRY = read_script(__package__, "registry.lua")
 
-LIFETIME = 6.0
+LIFETIME_SECONDS = 6.0
 """A hub without a heartbeat for this many seconds is dead."""
 _OUTAGE_GRACE_SECONDS = 3.0
 """After an outage of Redis all hubs look dead. They have this long to send a heartbeat."""
@@ -142,7 +142,7 @@ class MemberTable:
         stays = bool(self.layout is None or self.members or self._changed)
         # Version 0 and lifetime 0 take the hub out of the table.
         self._next_version = next(_versions) if stays else 0
-        lifetime = LIFETIME if stays else 0.0
+        lifetime = LIFETIME_SECONDS if stays else 0.0
         # Until ``written`` gets the reply, Redis may or may not have these changes.
         self.needs_resync = True
         # If Redis is back at 100 s, a hub that writes each second removes dead hubs only after 103 s.
@@ -204,7 +204,7 @@ class MemberTable:
 
 def removal(table: str) -> Command:
     """Removes some members of a dead hub. The second part of the reply is 1 if there are more."""
-    return _script(table, hub="", lifetime=LIFETIME, removes_dead=True)
+    return _script(table, hub="", lifetime=LIFETIME_SECONDS, removes_dead=True)
 
 
 def main_table(prefix: str) -> str:

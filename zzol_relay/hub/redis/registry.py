@@ -34,7 +34,7 @@ from zzol_relay.hub.redis.announcements import (
 )
 from zzol_relay.hub.redis.member_sweeper import MemberSweeper
 from zzol_relay.hub.redis.member_table import (
-    LIFETIME,
+    LIFETIME_SECONDS,
     MemberKey,
     MemberTable,
     PresenceLayout,
@@ -263,7 +263,7 @@ class HubRegistry:
         if any(is_earlier_release(hub) for hub, _ in pairs(hubs)):
             self._earlier_release_seen_at = time.monotonic()
         # It may be missing only because Redis was emptied.
-        self._earlier_release = time.monotonic() - self._earlier_release_seen_at < LIFETIME
+        self._earlier_release = time.monotonic() - self._earlier_release_seen_at < LIFETIME_SECONDS
         candidates = sorted(hub for hub in alive_hubs(now, hubs) if not is_earlier_release(hub))
         self._sweeps = self._hub in candidates[:_SWEEPERS]
         if not self._sweeps:

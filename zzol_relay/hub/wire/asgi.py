@@ -18,7 +18,7 @@ from zzol_relay.hub.wire.connection import Frames
 
 _log = get_logger("zzol_relay.hub")
 
-_CLOSE_TIMEOUT = 5.0
+_CLOSE_TIMEOUT_SECONDS = 5.0
 
 
 class AsgiSocket(Protocol):
@@ -67,7 +67,7 @@ class AsgiConnection:
         if not self.closed:
             self._ending = (code, reason)
             # The close is queued after everything that the client has not read.
-            asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT, self.abort, code, reason)
+            asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT_SECONDS, self.abort, code, reason)
             self._wake_sender.set()
 
     def abort(self, code: int, reason: str) -> None:
@@ -92,13 +92,13 @@ class AsgiConnection:
         """Close the connection, send what is queued, and end the task. Takes a few seconds at most."""
         self.close(code, reason)
         if not self._ended.done():
-            await asyncio.wait((self._sender,), timeout=_CLOSE_TIMEOUT)
+            await asyncio.wait((self._sender,), timeout=_CLOSE_TIMEOUT_SECONDS)
         await _ended(self._sender)
         self._queue.clear()
         self._bytes = 0
         self._end()
         # Also after the client's own close frame, the server waits until the client has read what is left.
-        self._server.abort_if_unread(after=_CLOSE_TIMEOUT)
+        self._server.abort_if_unread(after=_CLOSE_TIMEOUT_SECONDS)
 
     async def _receive(self, on_message: Callable[[bytes], None]) -> None:
         while (message := await self._socket.receive())["type"] == "websocket.receive":

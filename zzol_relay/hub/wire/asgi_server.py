@@ -29,7 +29,7 @@ from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay.hub")
 
-_CHECK_INTERVAL = 0.1
+_CHECK_INTERVAL_SECONDS = 0.1
 _ABORT_INTERVAL_SECONDS = 1.0
 """Aborting scans all connections of the server, so it runs at most once in this time."""
 _MODULES_OF_SERVERS = ("uvicorn.server", "gunicorn.workers.gasgi")
@@ -91,7 +91,7 @@ class _ServerWatcher:
             self._next_check = None
 
     def _check_later(self) -> None:
-        self._next_check = asyncio.get_running_loop().call_later(_CHECK_INTERVAL, self._check)
+        self._next_check = asyncio.get_running_loop().call_later(_CHECK_INTERVAL_SECONDS, self._check)
 
     def _check(self) -> None:
         if self.is_listening:

@@ -15,7 +15,7 @@ MAX_HEAD = 64 * 1024
 service alone may set 15 kB of them."""
 HEAD_TOO_LARGE = f"its address and headers have over {MAX_HEAD} bytes"
 
-_LOG_INTERVAL = 10.0
+_LOG_INTERVAL_SECONDS = 10.0
 
 
 def allow_long_header_lines() -> None:
@@ -38,6 +38,6 @@ class RefusalLog:
     def refused(self, what: str, reason: str) -> None:
         """Log a refusal. ``reason`` is a constant text. It never quotes the request, which may hold secrets."""
         now = time.monotonic()
-        if now - self._logged_at.get(reason, -math.inf) >= _LOG_INTERVAL:
+        if now - self._logged_at.get(reason, -math.inf) >= _LOG_INTERVAL_SECONDS:
             self._logged_at[reason] = now
             self._log.warning(f"refused {what}", extra={"reason": reason})

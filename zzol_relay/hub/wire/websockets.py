@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 _log = get_logger("zzol_relay.hub")
 
-_CLOSE_TIMEOUT = 5.0
+_CLOSE_TIMEOUT_SECONDS = 5.0
 KERNEL_UNSENT = 128 * 1024
 """Without this limit the kernel takes megabytes, and the hub does not see that a client lags."""
 
@@ -119,7 +119,7 @@ class WebSocketConnection:
         self._send_close(code, reason)
         if self._closing is None:
             # The library aborts a client that does not answer only if its own close() is awaited.
-            self._closing = self.websocket.loop.call_later(_CLOSE_TIMEOUT, self._transport.abort)
+            self._closing = self.websocket.loop.call_later(_CLOSE_TIMEOUT_SECONDS, self._transport.abort)
 
     def abort(self, code: int, reason: str) -> None:
         self._send_close(code, reason)

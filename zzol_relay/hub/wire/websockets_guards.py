@@ -30,7 +30,7 @@ from zzol_relay.hub.wire.request_limits import HEAD_TOO_LARGE, MAX_HEAD, Refusal
 HOOKS = ("connection_lost", "data_received", "process_event", "send_data")
 """The methods of the library without which a guard would be lost."""
 
-_FLOOD_CLOSE_TIMEOUT = 1.0
+_FLOOD_CLOSE_TIMEOUT_SECONDS = 1.0
 _MAX_CHUNK_BYTES = 16 * 1024
 _OVER_A_LIMIT = "it has too many headers (WEBSOCKETS_MAX_NUM_HEADERS), or too long a line (WEBSOCKETS_MAX_LINE_LENGTH)"
 
@@ -144,4 +144,4 @@ class BoundedServerConnection(ServerConnection):
         if self.protocol.state is OPEN:
             self.protocol.send_close(self.flood_code, "far too many frames")
             self.send_data()
-        self.loop.call_later(_FLOOD_CLOSE_TIMEOUT, self.transport.abort)
+        self.loop.call_later(_FLOOD_CLOSE_TIMEOUT_SECONDS, self.transport.abort)

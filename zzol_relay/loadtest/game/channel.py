@@ -14,7 +14,7 @@ import centrifuge
 
 from zzol_relay.loadtest.game.log import Membership, Segment
 from zzol_relay.loadtest.game.shared import Shared
-from zzol_relay.loadtest.sdk import Trouble
+from zzol_relay.loadtest.sdk import PlayerError
 
 _MAX_INBOX_EVENTS = 1000
 """Events that are kept for ``wait_for``. Beyond that, the oldest go."""
@@ -35,7 +35,7 @@ class Channel:
         """How often the player was told to load its state again."""
         self.is_server_side = False
         """The server has subscribed the player."""
-        self.refusal: Trouble | None = None
+        self.refusal: PlayerError | None = None
         self._shared = shared
         self._log = shared.logs[name]
         self._log.memberships.append(self.membership)

@@ -25,7 +25,7 @@ from zzol_relay.loadtest.sdk import (
     MAX_BACKOFF_SECONDS,
     OVERLOAD_CODES,
     ConnectionEvents,
-    Trouble,
+    PlayerError,
     failure_of,
     new_client,
 )
@@ -55,7 +55,7 @@ class Connection:
         self._show = show
         self._target = target
         self._changed = asyncio.Event()
-        self._failure: Trouble | None = None
+        self._failure: PlayerError | None = None
         """The last failure of the connection, or of a subscription."""
         self.is_rejected = False
         """The server has ended the connection or the entered channel, and the SDK does not try again."""
@@ -261,7 +261,7 @@ class Connection:
 
     # What the SDK reports
 
-    def record_failure(self, failure: Trouble, is_terminal: bool) -> None:
+    def record_failure(self, failure: PlayerError, is_terminal: bool) -> None:
         self._shared.meter.record_error(str(failure))
         self._shared.meter.counts["errors"] += failure.code in (HTTPStatus.SERVICE_UNAVAILABLE, *OVERLOAD_CODES)
         self._failure = failure
@@ -311,7 +311,7 @@ class Connection:
         is_server_side = code == ErrorCode.ALREADY_SUBSCRIBED
         if is_server_side or channel.membership.state == "left":
             return
-        channel.refusal = Trouble(f"unsubscribed: {code} {reason}", code)
+        channel.refusal = PlayerError(f"unsubscribed: {code} {reason}", code)
         self.record_failure(channel.refusal, is_terminal=False)
         if channel is self._entered:
             self.is_rejected = True

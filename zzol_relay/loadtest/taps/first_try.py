@@ -15,7 +15,7 @@ from zzol_relay.hub.wire.codes import CloseCode, ErrorCode
 from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import SOCKET_PATH, LoadPlan, redact_url
-from zzol_relay.loadtest.sdk import Trouble
+from zzol_relay.loadtest.sdk import PlayerError
 from zzol_relay.loadtest.taps.player import ALTERED, Player, api_of
 from zzol_relay.loadtest.taps.room_writer import RoomWriter
 
@@ -120,7 +120,7 @@ async def _arrives(plan: LoadPlan, players: Sequence[Player], meter: Meter, seat
 
 
 def _join_error(plan: LoadPlan, player: Player) -> PlanError:
-    failure, target = player.failure or Trouble("no answer"), redact_url(player.target)
+    failure, target = player.failure or PlayerError("no answer"), redact_url(player.target)
     match failure.code:
         case CloseCode.INVALID_TOKEN | ErrorCode.PERMISSION_DENIED if not plan.secret:
             advice = f"It needs tokens: give its key with {_KEY}."

@@ -24,7 +24,7 @@ from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
-from zzol_relay.loadtest.sdk import OVERLOAD_CODES, ChannelClient, Trouble, failure_of
+from zzol_relay.loadtest.sdk import OVERLOAD_CODES, ChannelClient, PlayerError, failure_of
 from zzol_relay.loadtest.tally import Received, Sent
 
 ALTERED = "a publication is not what was published"
@@ -64,7 +64,7 @@ class Player(ChannelClient):
         self._subscribed_at = 0.0
         self._has_left = False
 
-    async def enter(self, gives_up: Callable[[Trouble], bool] = lambda failure: False) -> None:
+    async def enter(self, gives_up: Callable[[PlayerError], bool] = lambda failure: False) -> None:
         """Connect and subscribe. Raises ``EntryError``."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._plan.patience):
@@ -94,14 +94,14 @@ class Player(ChannelClient):
             if self._plan.drops and (self._plan.publishers_drop or not taps):
                 tasks.create_task(self._drop_until(end))
 
-    async def tap(self) -> Trouble | None:
+    async def tap(self) -> PlayerError | None:
         """Send the next tap, and wait for its answer."""
         now = time.monotonic()
         number = self.sent.begin(now)
         self._meter.counts["sent"] += 1
         try:
             await self._send(self._plan.message(self._seat, number, now))
-        except Trouble as failure:
+        except PlayerError as failure:
             # A player that drops out cuts its own tap off.
             if not self._has_left:
                 self._meter.record_error(str(failure))
@@ -147,23 +147,23 @@ class Player(ChannelClient):
         try:
             response = await self._api.post(body, {"X-API-Key": self._plan.api_key})
         except NoAnswerError as error:
-            raise Trouble(f"publish: {error}", refused=not error.sent) from None
+            raise PlayerError(f"publish: {error}", refused=not error.sent) from None
         if response.status != 200:
-            raise Trouble(f"publish: HTTP {response.status}", response.status, refused=response.status < 500)
+            raise PlayerError(f"publish: HTTP {response.status}", response.status, refused=response.status < 500)
         try:
             if not (refusal := orjson.loads(response.body).get("error")):
                 return
             code, message = int(refusal["code"]), refusal["message"]
         except (AttributeError, LookupError, TypeError, ValueError):
-            raise Trouble("publish: the answer is not one of the HTTP API", response.status) from None
-        raise Trouble(f"publish: {code} {message}", code, refused=code != ErrorCode.INTERNAL)
+            raise PlayerError("publish: the answer is not one of the HTTP API", response.status) from None
+        raise PlayerError(f"publish: {code} {message}", code, refused=code != ErrorCode.INTERNAL)
 
     def _mark_disconnected(self) -> None:
         has_lost_connection = self.inside.is_set() and not self._has_left
         self._meter.counts["errors"] += has_lost_connection
         self.inside.clear()
 
-    def _record_failure(self, failure: Trouble, is_terminal: bool) -> None:
+    def _record_failure(self, failure: PlayerError, is_terminal: bool) -> None:
         super()._record_failure(failure, is_terminal)
         is_turned_away = failure.code == HTTPStatus.SERVICE_UNAVAILABLE
         self._meter.counts["turned_away"] += is_turned_away
