@@ -1,7 +1,7 @@
-"""``make test`` has a test for each promise of the README, and for each fault in the tables of
+"""``make test`` has a test for each guarantee of the README, and for each fault in the tables of
 docs/concepts/guarantees.md.
 
-If you add a promise or a fault, name its test here. The keys are the beginnings of the lines.
+If you add a guarantee or a fault, name its test here. The keys are the beginnings of the lines.
 """
 
 import ast
@@ -14,24 +14,22 @@ from tests.support.processes import ROOT
 from tests.support.selection import EXTENDED_MARKERS, FILE_TIERS, TESTS
 
 PROMISES = {
-    "An event is sent if, and only if": [
-        "outbox/test_crashes::killed_before_publishing_the_poller_publishes",
-        "outbox/test_recording::a_rollback_publishes_nothing_and_leaves_no_row",
-    ],
-    "The events of one channel": [
+    "Atomicity": ["outbox/test_recording::a_rollback_publishes_nothing_and_leaves_no_row"],
+    "FIFO ordering": [
         "recovery/test_schedules::random_schedules_keep_every_promise",
         "outbox/test_publish_script::next_publishes_only_after_its_predecessor",
     ],
-    "Delivery goes on by itself": [
+    "At-least-once delivery": [
+        "outbox/test_crashes::killed_before_publishing_the_poller_publishes",
         "outbox/test_redis_faults::errors_that_concern_all_events_are_an_outage",
         "recovery/losses/test_repair::an_emptied_redis_gets_everything_back_and_nobody_is_alerted",
         "recovery/failover/test_setbacks::reused_sequences_arrive_and_the_undone_events_are_listed",
     ],
-    "A consumer changes your database": [
+    "Exactly-once effect": [
         "consumers/test_consumers::a_resent_event_has_no_second_effect",
         "consumers/test_crashes::killed_in_the_handler_or_between_commit_and_ack",
     ],
-    "A client that reconnects": [
+    "Message recovery": [
         "hub/test_recovery::each_entry_comes_once_while_clients_move_between_a_fast_and_a_lagging_server",
         "hub/test_recovery::a_client_that_cannot_recover_gets_no_part_of_what_it_missed",
         "hub/test_recovery::a_server_that_is_behind_a_client_repeats_nothing",
@@ -96,7 +94,7 @@ OF_THE_DATABASE = {
     "has its clock set back": ["outbox/test_clocks::the_clock_of_the_database"],
 }
 SECTIONS = {
-    ("README.md", "Promises"): PROMISES,
+    ("README.md", "Delivery guarantees"): PROMISES,
     ("docs/concepts/guarantees.md", "When a process fails"): OF_A_PROCESS,
     ("docs/concepts/guarantees.md", "When Redis fails"): OF_REDIS,
     ("docs/concepts/guarantees.md", "When the database fails"): OF_THE_DATABASE,

@@ -176,7 +176,7 @@ def test_it_runs_without_the_repository(clean_bin, sqlite_url, redis_server, red
     program = BEFORE_THE_EXAMPLE + example.replace("redis://127.0.0.1:6379/0", redis_server.url)
     answer = run(clean_bin / "python", "-c", program, sqlite_url, ZZOL_COMMIT_WAIT="9", ZZOL_POLLER_DELAY="10")
     assert answer.stdout.startswith(str(clean_bin.parent))
-    assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})]
+    assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 2
 
 
 def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
