@@ -68,7 +68,7 @@ def pages() -> dict[str, str]:
         "errors.md": _page("Errors", _import_from("zzol_relay"), *map(_entry, errors)),
         "telemetry.md": _page(
             "Telemetry events",
-            f"[Observers](../reference/metrics.md#observers) are called with these. {_import_from(_TELEMETRY)}",
+            f"[Observers](../running/monitoring.md#observers) are called with these. {_import_from(_TELEMETRY)}",
             *map(_entry, exported(_TELEMETRY)),
         ),
     }

@@ -14,7 +14,7 @@ from zzol_relay.base.config.settings import DEFAULT_WAKE_INTERVAL, Settings
 from zzol_relay.hub import Limits
 from zzol_relay.server.config import ServerLimits
 
-PATH = ROOT / "docs" / "reference/settings.md"
+PATH = ROOT / "docs/reference/settings.md"
 
 _PAGE = """# Settings
 
@@ -38,19 +38,12 @@ A setting comes from the first of these that has it:
 3. for `zzol-relay`, the [file of `--config`](../running/serve.md#configuration)
 4. the default
 
-`zzol-relay settings` shows the current values and their sources. Unknown names and values out of range are refused
-when the relay is created. Variables that Kubernetes sets for a service named `zzol-...` (`ZZOL_RELAY_SERVICE_HOST`)
-are ignored.
+[`zzol-relay settings`](cli.md#see-the-settings) shows the current values and their sources. Unknown names and values
+out of range are refused when the relay is created. Variables that Kubernetes sets for a service named `zzol-...`
+(`ZZOL_RELAY_SERVICE_HOST`) are ignored.
 
-## Settings of the deployment
-
-Most settings belong to one process. These belong to the whole deployment, so you name them only in your application:
-
-- `retention`, `inbox_retention`, `checkpoint_retention`, `audit_retention` and `on_dead_letter`
-- a stream's `retention`, `groups`, `durable` and `keep`
-
-[One deployment, one set of rules](../running/retention.md) says which value holds. `zzol-relay settings`
-[shows it](cli.md#see-the-settings).
+Most settings belong to one process. The retentions and a few others are
+[deployment-wide](../running/retention.md#deployment-wide-settings), so you set them only in your application.
 
 ## How to write a value
 
@@ -96,7 +89,7 @@ Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the f
 | `durable` | off | Clients get the recorded events that they have missed [from the database](../clients/recovery.md). |
 | `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
 
-The database [remembers](../running/retention.md) `retention`, `durable` and `keep`. A process that leaves them out
+All but `shards` are [deployment-wide](../running/retention.md#deployment-wide-settings). A process that leaves them out
 does not change them.
 
 ## Limits of the hub
@@ -130,13 +123,13 @@ _TOPICS = {
     "database_url": "Servers and names",
     "mode": "Events",
     "commit_wait": "Publishing",
-    "max_attempts": "Retries",
-    "retention": "Cleanup",
-    "dedup_window": "Duplicates and losses",
+    "max_attempts": "Retries and backoff",
+    "retention": "Retention and cleanup",
+    "dedup_window": "Deduplication and data loss",
     "redis_timeout": "Redis, direct events and guards",
     "http_transports": "Clients without a WebSocket",
     "dashboard_password": "Dashboard",
-    "api_key": "Keys of the server",
+    "api_key": "Authentication and keys",
     "database_pool": "The process",
     "consumer_name": "Consumers",
 }
@@ -145,7 +138,7 @@ _TOPICS = {
 _API_LIMITS = {
     "api_body": "Size of a request's body. A larger one gets HTTP 413. `max_payload_bytes` limits the data in it.",
     "api_calls": "Calls that run at once. Further ones get HTTP 429.",
-    "api_channels": "Channels of a broadcast, and commands of a batch. More give error 106. Longer answers are cut.",
+    "api_channels": "Channels of a broadcast, and commands of a batch. More give error 106. Longer results are cut.",
     "http_timeout": "Time to send a request. After it, the connection is closed.",
 }
 
@@ -156,7 +149,7 @@ def markdown() -> str:
     return _PAGE.format(
         common=_common_settings(),
         settings=_settings(),
-        reshard="running/scaling.md#change-the-number-of-shards",
+        reshard="../running/scaling.md#resharding",
         hub=_limits(dataclasses.fields(Limits), hub),
         api=_limits([each for each in dataclasses.fields(ServerLimits) if each.name not in hub], _API_LIMITS),
     )

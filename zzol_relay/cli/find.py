@@ -30,7 +30,9 @@ from zzol_relay.outbox.sql.writer import OutboxRecord
 
 def find(
     context: typer.Context,
-    text: Annotated[str, typer.Argument(metavar="[TEXT]", show_default=False)] = "",
+    text: Annotated[
+        str, typer.Argument(metavar="[TEXT]", show_default=False, help="An event id, or what to search for.")
+    ] = "",
     channel: Annotated[
         str | None, typer.Option(metavar="ROOM:ABCD", help="Only recorded events of this channel.")
     ] = None,

@@ -19,7 +19,7 @@ from zzol_relay.operations.dead_letters import process_user
 
 def forget_per_user(
     context: typer.Context,
-    stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False)],
+    stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False, help="The name of the stream.")],
     by: Actor = None,
 ) -> None:
     """Delete a stream's stored per_user rule.

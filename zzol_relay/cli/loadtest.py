@@ -59,7 +59,9 @@ def loadtest(
     ] = None,
     ws_path: Annotated[str, Option(metavar="PATH", help="With --run: the path of your WebSocket.")] = "/ws",
     token_key: Annotated[str | None, Option(help="Secret that signs tokens. Safer: ZZOL_TOKEN_KEY.")] = None,
-    stream: Annotated[str | None, Option(metavar="NAME", help="Default: one of the file, or else room.")] = None,
+    stream: Annotated[
+        str | None, Option(metavar="NAME", help="The stream to use. Default: one of the file, or else room.")
+    ] = None,
     api: Annotated[str, Option(metavar="URL", help="Publish via this HTTP API: http://127.0.0.1:8000/api.")] = "",
     api_key: Annotated[str | None, Option(help="Key of the HTTP API. Safer: ZZOL_API_KEY.")] = None,
     rooms: Annotated[int, Option(min=1, help="Number of rooms (channels).")] = 20,

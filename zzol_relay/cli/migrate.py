@@ -27,10 +27,10 @@ def migrate(
         bool, typer.Option("--check", help="Only list pending migrations. Exit code 4 if there are any, else 0.")
     ] = False,
     empty_redis: Annotated[  # compat
-        bool, typer.Option("--empty-redis", help="Convert the tables of 676a3a6 although Redis has lost their streams.")
+        bool, typer.Option("--empty-redis", help="Convert pre-1.0 tables although Redis has lost their streams.")
     ] = False,
     old_entries: Annotated[  # compat
-        bool, typer.Option("--old-entries", help="Make dead letters of unread entries in shards that 676a3a6 has left.")
+        bool, typer.Option("--old-entries", help="Make dead letters of unread entries in leftover pre-1.0 shards.")
     ] = False,
 ) -> None:
     """Create or update the relay's tables. You can run it in several processes at once."""

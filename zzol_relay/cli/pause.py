@@ -10,8 +10,10 @@ from zzol_relay.base.deployment.pauses import PauseKind
 from zzol_relay.cli.context import open_relay, options_of
 from zzol_relay.cli.failures import Exit
 
-Kind = Annotated[PauseKind, typer.Argument(metavar="consumer|stream|all", show_default=False)]
-Name = Annotated[str, typer.Argument(metavar="[NAME]", show_default=False)]
+Kind = Annotated[
+    PauseKind, typer.Argument(metavar="consumer|stream|all", show_default=False, help="What the pause applies to.")
+]
+Name = Annotated[str, typer.Argument(metavar="[NAME]", show_default=False, help="The name of the consumer or stream.")]
 Actor = Annotated[str | None, typer.Option("--by", metavar="NAME", help="For the audit log. Default: your login.")]
 
 

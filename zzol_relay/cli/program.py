@@ -142,7 +142,9 @@ def configure(
     key_prefix: Annotated[str | None, typer.Option(help="Prefix of the relay's Redis keys.")] = None,
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"] | None,
-        typer.Option(case_sensitive=False, help="Default: info for worker, serve and dashboard, else warning."),
+        typer.Option(
+            case_sensitive=False, help="Log level. Default: info for worker, serve and dashboard, else warning."
+        ),
     ] = None,
     log_json: Annotated[bool, typer.Option("--log-json", help="Log one JSON object per line.")] = False,
     version: Annotated[

@@ -13,8 +13,8 @@ from zzol_relay.cli.pause import Actor
 
 def reshard(
     context: typer.Context,
-    stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False)],
-    shards: Annotated[int, typer.Argument(metavar="SHARDS", show_default=False)],
+    stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False, help="The name of the stream.")],
+    shards: Annotated[int, typer.Argument(metavar="SHARDS", show_default=False, help="The new number of shards.")],
     timeout: Annotated[float, typer.Option(metavar="SECONDS", help="Timeout for readers to catch up.")] = 60.0,
     by: Actor = None,
 ) -> None:

@@ -77,7 +77,9 @@ def errors(context: typer.Context, consumer: OfConsumer = None, json: Json = Fal
 @app.command("discard", help=_DISCARD_HELP)
 def move(
     context: typer.Context,
-    ids: Annotated[list[int] | None, typer.Argument(metavar="NO", show_default=False)] = None,
+    ids: Annotated[
+        list[int] | None, typer.Argument(metavar="NO", show_default=False, help="The numbers that list shows.")
+    ] = None,
     every: Annotated[bool, typer.Option("--all", help="All that match the filters.")] = False,
     consumer: OfConsumer = None,
     channel: OfChannel = None,

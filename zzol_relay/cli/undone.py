@@ -75,7 +75,9 @@ def list_(
 @app.command()
 def show(
     context: typer.Context,
-    id: Annotated[Any, typer.Argument(metavar="NO", parser=_parse_id, show_default=False)],
+    id: Annotated[
+        Any, typer.Argument(metavar="NO", parser=_parse_id, show_default=False, help="The number that list shows.")
+    ],
     payload: Payload = False,
     json: Json = False,
 ) -> None:
@@ -117,7 +119,10 @@ def export(
 @app.command()
 def discard(
     context: typer.Context,
-    ids: Annotated[list[Any] | None, typer.Argument(metavar="NO", parser=_parse_id, show_default=False)] = None,
+    ids: Annotated[
+        list[Any] | None,
+        typer.Argument(metavar="NO", parser=_parse_id, show_default=False, help="The numbers that list shows."),
+    ] = None,
     every: All = False,
     channel: OfChannel = None,
     type: OfType = None,

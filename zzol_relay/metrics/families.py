@@ -47,7 +47,7 @@ METRICS = (
     Metric("zzol_direct_published", "counter", "Direct events that Redis acknowledged."),
     Metric("zzol_direct_duplicates_suppressed", "counter", "Direct events with once=True that Redis already had."),
     Metric("zzol_direct_failed", "counter", "Direct events that were not acknowledged.", ("reason",)),
-    Metric("zzol_direct_dropped", "counter", "Those of them that came from publish_soon(), so that no caller knows."),
+    Metric("zzol_direct_dropped", "counter", "Failed events of publish_soon(). No caller learns of these."),
     Metric("zzol_direct_circuit_open", "gauge", "Above 0 while direct events cannot reach Redis or a node of it."),
     Metric("zzol_direct_circuit_openings", "counter", "How often direct events could no longer reach Redis."),
     Metric("zzol_hub_connections", "gauge", "Open connections of clients, over WebSockets or HTTP."),

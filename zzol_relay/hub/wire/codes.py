@@ -1,4 +1,7 @@
-"""The numbers with which the Centrifuge protocol refuses a command, ends a subscription, or closes a connection."""
+"""The numbers with which the Centrifuge protocol refuses a command, ends a subscription, or closes a connection.
+
+The tables of docs/reference/client-protocol.md are made from their docstrings.
+"""
 
 from __future__ import annotations
 
@@ -16,44 +19,82 @@ class CloseCode(IntEnum):
     """
 
     TOO_BIG = 1009
+    """A message of the client was too large."""
     SHUTDOWN = 3001
+    """The server restarts."""
     SERVER_ERROR = 3004
+    """The server has failed. Or ``connect`` got a temporary error, and the client has then left the connection open for
+    ``handshake_timeout``."""
     EXPIRED = 3005
+    """The token has expired, or the ``expire_at`` of your backend has come."""
     SLOW = 3008
+    """The client does not read fast enough."""
     WRITE_ERROR = 3009
+    """A write has failed."""
     INSUFFICIENT_STATE = 3010
+    """A server-side subscription must begin again."""
     FORCE_RECONNECT = 3011
+    """An operator has asked for it, or a login of the user has ended."""
     NO_PONG = 3012
+    """The client has not answered a ping."""
     # A good client looks the same when its network delivers the messages of several seconds at once.
     FLOOD = 3013
+    """The client has sent far too many messages."""
     INVALID_TOKEN = 3500
+    """The token is invalid, or the user is not logged in."""
     BAD_REQUEST = 3501
+    """A message breaks the protocol, or is a ``send`` for which the hub has no callback."""
     STALE = 3502
+    """The client has not sent a valid ``connect`` within ``handshake_timeout``."""
     FORCE_DISCONNECT = 3503
+    """Your backend or an operator has disconnected the client, or its user is blocked."""
     CONNECTION_LIMIT = 3504
+    """The client's user has too many connections in one channel."""
 
 
 class ErrorCode(IntEnum):
+    """Why the hub refuses a command."""
+
     INTERNAL = 100
+    """If it is ``temporary``, retry: the server is overloaded, or the server, Redis or your backend has failed, or the
+    token's ``nbf`` has not come yet, or its key is not known yet. Otherwise it is unknown whether your publication or
+    call had its effect: your callback has raised an exception or timed out, your backend has failed, or Redis has not
+    responded."""
     UNKNOWN_CHANNEL = 102
+    """Unknown channel: the hub does not serve it."""
     PERMISSION_DENIED = 103
+    """Permission denied."""
     METHOD_NOT_FOUND = 104
+    """The hub does not know this command."""
     ALREADY_SUBSCRIBED = 105
+    """The client is subscribed already."""
     LIMIT_EXCEEDED = 106
+    """A limit of the hub is reached."""
     BAD_REQUEST = 107
+    """The data is not JSON that an event can carry, or a text is not valid Unicode. The connection stays open."""
     NOT_AVAILABLE = 108
+    """The feature is not supported, or not turned on."""
     TOKEN_EXPIRED = 109
+    """The token has expired, or its claim ``client`` names another connection. The library asks for a new token."""
     EXPIRED = 110
+    """Your backend has responded with an ``expire_at`` that has passed, or ``identify`` has returned a ``Grant`` that
+    has expired. This error is ``temporary``."""
     TOO_MANY_REQUESTS = 111
+    """The client has exceeded the rate limit for commands. This error is ``temporary``."""
     UNRECOVERABLE_POSITION = 112
+    """The history does not reach back to this position, or Redis may have lost entries since."""
 
 
 class UnsubscribeCode(IntEnum):
     """Clients subscribe again after 2500 and above."""
 
     BY_SERVER = 2000
+    """Your application has removed the subscription, or has blocked its user."""
     SUBSCRIBE_AGAIN = 2500
+    """Redis may have lost entries, the number of shards has changed, or the client's new token allows less than the old
+    one."""
     EXPIRED = 2501
+    """The subscription's token has expired, or the ``expire_at`` of your backend has come."""
 
 
 class RefusedError(RelayError):
