@@ -18,7 +18,7 @@ BLOCKS = {
     "tutorials/any-language.md": 4,
     "tutorials/cards.md": 8,
     "examples/chat/README.md": 5,
-    "tutorials/node-game.md": 4,
+    "tutorials/node-game.md": 6,
     "reference/read-streams.md": 1,
 }
 
@@ -27,6 +27,18 @@ def parts_of(source, length):
     """Each run of so many lines, without its indentation."""
     lines = source.splitlines(keepends=True)
     return [textwrap.dedent("".join(lines[start : start + length])) for start in range(len(lines))]
+
+
+def test_every_page_that_shows_an_example_is_checked():
+    pages = [path for path in DOCS.rglob("*.md") if "node_modules" not in path.parts]
+    showing = {path.relative_to(DOCS).as_posix() for path in pages if SHOWN.search(path.read_text(encoding="utf-8"))}
+    assert showing == set(BLOCKS)
+
+
+def test_the_first_tutorial_shows_what_the_quickstart_prints():
+    (shown,) = re.findall(r"```text\n(.*?)```", (DOCS / "tutorials/start.md").read_text(encoding="utf-8"), re.DOTALL)
+    source = (DOCS / "examples/quickstart.py").read_text(encoding="utf-8")
+    assert f'It prints::\n\n{textwrap.indent(shown, "    ")}"""' in source
 
 
 @pytest.mark.parametrize("page", BLOCKS)

@@ -28,7 +28,10 @@ ignore_missing_imports = True
 disable_error_code = no-untyped-def, no-untyped-call, var-annotated, type-arg, name-defined, no-redef
 
 # Their base classes have no types: db.Model is made at run time, and ddtrace is not installed.
-[mypy-pages.existing_app_flask_game,pages.existing_app_flask_scores,pages.metrics_datadog_filter]
+[mypy-pages.docs_tutorials_existing_app_flask_game,pages.docs_tutorials_existing_app_flask_scores]
+disallow_subclassing_any = False
+
+[mypy-pages.docs_running_monitoring_datadog_filter]
 disallow_subclassing_any = False
 """
 KNOWN_TO_SNIPPETS = """
