@@ -129,7 +129,7 @@ def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, ma
 
 def test_the_output_on_the_pages_has_the_columns_of_the_commands(sqlite_engine, make_relay, cli_env):
     record(make_relay(sqlite_engine, STREAMS, start=False, mode="polling"), sqlite_engine, "ABCD")
-    pages = Page("reference/cli.md").text + Page("running/dashboard.md").text
+    pages = Page("reference/cli.md").text + Page("operations.md").text
     shown = re.findall(r"```console\n\$ zzol-relay ([^\n]+)\n[^`]*?^(┃[^\n]+)", pages, re.S | re.M)
     assert len(shown) == 4
     for command, header in shown:
