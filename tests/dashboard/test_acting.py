@@ -203,3 +203,13 @@ def test_consumer_dead_letters(start_consumer, redis_client, visit):
     assert "Replay 1 consumer dead letter?" in preview.text
     wait_until(lambda: "DONE" in visitor.get(f"/consumer-dead-letters/{id_}").text)
     assert "consumer-replay" in visitor.get("/audit").text
+
+
+@pytest.mark.parametrize(("behind", "shown"), [(2, "2"), (5, "at least 3")])
+def test_the_page_of_an_event_says_when_it_has_stopped_counting(behind, shown, producer, engine, admin, monkeypatch):
+    for module in ("formatting", "sql.find_events"):
+        monkeypatch.setattr(f"zzol_relay.operations.{module}.CAP", 3)
+    first, *_ = record(producer, engine, "A", 1 + behind)
+    assert f"Events waiting behind it: {shown}." in admin.get(f"/events/{first.event_id}").text
+    make_dead(engine, "sequence = 1")
+    assert f"<strong>{shown}</strong>" in admin.get(f"/events/{first.event_id}").text

@@ -25,7 +25,14 @@ from zzol_relay.dashboard.jobs import Jobs
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.menu import DeadLetterCounts, format_badge
 from zzol_relay.dashboard.origins import check_sender
-from zzol_relay.operations.formatting import format_count, format_duration, format_rate, format_relative, format_size
+from zzol_relay.operations.formatting import (
+    format_capped_count,
+    format_count,
+    format_duration,
+    format_rate,
+    format_relative,
+    format_size,
+)
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.version import __version__
 
@@ -60,6 +67,7 @@ class Site:
         )  # fmt: skip
         self._templates.filters.update(
             badge=format_badge,
+            capped_count=format_capped_count,
             count=format_count,
             seconds=format_duration,
             when=_when,

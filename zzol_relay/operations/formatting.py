@@ -25,6 +25,11 @@ def format_count(number: int | None) -> str:
     return f"over {CAP:,}" if number == CAP + 1 else f"{number:,}"
 
 
+def format_capped_count(number: int) -> str:
+    """``1,234``, or ``at least 100,000`` for a count that stops at 100,000."""
+    return f"at least {number:,}" if number == CAP else f"{number:,}"
+
+
 def first_five(texts: Sequence[str], separator: str = ", ") -> str:
     """Join at most five texts: ``a, b, c, d, e, and 2 more``."""
     more = f"{separator}and {len(texts) - 5} more" if len(texts) > 5 else ""
