@@ -213,8 +213,10 @@ need_clients() {
     mkdir -p "$target"
     cp "$wanted/package.json" "$target"
     # The newest centrifuge-python is in the virtual environment, so the oldest needs a directory of its own.
+    # So does Datadog's tracer, whose plugin would otherwise load into every run of pytest.
     if npm install --prefix "$target" --ignore-scripts --no-package-lock --no-audit --no-fund --loglevel error >&2 &&
-        "$venv/bin/python" -m pip install -qq --no-deps --target "$target/python-oldest" -r "$wanted/python-oldest.txt"; then
+        "$venv/bin/python" -m pip install -qq --no-deps --target "$target/python-oldest" -r "$wanted/python-oldest.txt" &&
+        "$venv/bin/python" -m pip install -qq --no-deps --target "$target/python-datadog" -r "$wanted/python-datadog.txt"; then
         cat "$wanted"/* >"$target/installed"
     else
         lacks "a client library of $wanted"

@@ -10,6 +10,7 @@ import pytest
 from packaging.version import Version
 
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.node import installed
 from tests.support.pages import Page
 from zzol_relay import migrate
 
@@ -76,6 +77,25 @@ def spans():
     sentry_sdk.flush()
     return [span["name"] for item in items if item.type == "span" for span in item.payload.json["items"]]
 """
+DATADOG = (
+    Page("running/monitoring.md").programs["datadog_filter.py"]
+    + """
+import ddtrace
+
+resources = []
+
+class InMemory(TraceFilter):
+    def process_trace(self, trace):
+        resources.extend(span.resource for span in trace)
+
+tracer.configure(trace_processors=[WithoutPolling(), InMemory()])
+ddtrace.patch(asyncio=True, futures=True, pymysql=True, redis=True)
+start_span = tracer.trace
+
+def spans():
+    return list(resources)
+"""
+)
 ERRORS_REACH_SENTRY = """
 from zzol_relay.base.untraced import untraced
 
@@ -206,6 +226,22 @@ PROGRAMS = {
 def test_only_the_application_is_traced(name, run_child, engine, database_url, redis_server):
     migrate(engine)
     child = run_child(PROGRAMS[name], DATABASE_URL=database_url, REDIS_URL=redis_server.url)
+    assert child.wait(60) == 0, child.errors
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_the_datadog_filter_of_the_manual(run_child, engine, database_url, redis_server, tmp_path):
+    migrate(engine)
+    program = f"import sys; sys.path.append({str(installed('python-datadog'))!r})\n" + DATADOG
+    without_agent = {
+        "DD_TRACE_AGENT_URL": f"unix://{tmp_path}/agent",
+        "DD_INSTRUMENTATION_TELEMETRY_ENABLED": "false",
+        "DD_REMOTE_CONFIGURATION_ENABLED": "false",
+        "DD_CRASHTRACKING_ENABLED": "false",
+    }
+    servers = {"DATABASE_URL": database_url, "REDIS_URL": redis_server.url}
+    child = run_child(program + COMMON + SYNC_ENGINE + SCENARIO, **servers, **without_agent)
     assert child.wait(60) == 0, child.errors
 
 
