@@ -53,6 +53,7 @@ def consumer(
 
     What the handler changes in the database ``using`` is committed together with the record that the event is done. By
     default, that is the database whose outbox has the stream. ``Relay.consumer`` explains the other arguments.
+    ``linger`` can deadlock your application's transactions, if the handler locks rows that they lock too.
     A ``timeout`` is refused, because Python cannot interrupt the handler's thread.
     """
 
