@@ -3,12 +3,14 @@
 Sphinx checks only the pages of docs/, and not the headings of the files outside.
 """
 
+import ast
 import re
 from pathlib import Path
 
 import pytest
 
 from tests.support.processes import ROOT
+from tests.support.releases import check_out
 
 pytestmark = pytest.mark.docs
 
@@ -59,3 +61,24 @@ def test_every_page_that_is_named_exists():
     ]
     assert len(named) > 30
     assert not broken, "\n".join(broken)
+
+
+def messages(module: Path) -> list[str]:
+    """The module's strings, without its docstrings."""
+    nodes = list(ast.walk(ast.parse(module.read_text(encoding="utf-8"))))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    return [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+
+
+def test_what_an_installed_release_names_still_exists(tmp_path):
+    """Teams keep the alerts, runbooks and files that ``init`` of release 1.3 has written, and read its errors."""
+    if not check_out("67d8c99", tmp_path):
+        pytest.skip("this clone does not have the release")
+    shipped = [tmp_path / "docs/alerts.yml", *tmp_path.glob("docs/deploy/*"), *tmp_path.glob("zzol_relay/**/*.js")]
+    texts = [file.read_text(encoding="utf-8") for file in shipped]
+    texts += [message for module in tmp_path.glob("zzol_relay/**/*.py") for message in messages(module)]
+    named = {(each["path"], each["heading"]) for text in texts for each in ADDRESS.finditer(text)}
+    runbooks = prose(tmp_path / "docs/operations.md")
+    named |= {(f"docs/{link['path']}", link["heading"]) for link in LINK.finditer(runbooks) if link["path"]}
+    assert len(named) > 60
+    assert {(path, heading) for path, heading in named if not exists(ROOT / path, heading)} == set()

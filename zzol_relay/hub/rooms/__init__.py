@@ -51,7 +51,7 @@ To add a reason:
    ``Room.close`` does. The client comes back, and ``missed_since`` must then give the reason.
 5. Name it in the list above, in that for ``how`` in ``docs/reference/metrics.md``, and among the reasons in
    ``docs/clients/recovery.md``.
-   ``docs/tutorials/choose.md`` sums up how far each kind of stream recovers.
+   ``docs/tutorials/start.md`` sums up how far each kind of stream recovers.
    A new limit is a field of ``hub.limits.Limits``; ``CONTRIBUTING.md`` says how to make ``docs/reference/settings.md``
    again.
    Test it in ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
