@@ -25,6 +25,7 @@ _log = get_logger("zzol_relay.hub")
 
 _MAX_TYPES = 100
 _SAMPLES_PER_TYPE = 10
+# These bound the search for a misplaced field in one sample, which runs on the event loop. It only warns.
 _MAX_BYTES = 1024 * 1024
 _MAX_VALUES = 1000
 _MAX_ITEMS = 20

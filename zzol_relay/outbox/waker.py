@@ -40,6 +40,7 @@ _MAX_QUERY_DUTY_CYCLE = 0.2
 _MAX_THROTTLE_SECONDS = 1.0
 _MIN_INTERVAL_SECONDS = 0.0015
 _INTERVAL_PER_IDLE_SECOND = 1 / 50
+"""While events flow, the query runs at the minimum interval. That grows with the idle time, up to ``wake_interval``."""
 _BINLOG_POLL_DELAYS_SECONDS = (0.004, 0.004, 0.008)
 """Delays before the wake queries after a match in the binary log. A commit is logged before it is visible."""
 

@@ -39,6 +39,7 @@ S = TypeVar("S")
 _log = get_logger("zzol_relay.projection")
 
 _SNAPSHOT_INTERVAL_SECONDS = 10.0
+"""How often changed states are saved. With a short retention, it is a fifth of that instead."""
 _MAX_REMEMBERED_CHANGES = 20_000
 _MIN_CHANGES_PER_SHARD = 1_000
 """How many changes are remembered in all, and at least for each shard."""

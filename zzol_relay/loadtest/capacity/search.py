@@ -1,4 +1,7 @@
-"""Chooses the next step: double the rooms until a step fails, bisect the range, and repeat the best step."""
+"""Chooses the next step: double the rooms until a step fails, bisect the range, and repeat the best step.
+
+If the first step fails, the range begins at zero, so the next step has half as many rooms.
+"""
 
 from __future__ import annotations
 
