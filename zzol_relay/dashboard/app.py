@@ -83,7 +83,7 @@ def make_dashboard(
         Route("/login", login.form, methods=["GET"]),
         Route("/login", login.log_in, methods=["POST"]),
         Route("/logout", site.action(login.log_out, readers=True), methods=["POST"]),
-        # These work without the database, and have the pauses among their findings.
+        # No pause banner: it needs the database. These pages work without it, and list pauses as findings.
         Route("/", site.page(overview.overview, pauses=False)),
         Route("/live", site.page(overview.updates, pauses=False)),
         Route("/state.json", site.page(overview.state, pauses=False)),

@@ -1,4 +1,7 @@
-"""A *basis* ranks the states that processes have after Redis lost entries. The highest is the most complete. No I/O.
+"""Decides which copy of a projection all processes adopt after Redis has lost entries. No I/O.
+
+Each process has applied a different part of the lost entries, so their copies (*states*) differ. A *basis* is the rank
+of a copy, and the highest is the most complete.
 
 A basis is the states' position at the loss. But if another loss follows at once, a process that has started
 between the two has the same position, and has not loaded the better states yet. So then the position is appended, and

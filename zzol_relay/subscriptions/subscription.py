@@ -142,7 +142,7 @@ class Subscription:
 
     With ``by_shard``, listeners get the key of the shard in place of the stream's name. With ``on_demand``, the
     subscription reads only the shards that you ``open``, and ``on_reshard`` is called when the stream has other shards.
-    With ``repeats``, listeners get all that the poller sends again.
+    With ``repeats``, listeners also get the entries that are sent again after a loss in Redis, even if they had them.
     """
 
     def __init__(

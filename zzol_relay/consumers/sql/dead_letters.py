@@ -104,8 +104,8 @@ class DeadLetterQueue:
     ) -> ConsumerDeadLetter | None:
         """The oldest replayed dead letter of a consumer, locked until the commit.
 
-        If channels are ``skipped_channels``, it is the oldest of the first other channel that has one from ``first_id``
-        on.
+        With ``skipped_channels``, find the first replay from ``first_id`` on that is in another channel, and return the
+        oldest replay of that channel.
         """
         c = self._t.c
         is_replayed = (c.status == "PENDING") & (c.consumer == consumer)

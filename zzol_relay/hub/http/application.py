@@ -56,7 +56,7 @@ class HttpApplication:
         }
 
     async def __call__(self, scope: Message, receive: Receive, send: Send, *, identify: Identify | None = None) -> None:
-        """``Hub.serve`` explains ``identify``. With it, a request is refused if it has cookies that do not count."""
+        """``Hub.serve`` explains ``identify``. With it, a request with cookies of an untrusted origin is refused."""
         if scope["type"] == "websocket":
             await send({"type": "websocket.close"})
         if scope["type"] != "http":

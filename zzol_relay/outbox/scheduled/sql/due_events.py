@@ -1,4 +1,4 @@
-"""Moves scheduled events to the outbox when they are due. One transaction records an event and ends its row."""
+"""Moves scheduled events to the outbox when they are due. One transaction records an event and completes its row."""
 
 # ruff: noqa: S608 - the statements hold only names of tables and numbers; all else is a parameter
 
