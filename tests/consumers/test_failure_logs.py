@@ -1,6 +1,9 @@
 """The log names each event that fails, and does not repeat its traceback."""
 
+import functools
 import logging
+import sys
+import traceback
 import uuid
 
 import pytest
@@ -82,3 +85,21 @@ def test_a_record_factory_may_set_the_same_field(caplog, monkeypatch):
     (record,) = (each for each in caplog.records if each.name == "fields")
     assert record.getMessage() == "failed event_id=ours channel=room:A"
     assert (record.event_id, record.channel, record.pathname) == ("theirs", "room:A", __file__)
+
+
+@pytest.mark.parametrize("factory", [logging.LogRecord, functools.partial(logging.LogRecord)], ids=["default", "own"])
+def test_a_handler_that_walks_the_stack_finds_the_module_that_logs(factory, monkeypatch):
+    """Handlers that forward to loguru do that, and its filters use the module's name."""
+    callers = []
+
+    class Forwarding(logging.Handler):
+        def emit(self, record):
+            frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+            caller = next(frame for frame in frames if frame.f_code.co_filename != logging.__file__)
+            callers.append((caller.f_globals["__name__"], record.channel))
+
+    monkeypatch.setattr(logging, "_logRecordFactory", factory)
+    log = get_logger("forwarded")
+    monkeypatch.setattr(log.logger, "handlers", [Forwarding()])
+    log.error("failed", extra={"channel": "room:A"})
+    assert callers == [(__name__, "room:A")]

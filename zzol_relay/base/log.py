@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from typing import Any
+
+_DEFERRED_FIELDS = "_zzol_fields"
 
 
 class Message:
@@ -23,26 +25,30 @@ class Message:
 
 
 class _Logger(logging.LoggerAdapter[logging.Logger]):
-    def log(self, level: int, msg: Any, *args: Any, stacklevel: int = 1, **kwargs: Any) -> None:
-        if not self.isEnabledFor(level):
-            return
-        extra = kwargs.pop("extra", None) or {}
-        message = Message(msg, extra)
-        while True:
-            try:
-                self.logger.log(level, message, *args, extra=extra, stacklevel=stacklevel + 1, **kwargs)
-                return
-            except KeyError as error:
-                # The application's record factory has set this attribute. The message still has our value.
-                taken = [name for name in extra if f"overwrite {name!r}" in str(error)]
-                if not taken:
-                    raise
-                extra = {name: value for name, value in extra.items() if name not in taken}
+    # Do not override log(). Handlers that walk the stack would take this module for the origin of every record.
+    def process(self, msg: str, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
+        fields = kwargs.get("extra") or {}
+        if logging.getLogRecordFactory() is not logging.LogRecord:
+            # The application's factory may set an attribute of the same name, and then extra raises KeyError.
+            kwargs["extra"] = {_DEFERRED_FIELDS: fields}
+        return Message(msg, fields), kwargs
+
+
+def _add_deferred_fields(record: logging.LogRecord) -> bool:
+    """A filter that sets the fields which the record factory has not set. The message has all of them."""
+    attributes = vars(record)
+    for name, value in attributes.pop(_DEFERRED_FIELDS, {}).items():
+        attributes.setdefault(name, value)
+    return True
 
 
 def get_logger(name: str) -> _Logger:
     """The logger ``name``. Write ``log.info("relay started", extra={"relay": name})``."""
-    return _Logger(logging.getLogger(name))
+    logger = logging.getLogger(name)
+    if _add_deferred_fields not in logger.filters:
+        # First, so that the application's filters see the fields.
+        logger.filters.insert(0, _add_deferred_fields)
+    return _Logger(logger)
 
 
 def _format(value: object) -> str:
