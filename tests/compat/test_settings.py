@@ -81,4 +81,4 @@ def test_the_table_of_settings_has_them_all():
         answer = run_cli("settings", "--markdown")
     rows = {line.split("`")[1]: line for line in answer.out.splitlines() if line.startswith("| `")}
     assert tuple(rows) == Settings.__struct_fields__
-    assert rows["batch_rows"].startswith("| `batch_rows` | `ZZOL_BATCH_ROWS` | `500` | integer, ≥ `1`, ≤ `5000` | The")
+    assert rows["batch_rows"].startswith("| `batch_rows` | `ZZOL_BATCH_ROWS` | `500` | integer, ≥ `1`, ≤ `5000` | Max")

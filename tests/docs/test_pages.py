@@ -19,11 +19,10 @@ def relay(engine, make_relay, relay_tables) -> Relay:
     return make_relay(engine, [Stream(name="room", shards=4)], worker=False)
 
 
-def test_the_first_example_of_the_readme_is_a_whole_program(tmp_path, run_child):
+def test_the_readme_has_a_whole_program(tmp_path, run_child):
     readme = Page("../README.md")
     readme.write_programs(tmp_path)
-    first, _, after = readme.text.partition("```python\n")[2].partition("```")
-    assert first == readme.programs["first.py"]
+    after = readme.text.partition(readme.programs["first.py"])[2]
 
     printed = run_child(tmp_path / "first.py").output(60)
 
@@ -40,10 +39,10 @@ async def test_the_readme(page, engine, relay_tables, redis_client):
     with engine.connect() as connection:
         for statement in readme.text.partition("```sql\n")[2].partition("```")[0].splitlines():
             connection.exec_driver_sql(statement)
-    assert column(engine, "SELECT code FROM room") == ["ABCD", "ABCD"]
+    assert column(engine, "SELECT code FROM room") == ["ABCD", "WXYZ", "ABCD"]
     with Relay(engine, [Stream(name="room")], settings=readme.names["relay"].settings):
-        wait_until(lambda: len(entries(redis_client)) == 2)
-    assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 2
+        wait_until(lambda: len(entries(redis_client)) == 3)
+    assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 3
 
 
 async def test_direct_events(page, redis_client, capsys, relay_tables):

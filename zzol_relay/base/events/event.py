@@ -42,7 +42,7 @@ _FIRST_TIME = datetime(1000, 1, 1, tzinfo=UTC)
 _LAST_TIME = datetime.max.replace(tzinfo=UTC)
 
 
-# Backward compatibility: old_names.attach() routes legacy constructor calls to compat.events.make_event.
+# old_names.attach() wraps the constructor: old calls go to compat.events.make_event.
 @dataclasses.dataclass(frozen=True, slots=True)
 class Event:
     """Something that happened. It never changes.
