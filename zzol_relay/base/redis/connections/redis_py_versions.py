@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import re
 import ssl
+from contextlib import suppress
 from typing import Any
 
 import redis
 import redis.asyncio
 from redis.connection import DefaultParser
+from redis.exceptions import ConnectionError as RedisConnectionError
+
+from zzol_relay.base.redis.client_limit import is_client_limit
 
 _VERSION = tuple(map(int, re.findall(r"\d+", redis.__version__)[:3]))
 _NEWER_URL_OPTIONS = {
@@ -45,6 +49,33 @@ def get_connection(pool: Any) -> Any:
     if _VERSION < (5, 3):
         return pool.get_connection("PING")
     return pool.get_connection()
+
+
+def handshake(connection: Any) -> None:
+    """Run redis-py's handshake on a new connection. If Redis is at ``maxclients``, the error says so.
+
+    Since 8.2, redis-py writes several commands before it reads. If Redis has refused the connection, the second write
+    fails, and redis-py closes its socket with the refusal unread. A duplicate of the socket can still read it.
+    """
+    if _VERSION < (8, 2) or isinstance(connection._sock, ssl.SSLSocket):
+        connection.on_connect()
+        return
+    with connection._sock.dup() as duplicate:
+        try:
+            connection.on_connect()
+        except RedisConnectionError as error:
+            is_closed = isinstance(error.__cause__, BrokenPipeError | ConnectionResetError)
+            unread = _unread_error(duplicate) if is_closed else ""
+            if is_client_limit(unread):
+                raise RedisConnectionError(unread) from error
+            raise
+
+
+def _unread_error(closed_socket: Any) -> str:
+    with suppress(OSError):
+        reply: bytes = closed_socket.recv(256)
+        return reply.decode(errors="replace").removeprefix("-ERR ").strip()
+    return ""
 
 
 def normalize_tls_options(pool: Any) -> None:

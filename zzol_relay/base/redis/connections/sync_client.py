@@ -21,7 +21,12 @@ from redis.retry import Retry
 
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved
 from zzol_relay.base.redis.connections.failovers import follow_failovers
-from zzol_relay.base.redis.connections.redis_py_versions import client_options, get_connection, normalize_tls_options
+from zzol_relay.base.redis.connections.redis_py_versions import (
+    client_options,
+    get_connection,
+    handshake,
+    normalize_tls_options,
+)
 from zzol_relay.base.redis.connections.sentinel import SentinelConnection, SentinelTlsConnection, primary_of
 from zzol_relay.base.redis.connections.url import read_url
 from zzol_relay.base.redis.untraced_client import UntracedRedis
@@ -56,9 +61,8 @@ def connect(
         "decode_responses": True,
         "max_connections": MAX_CONNECTIONS + _MAX_OPEN,
         "protocol": 2,
+        "redis_connect_func": handshake if on_connect is None else _after_handshake(on_connect),
     }
-    if on_connect is not None:
-        options["redis_connect_func"] = _after_handshake(on_connect)
     parts = read_url(url)
     if parts.kind == "sentinel":
         kind = SentinelTlsConnection if parts.login.tls else SentinelConnection
@@ -200,7 +204,7 @@ def _run_pipeline_until(sock: Any, commands: Sequence[tuple[Any, ...]], deadline
 
 def _after_handshake(on_connect: OnConnect) -> OnConnect:
     def connected(connection: Any) -> None:
-        connection.on_connect()
+        handshake(connection)
         on_connect(connection)
 
     return connected
