@@ -15,15 +15,15 @@ from tests.support.selection import EXTENDED_MARKERS, FILE_TIERS, TESTS
 
 PROMISES = {
     "Atomicity": ["outbox/test_recording::a_rollback_publishes_nothing_and_leaves_no_row"],
-    "FIFO ordering": [
-        "recovery/test_schedules::random_schedules_keep_every_promise",
-        "outbox/test_publish_script::next_publishes_only_after_its_predecessor",
-    ],
     "At-least-once delivery": [
         "outbox/test_crashes::killed_before_publishing_the_poller_publishes",
         "outbox/test_redis_faults::errors_that_concern_all_events_are_an_outage",
         "recovery/losses/test_repair::an_emptied_redis_gets_everything_back_and_nobody_is_alerted",
         "recovery/failover/test_setbacks::reused_sequences_arrive_and_the_undone_events_are_listed",
+    ],
+    "FIFO ordering": [
+        "recovery/test_schedules::random_schedules_keep_every_promise",
+        "outbox/test_publish_script::next_publishes_only_after_its_predecessor",
     ],
     "Exactly-once effect": [
         "consumers/test_consumers::a_resent_event_has_no_second_effect",
