@@ -42,7 +42,7 @@ def test_an_argument_and_a_variable_keep_their_meaning(said, name, written, valu
 
 def test_ordinary_spellings_and_texts_get_no_warning(said):
     for written in ("6m", "6 MIN", "1H30M", "500MS", "0.250", "1.5", "1.25h", "1000.000", "1.000e3", 1.125):
-        Settings.load({}, audit_retention=written)
+        Settings.load({}, poll_interval=written)
     for written in ("1MB", "1MiB", "1Mi", "1.5 MB", "20,000"):
         Settings.load({}, batch_bytes=written)
     Settings.load({}, cleanup_share="1.000", api_key="20.000", source="6M")
