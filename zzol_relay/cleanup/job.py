@@ -12,6 +12,7 @@ import functools
 import threading
 import time
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -62,15 +63,15 @@ class Cleanup(Part):
         self._settings = settings
         self._holder = holder
         self._observe = observe
+        self._nightly = DailyJob("cleanup", self._run_job, settings.cleanup_at, settings.cleanup_timezone)
         self._stopping = threading.Event()
         self._renewed = 0.0
         self._worked = 0.0
         """Seconds of deleting, with the throttling delays, that the stored pace does not have yet."""
 
     def worker_jobs(self) -> list[Job | DailyJob]:
-        settings = self._settings
         return [
-            DailyJob("cleanup", lambda: self._run_job(12 * _HOUR), settings.cleanup_at, settings.cleanup_timezone),
+            self._nightly,
             # Cleans up if the daily cleanup did not run, for example because no process was up at that time.
             Job("overdue-cleanup", lambda: self._run_job(25 * _HOUR), _HOUR),
         ]
@@ -79,9 +80,13 @@ class Cleanup(Part):
         """Stop after the current batch."""
         self._stopping.set()
 
-    def _run_job(self, not_within: float) -> None:
+    def _run_job(self, not_within: float | None = None) -> None:
+        """Clean up, unless a cleanup has ended in the last ``not_within`` seconds: by default, since ``cleanup_at``."""
         with self._liveness.watching("cleanup", self._settings.liveness_grace):
             self._check_for_losses()
+            if not_within is None:
+                # A duration, because the database has its own clock. Measured last: the loss check can take minutes.
+                not_within = self._nightly.trigger().seconds_since_due(datetime.now(UTC))
             self.run_once(not_within=not_within)
 
     def run_once(self, *, not_within: float, is_manual: bool = False) -> int | None:

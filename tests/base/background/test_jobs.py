@@ -96,6 +96,17 @@ def test_when_a_daily_job_runs_next(now, timezone, hours):
     assert job.trigger().get_next_fire_time(now, now) - now == timedelta(hours=hours)
 
 
+@pytest.mark.parametrize("timezone", ["Europe/Berlin", "America/Santiago", "America/Nuuk", "Australia/Lord_Howe"])
+@pytest.mark.parametrize("at", ["00:30", "02:15", "23:30"])
+def test_a_daily_job_runs_once_on_each_day_of_a_year(timezone, at):
+    trigger = DailyJob("cleanup", lambda: None, at, timezone).trigger()
+    last = trigger.get_next_fire_time(None, datetime(2026, 1, 1, tzinfo=UTC)).astimezone(UTC)
+    for _ in range(365):
+        following = trigger.get_next_fire_time(last, last).astimezone(UTC)
+        assert timedelta(hours=23) <= following - last <= timedelta(hours=25)
+        last = following
+
+
 def test_a_daily_job_runs_at_its_time(start, run, monkeypatch):
     monkeypatch.setattr(DailyJob, "trigger", lambda job: CronTrigger(second="*"))
     start(DailyJob("cleanup", run, "04:00", "UTC"))

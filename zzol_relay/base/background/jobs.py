@@ -14,11 +14,12 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from datetime import UTC
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
 
 from apscheduler.executors.debug import DebugExecutor
 from apscheduler.schedulers.blocking import BlockingScheduler
-from apscheduler.triggers.cron import CronTrigger
+from apscheduler.triggers.base import BaseTrigger
 
 from zzol_relay.base.background.loops import Explain, LoopHealth
 from zzol_relay.base.log import get_logger
@@ -50,9 +51,35 @@ class DailyJob:
     at: str
     timezone: str
 
-    def trigger(self) -> CronTrigger:
-        hour, minute = self.at.split(":")
-        return CronTrigger(hour=hour, minute=minute, timezone=self.timezone)
+    def trigger(self) -> DailyTrigger:
+        return DailyTrigger(self.at, self.timezone)
+
+
+class DailyTrigger(BaseTrigger):  # type: ignore[misc]
+    """Fires once a day, also when the clocks change. ``CronTrigger`` can fire twice then, or skip a day.
+
+    If the clocks skip 02:30, it fires at 03:30. If they repeat 02:30, it fires the first time.
+    """
+
+    def __init__(self, at: str, timezone: str) -> None:
+        self._at = datetime.strptime(at, "%H:%M").time()
+        # UTC must work on a system without a time zone database.
+        self.timezone = UTC if timezone == "UTC" else ZoneInfo(timezone)
+
+    def get_next_fire_time(self, previous_fire_time: datetime | None, now: datetime) -> datetime:
+        after = previous_fire_time or now
+        return min(each for each in self._fire_times_around(after) if each > after)
+
+    def seconds_since_due(self, now: datetime) -> float:
+        """How long ago the latest fire time was."""
+        latest = max(each for each in self._fire_times_around(now) if each <= now)
+        return (now - latest).total_seconds()
+
+    def _fire_times_around(self, moment: datetime) -> list[datetime]:
+        """In UTC, because Python ignores daylight saving when it compares or subtracts two times of one zone."""
+        today = moment.astimezone(self.timezone).date()
+        days = [today + timedelta(days=offset) for offset in range(-2, 3)]
+        return [datetime.combine(day, self._at, self.timezone).astimezone(UTC) for day in days]
 
 
 class _Calendar(BlockingScheduler):  # type: ignore[misc]
