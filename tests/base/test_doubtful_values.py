@@ -2,7 +2,7 @@
 
 import copy
 import pickle
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 import pytest
@@ -73,3 +73,47 @@ def test_a_float_of_the_file_counts_as_it_is_written(said, tmp_path):
 def test_a_time_of_a_command_is_doubted_too(said):
     assert moment("6M ago", datetime(2026, 1, 1, 0, 6, tzinfo=UTC)) == datetime(2026, 1, 1, tzinfo=UTC)
     assert [each[:2] for each in said()] == [("6M", "360 seconds")]
+
+
+@pytest.mark.parametrize(
+    ("name", "number"),
+    [
+        ("inbox_retention", 7),
+        ("audit_retention", 90),
+        ("audit_retention", 3650),
+        ("checkpoint_retention", 365),
+        ("retention", 730),
+        ("guard_retention", 10),
+    ],
+)
+def test_a_short_retention_without_a_unit_stays_seconds(said, name, number):
+    for make in (
+        lambda: Settings(**{name: number}),
+        lambda: Settings(**{name: str(number)}),
+        lambda: Settings.load({}, **{name: number}),
+        lambda: Settings.load({}, **{name: float(number)}),
+        lambda: Settings.load({f"ZZOL_{name.upper()}": f"{number}\n"}),
+    ):
+        ambiguous_numbers._warn.cache_clear()
+        assert getattr(msgspec.structs.replace(make()), name) == number
+    assert said() == [(str(number), f"{number} seconds", f"{number}d for days, or {number}s for seconds")] * 5
+
+
+def test_retentions_of_the_file_and_of_streams_need_a_unit_too(said, tmp_path):
+    path = tmp_path / "relay.toml"
+    path.write_text('inbox_retention = 1.5\n[streams.a]\nkeep = 30\n[streams.b]\nretention = 7\nkeep = "30m"')
+    load_settings(read_file(path), {})
+    load_config(read_file(path), {})
+    Stream(name="c", retention=5, keep=14)
+    assert [each[0] for each in said()] == ["1.5", "30", "7", "5", "14"]
+
+
+def test_a_retention_that_is_clear_gets_no_warning_and_neither_does_its_copy(said):
+    made = [Stream(name="a", retention=600, keep=0), Stream(name="a", retention=0), Settings.load({}, claim_lease=7)]
+    for written in ("7s", "7d", timedelta(seconds=7), 3600, "604800", 100_000):
+        made.append(Settings(inbox_retention=written))
+        made.append(Settings.load({}, audit_retention=written))
+        made.append(Stream(name="a", retention=written, keep=written))
+    for each in made:
+        msgspec.structs.replace(pickle.loads(pickle.dumps(copy.deepcopy(each))))
+    assert said() == []

@@ -65,6 +65,7 @@ Some spellings are easy to misread. The log warns once of each, and says how it 
 |---|---|---|
 | `6M` | 6 minutes | `6m`, or `180d` for 6 months |
 | `20.000`, also without quotes in the file | 20 | `20000`, or `20` |
+| `7` as a retention or as `keep` | 7 seconds | `7d`, or `7s` |
 | `1.30h` | 78 minutes | `1h30m` |
 | `1M` as a size | 1,048,576 bytes | `1MiB`, or `1MB` |
 

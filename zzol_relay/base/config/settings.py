@@ -12,6 +12,7 @@ import re
 import reprlib
 import zoneinfo
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
@@ -60,6 +61,7 @@ _NAME = "letters, digits, dots, _ and -"
 
 Seconds = Annotated[float, Meta(gt=0, extra={"unit": "s"})]
 SecondsOrZero = Annotated[float, Meta(ge=0, extra={"unit": "s"})]
+TableRetention = Annotated[float, Meta(gt=0, extra={"unit": "s", "needs_unit_below": 86400})]
 Count = Annotated[int, Meta(gt=0)]
 Bytes = Annotated[int, Meta(gt=0, extra={"unit": "bytes"})]
 Secret = Annotated[str, Meta(extra={"secret": True})]
@@ -104,10 +106,10 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
     name: StreamName
     shards: Annotated[int, Meta(ge=1, le=1024)] = 1
-    retention: SecondsOrZero = DEFAULT_STREAM_RETENTION
+    retention: Annotated[float, Meta(ge=0, extra={"unit": "s", "needs_unit_below": 60})] = DEFAULT_STREAM_RETENTION
     groups: bool = False
     durable: bool | None = None
-    keep: Annotated[float, Meta(ge=0, le=100 * 365 * 24 * 3600, extra={"unit": "s"})] | None = None
+    keep: Annotated[float, Meta(ge=0, le=36500 * 86400, extra={"unit": "s", "needs_unit_below": 86400})] | None = None
 
     if TYPE_CHECKING:
         # The constructor takes a duration in any spelling. The attributes are always seconds.
@@ -124,8 +126,10 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         for name, kind in _kinds(type(self)).items():
-            value = read(f"stream {self.name!r}: {name}", getattr(self, name), kind)
-            if value != getattr(self, name):
+            given = getattr(self, name)
+            # A copy of a stream with "30s" comes here with 30.0, so a float does not show that a unit was missing.
+            value = read(f"stream {self.name!r}: {name}", given, kind, warn=type(given) is not float)
+            if value != given:
                 msgspec.structs.force_setattr(self, name, value)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -236,10 +240,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Delay before an event is checked again, if an earlier event of the same channel is not published yet. New events
     wait less."""
 
-    retention: Seconds = LEFT_OUT["retention"]
+    retention: TableRetention = LEFT_OUT["retention"]
     """The outbox keeps published and discarded events for this long. Then the next daily cleanup deletes them,
     unless a consumer group still needs them. It belongs to the deployment."""
-    audit_retention: Seconds = LEFT_OUT["audit_retention"]
+    audit_retention: TableRetention = LEFT_OUT["audit_retention"]
     """Entries of the audit log (what operators did) are deleted after this time. It belongs to the deployment."""
     cleanup_at: TimeOfDay = "04:00"
     """When the daily cleanup runs."""
@@ -280,7 +284,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ``relay.subscriptions()``. Redis answers an idle subscription every 2 s."""
     guard_lease: Seconds = 5.0
     """Lock timeout. If a process dies in ``relay.guard()``, another one may run the effect after this time."""
-    guard_retention: Seconds = 600.0
+    guard_retention: Annotated[float, Meta(gt=0, extra={"unit": "s", "needs_unit_below": 60})] = 600.0
     """Idempotency window. ``relay.guard()`` remembers for this long that an effect has succeeded."""
     http_transports: bool = False
     """Clients may also connect without a WebSocket: with the fallbacks of centrifuge-js, or with a plain
@@ -352,12 +356,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Signs the requests of webhooks: at least 24 bytes in Base64, with or without ``whsec_`` before them."""
     second_webhook_secret: Secret = ""
     """For key rotation: a second secret that also signs webhook requests while you change ``webhook_secret``."""
-    inbox_retention: Seconds = LEFT_OUT["inbox_retention"]
+    inbox_retention: TableRetention = LEFT_OUT["inbox_retention"]
     """Deduplication window of consumers. Consumers remember for this long which events they have handled. Keep it
     longer than events stay in a stream, much longer than ``heartbeat_interval``, and longer than any outage. If the
     cleanup deletes a consumer's last events from the inbox, the consumer can conclude that the database has lost them,
     and handle them again. It belongs to the deployment."""
-    checkpoint_retention: Seconds = LEFT_OUT["checkpoint_retention"]
+    checkpoint_retention: TableRetention = LEFT_OUT["checkpoint_retention"]
     """Consumers remember the last sequence of an inactive channel for this long. It belongs to the deployment."""
 
     def __post_init__(self) -> None:
@@ -367,6 +371,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 msgspec.structs.force_setattr(self, name, unwrapped(value) if isinstance(value, str) else value)
             elif isinstance(value, str | timedelta) and name not in _texts() and value is not LEFT_OUT.get(name):
                 msgspec.structs.force_setattr(self, name, read(name, value, kind))
+            elif isinstance(value, int) and name.endswith("retention"):
+                # Only for the warning of a missing unit: the constructor takes numbers as they are.
+                with suppress(ConfigurationError):
+                    read(name, value, kind)
         if self.dedup_window <= self.poller_delay + self.claim_lease:
             raise ConfigurationError(
                 f"dedup_window ({self.dedup_window:g} s) must be longer than poller_delay + claim_lease"

@@ -1,4 +1,4 @@
-"""Numbers that are valid, but probably do not mean what their writer thinks: ``6M``, ``20.000``.
+"""Numbers that are valid, but probably do not mean what their writer thinks: ``6M``, ``20.000``, a retention of 7.
 
 They keep their meaning. The log says how each was read, and what to write instead.
 """
@@ -18,6 +18,7 @@ _MONTHS = re.compile(r"([\d.]+) *M")
 _CLOCK = re.compile(r"(\d+)\.(15|30|45) *h[a-z]*", re.IGNORECASE)
 _ONE_LETTER = re.compile(r"([\d.]+) *([kmg])", re.IGNORECASE)
 _UNITS = {"s": " seconds", "bytes": " bytes"}
+_HOUR_SECONDS = 3600
 
 
 class DottedNumber(float):
@@ -35,18 +36,26 @@ def toml_float(text: str) -> float:
     return number
 
 
-def warn_if_ambiguous(setting: str, value: object, number: float, unit: str) -> None:
-    """Warn if the number is ambiguous.
+def warn_if_ambiguous(setting: str, value: object, number: float, unit: str) -> bool:
+    """Warn if the number is ambiguous. Returns whether it is.
 
     ``value`` has been read as ``number``, so it is no secret. ``unit`` is ``s``, ``bytes`` or empty.
     """
     written = value.written if isinstance(value, DottedNumber) else value
     if not isinstance(written, str):
-        return
+        return False
     written = unwrapped(written)
     advice = _advice(written, unit)
     if advice is not None:
         _warn(setting, written, f"{number:.15g}{_UNITS.get(unit, '')}", advice)
+    return advice is not None
+
+
+def warn_of_missing_unit(setting: str, seconds: float, needs_unit_below: float) -> None:
+    """Warn if a retention without a unit is so short that it may mean days. Whole hours, and 0, are clearly seconds."""
+    if 0 < seconds < needs_unit_below and seconds % _HOUR_SECONDS != 0:
+        written = f"{seconds:.15g}"
+        _warn(setting, written, f"{written} seconds", f"{written}d for days, or {written}s for seconds")
 
 
 def _advice(written: str, unit: str) -> str | None:

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
-from zzol_relay.base.config.parsing.ambiguous_numbers import warn_if_ambiguous
+from zzol_relay.base.config.parsing.ambiguous_numbers import warn_if_ambiguous, warn_of_missing_unit
 from zzol_relay.base.config.parsing.key_forms import unwrapped
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_value
@@ -47,10 +47,13 @@ _BOOLEANS = dict.fromkeys(("true", "yes", "on", "1", "y", "t"), True)
 _BOOLEANS |= dict.fromkeys(("false", "no", "off", "0", "n", "f"), False)
 
 
-def read(name: str, value: object, kind: Any) -> Any:
-    """``value`` as the type ``kind``. ``Meta`` gives its bounds, and as ``extra`` its ``unit`` or an ``example``."""
+def read(name: str, value: object, kind: Any, *, warn: bool = True) -> Any:
+    """``value`` as the type ``kind``. ``Meta`` gives its bounds, and as ``extra`` its ``unit`` or an ``example``.
+
+    With ``warn``, it logs an ambiguous number, and one without a unit that is less than the extra ``needs_unit_below``.
+    """
     try:
-        return _read(name, value, kind)
+        return _read(name, value, kind, warn=warn)
     except ConfigurationError as error:
         raise ConfigurationError(f"{name}: {error}") from None
 
@@ -155,7 +158,7 @@ def suggestion(name: str, known: Collection[str]) -> str:
     return f"; did you mean {close[0]!r}?" if close else ""
 
 
-def _read(name: str, value: object, kind: Any) -> Any:
+def _read(name: str, value: object, kind: Any, *, warn: bool) -> Any:
     if get_origin(kind) in (Union, UnionType):
         (kind,) = (each for each in get_args(kind) if each is not NoneType)
         if value is None or value == "" or (value == "null" and _parts(kind)[0] is not str):
@@ -187,8 +190,11 @@ def _read(name: str, value: object, kind: Any) -> Any:
         allowed = " and ".join(f"{words} {bound:.15g}" for words, bound in bounds if bound is not None)
         raise ConfigurationError(f"must be {allowed}, not {_shown(value)}") from None
     is_a_share = meta.le == 1
-    if not is_a_share:
-        warn_if_ambiguous(name, value, number, extra.get("unit", ""))
+    if warn and not is_a_share:
+        has_warned = warn_if_ambiguous(name, value, number, extra.get("unit", ""))
+        is_bare_number = _number(value) is not None
+        if is_bare_number and not has_warned:
+            warn_of_missing_unit(name, number, extra.get("needs_unit_below", 0))
     return checked
 
 
