@@ -265,7 +265,8 @@ def _streams(sample: Sample) -> Iterator[Finding]:
             "shared-streams", "warning",
             "Another deployment has used the same streams in this Redis in the last hour:"
             f" {first_five(others, '; ')}.",
-            "Each gets the events of the other. Give each deployment its own key_prefix or its own Redis. If they are"
+            "Each gets the events of the other. Give each deployment its own key_prefix or its own Redis. If you"
+            " record with SQL, a new key_prefix also needs 'zzol-relay sql-api install --change'. If they are"
             " services that share streams on purpose, give each its own name in the setting source.",
         )  # fmt: skip
     for conflict in sample.conflicts:

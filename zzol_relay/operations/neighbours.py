@@ -10,14 +10,18 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 import msgspec
+from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.identity import read_identity, read_processes
 from zzol_relay.base.deployment.redis.deployments import Deployment, announce, read_deployments
-from zzol_relay.base.errors import BrokerUnavailableError
+from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.keys import logical_stream
+from zzol_relay.operations.sql.procedure_keys import read_procedure_keys
+from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.partners import RUNNING_TIMEOUT_SECONDS
 
 _log = get_logger("zzol_relay.health")
@@ -38,13 +42,18 @@ class Neighbours:
         self._next = 0.0
         self._logged: set[str] = set()
 
-    def announce(self, process: bytes, streams: Iterable[str]) -> None:
-        """Register this deployment in Redis, and log each new neighbour. Call it after each heartbeat."""
+    def announce(self, process: bytes, declared: Iterable[str], used_keys: Iterable[str], *, is_worker: bool) -> None:
+        """Register this deployment in Redis, and log each new neighbour. Call it after each heartbeat.
+
+        ``declared`` has the names of this process's streams, and ``used_keys`` the shards that it has published to.
+        """
         if time.monotonic() < self._next:
             return
-        own = Deployment(
-            *read_identity(self._db, create=True), self._settings.source, process.hex(), frozenset(streams)
-        )
+        id_, database = read_identity(self._db, create=True)
+        streams = frozenset(declared)
+        if is_worker:
+            streams |= self._polled_streams(used_keys)
+        own = Deployment(id_, database, self._settings.source, process.hex(), streams)
         self._next = time.monotonic() + _ANNOUNCE_INTERVAL_SECONDS
         with suppress(BrokerUnavailableError):
             announce(self._servers, self._settings.key_prefix, own)
@@ -60,6 +69,14 @@ class Neighbours:
     def find(self) -> list[Deployment]:
         """The neighbours, each with the streams that it shares with us. Raises the errors of both servers."""
         return self._find(*read_identity(self._db, create=False))
+
+    def _polled_streams(self, used_keys: Iterable[str]) -> set[str]:
+        """The streams of our key prefix that a worker publishes to, whether it declares them or not."""
+        keys = set(used_keys)
+        # The procedures' keys warn before the first event. A missing grant on them must not fail the heartbeat.
+        with suppress(SQLAlchemyError, SchemaError):
+            keys.update(read_procedure_keys(self._db))
+        return {logical_stream(key) for key in keys if prefix_of(key) == self._settings.key_prefix}
 
     def _find(self, id_: str, database: str) -> list[Deployment]:
         now, listed = read_deployments(self._servers, self._settings.key_prefix)

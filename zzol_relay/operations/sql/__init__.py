@@ -4,6 +4,6 @@
 2. ``retries``: the events that will be tried again. ``base/database/failures`` names the other lists.
 3. ``replay_outcomes`` and ``replay_activity``: the results of replays, and those that still wait.
 4. ``server_facts`` and ``risk_facts``: what ``zzol-relay check`` reads.
-5. ``procedure_calls``: whether backends can call the stored procedures.
+5. ``procedure_calls``: whether backends can call the stored procedures. ``procedure_keys``: their shards.
 6. ``secret``: the key of the dashboard's sessions.
 """
