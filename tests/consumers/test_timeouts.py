@@ -3,14 +3,18 @@
 import asyncio
 import dataclasses
 import math
+import threading
 import time
 from contextlib import suppress
 
+import anyio.to_thread
 import pytest
+from sqlalchemy import event as events
 from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from tests.support.consumers import FAST, ORDERS, WRITE, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
@@ -115,8 +119,26 @@ async def asks_to_wait(session):
         raise RetryLater("the service is down", after=3600)
 
 
+async def flushes_in_commit(session):
+    events.listen(session.sync_session, "before_commit", lambda session: None)
+    await flushes(session)
+
+
+async def flushes_in_open_savepoint(session):
+    await session.begin_nested()
+    await flushes_in_commit(session)
+
+
+async def swallows_in_commit(session):
+    events.listen(session.sync_session, "before_commit", lambda session: await_only(swallows(session)))
+
+
+IN_HANDLER = [waits, queries, flushes, queries_in_savepoint, shields, swallows, asks_to_wait]
+IN_COMMIT = [flushes_in_commit, flushes_in_open_savepoint, swallows_in_commit]
+
+
 @ON_ONE_DATABASE
-@pytest.mark.parametrize("hang", [waits, queries, flushes, queries_in_savepoint, shields, swallows, asks_to_wait])
+@pytest.mark.parametrize("hang", IN_HANDLER + IN_COMMIT)
 async def test_only_the_event_that_hangs_loses_attempts(declare, hang, engine, redis_client, effects, caplog):
     relay, calls = declare(hang)
     add_numbers(redis_client, "A", [1, 2, 3])
@@ -127,6 +149,94 @@ async def test_only_the_event_that_hangs_loses_attempts(declare, hang, engine, r
     (error,) = column(engine, ERRORS)
     assert error == "HandlerTimeoutError: the handler exceeded its timeout of 0.1 s, and was cancelled"
     assert "unavailable" not in caplog.text
+
+
+@ON_ONE_DATABASE
+async def test_a_listener_sees_the_changes_and_the_commit_has_no_timeout(declare, redis_client, engine, monkeypatch):
+    seen = []
+
+    def commit_slowly(connection):
+        monkeypatch.setattr(timeouts.HandlerTimeout, "_expire", lambda self, sqlite: self._cancel())
+        await_only(asyncio.sleep(0.3))
+
+    async def listens(session):
+        events.listen(session.sync_session, "before_commit", lambda session: seen.extend(session.new))
+        events.listen((await session.connection()).sync_connection, "commit", commit_slowly)
+        session.add(Effect(id=500))
+
+    def postpone(self, sqlite):
+        self._timer = asyncio.get_running_loop().call_later(0.05, lambda: self._expire(sqlite))
+
+    relay, calls = declare(listens)
+    monkeypatch.setattr(timeouts.HandlerTimeout, "_expire", postpone)
+    add_numbers(redis_client, "A", [2])
+    async with relay:
+        await until(lambda: group_is_done(redis_client))
+    assert (calls, [row.id for row in seen]) == ([(2, 1)], [500])
+    assert column(engine, "SELECT id FROM effect WHERE id = 500") == [500]
+
+
+@pytest.mark.parametrize("async_engine", ["asyncmy", "aiomysql"], indirect=True)
+async def test_the_kill_needs_no_connection_of_the_pool(async_engine):
+    logins = []
+    async with async_engine.connect() as hung, async_engine.connect() as request:
+        session = await hung.run_sync(identify_session)
+        events.listen(async_engine.sync_engine, "do_connect", lambda *_: logins.append("do_connect"))
+        events.listen(async_engine.sync_engine, "connect", lambda *_: logins.append("connect"))
+        await greenlet_spawn(kill_session, session)
+        assert session.id not in (await request.scalars(text("SELECT ID FROM information_schema.PROCESSLIST"))).all()
+        await hung.invalidate()
+    assert logins == ["do_connect", "connect"]
+
+
+@ON_ONE_DATABASE
+async def test_the_kill_uses_the_pool_if_the_server_refuses_a_login(async_engine):
+    async with async_engine.connect() as hung:
+        session = await hung.run_sync(identify_session)
+        await (await async_engine.connect()).close()
+
+        @events.listens_for(async_engine.sync_engine, "do_connect")
+        def refuse(dialect, *_):
+            raise dialect.loaded_dbapi.OperationalError(1040, "Too many connections")
+
+        await greenlet_spawn(kill_session, session)
+        with pytest.raises(DBAPIError):
+            await hung.execute(text("SELECT 1"))
+
+
+def in_executor(call):
+    return asyncio.get_running_loop().run_in_executor(None, call)
+
+
+async def in_task_group(call):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.to_thread(call))
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(
+    "run",
+    [
+        asyncio.to_thread,
+        in_executor,
+        in_task_group,
+        anyio.to_thread.run_sync,
+        pytest.param(lambda call: asyncio.wait_for(asyncio.to_thread(call), 60), id="wait_for"),
+        pytest.param(lambda call: asyncio.gather(in_executor(call)), id="gather"),
+    ],
+)
+async def test_the_error_says_that_a_thread_may_still_run(async_engine, run):
+    released = threading.Event()
+
+    def handle(connection):
+        with timeouts.HandlerTimeout("billing", 0.1).enforce(connection):
+            await_only(run(lambda: released.wait(60)))
+
+    async with async_engine.connect() as connection:
+        with pytest.raises(timeouts.HandlerTimeoutError) as raised:
+            await connection.run_sync(handle)
+    released.set()
+    assert "a thread, which may still run" in str(raised.value)
 
 
 @pytest.mark.parametrize("async_engine", ["asyncmy", "aiomysql"], indirect=True)

@@ -60,12 +60,18 @@ class SessionScope:
         # The session itself commits through its transaction, not through these.
         vars(self.connection).update(commit=session.commit, rollback=session.rollback)
         self._sharing = Sharing(session, self.connection)
+        self.flushes_in_commit = False
 
     def flush(self) -> None:
+        # Such a listener expects the changes in session.new and session.dirty. The commit follows, and flushes.
+        self.flushes_in_commit = self._sharing.listens_before_commit()
+        if not self.flushes_in_commit:
+            self._flush_all()
+        while (left_open := self._session.get_nested_transaction()) is not None:
+            left_open.commit()
+
+    def _flush_all(self) -> None:
         session = self._session
-        if self._sharing.listens_before_commit():
-            # Such a listener expects the changes in session.new and session.dirty. The commit follows, and flushes.
-            return
         # A listener of a flush may make further changes.
         for _ in range(_MAX_FLUSHES):
             if not (session.new or session.dirty or session.deleted):

@@ -1,6 +1,7 @@
 """Cancels an ``async def`` handler that exceeds its consumer's ``timeout``, and releases its locks.
 
-The timeout covers the handler and the flush of its changes. It never covers the commit, whose result would be unknown.
+The timeout covers the handler, the ``before_commit`` listeners and the flush. It covers neither the inbox's statements
+nor ``COMMIT``, whose result would be unknown.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import Connection
+from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.monitoring.thread_waits import ThreadWaits
 from zzol_relay.consumers.sql.server_sessions import ServerSession, identify_session, kill_session
 
 _log = get_logger("zzol_relay.consumer")
@@ -38,7 +41,9 @@ class HandlerTimeout:
         self._task = task
         self._consumer = consumer
         self._seconds = seconds
+        self._seconds_left = seconds
         self._timer: asyncio.TimerHandle
+        self._thread_waits: ThreadWaits | None = None
         self._own_cancellations = 0
         self._earlier_cancellations = 0
         self._session: ServerSession | None = None
@@ -51,7 +56,9 @@ class HandlerTimeout:
         is_sqlite = connection.dialect.name == "sqlite"
         self._session = None if is_sqlite else identify_session(connection)
         sqlite = connection.connection.driver_connection if is_sqlite else None
-        self._timer = self._task.get_loop().call_later(self._seconds, self._expire, sqlite)
+        loop = self._task.get_loop()
+        began = loop.time()
+        self._timer = loop.call_later(self._seconds_left, self._expire, sqlite)
         traceback = None
         try:
             yield
@@ -62,6 +69,7 @@ class HandlerTimeout:
             traceback = error.__traceback__
         finally:
             self._timer.cancel()
+            self._seconds_left -= loop.time() - began
         if not self._own_cancellations:
             return
         for _ in range(self._own_cancellations):
@@ -73,7 +81,16 @@ class HandlerTimeout:
         if is_stopping:
             raise asyncio.CancelledError
         message = f"the handler exceeded its timeout of {self._seconds:g} s, and was cancelled"
+        if self._thread_waits is not None and self._thread_waits.were_cancelled(traceback):
+            message += "; it waited for a thread, which may still run: give the call on that thread its own timeout"
         raise HandlerTimeoutError(message).with_traceback(traceback) from None
+
+    def enforce_until_commit(self, transaction: SessionTransaction, connection: Connection) -> None:
+        """Give the remaining time to the first step of ``commit()``, which calls the listeners and flushes.
+
+        SQLAlchemy has no event between that step and the first ``COMMIT`` of a session with several connections.
+        """
+        vars(transaction)["_prepare_impl"] = self.enforce(connection)(transaction._prepare_impl)
 
     async def release_locks(self, timeout: float) -> None:
         """Kill the database session after the transaction. Closing its connection does not stop a statement."""
@@ -95,6 +112,7 @@ class HandlerTimeout:
     def _expire(self, sqlite: Any) -> None:
         # Before Python 3.13, a TaskGroup whose task has failed can leave this count above zero.
         self._earlier_cancellations = self._task.cancelling()
+        self._thread_waits = ThreadWaits()
         if sqlite is not None:
             self._abort_on_sqlite(sqlite)
         self._cancel()

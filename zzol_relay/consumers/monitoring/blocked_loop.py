@@ -47,7 +47,8 @@ class BlockedLoopMonitor:
             _log.warning(
                 "the event loop was blocked, so the lease on a shard can expire and waiting events can lose an attempt;"
                 " unless the process was suspended, look for a blocking call in an async def handler, such as"
-                " time.sleep() or requests.get(), and run it with asyncio.to_thread",
+                " time.sleep() or requests.get(); use an async client, or give the call its own timeout and run it with"
+                " asyncio.to_thread",
                 extra={**self._log_fields, "blocked_seconds": round(self._lag, 1)},
             )
 

@@ -13,7 +13,7 @@ import dataclasses
 import time
 from typing import Any
 
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, NullPool, text
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.errors import error_code, is_outage
@@ -50,7 +50,7 @@ def identify_session(connection: Connection) -> ServerSession | None:
 
 def kill_session(session: ServerSession) -> None:
     """Kill the session if it still exists, and wait for its rollback. The caller must limit the time."""
-    with session.engine.connect() as connection:
+    with _connect_outside_pool(session.engine) as connection:
         if not _exists(connection, session) or _has_restarted(connection, session):
             return
         try:
@@ -60,6 +60,16 @@ def kill_session(session: ServerSession) -> None:
                 raise
         while _exists(connection, session):
             await_(asyncio.sleep(_POLL_SECONDS))
+
+
+def _connect_outside_pool(engine: Engine) -> Connection:
+    """Requests that wait for the session's locks may fill the pool. Its creator and listeners still log in."""
+    unpooled = NullPool(engine.pool._creator, dialect=engine.dialect, _dispatch=engine.pool.dispatch)
+    try:
+        return Connection(engine, unpooled.connect())
+    except engine.dialect.loaded_dbapi.Error:
+        # The server may allow no further connection, while the pool has an idle one.
+        return engine.connect()
 
 
 def _read_session(connection: Connection) -> ServerSession | None:

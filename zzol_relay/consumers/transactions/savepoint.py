@@ -45,8 +45,6 @@ def run_in_savepoint(
     error = None
     try:
         handler()
-        while (left_open := session.get_nested_transaction()) is not None:
-            left_open.commit()
     except HandlerTimeoutError as timeout:
         # Its closed connection is no outage. The handler was alone in the transaction, so no other work is lost.
         return Ending(timeout, committed=False)
