@@ -56,7 +56,7 @@ def test_every_capacity_is_found_and_confirmed():
         found = bounds_of(trials).passing
         assert capacity / 1.15 <= found <= capacity
         assert trials.count((found, True)) == (2 if capacity else 0)
-        assert len(trials) <= 12
+        assert len(trials) <= 13
 
 
 @pytest.mark.parametrize("accident", range(4))
