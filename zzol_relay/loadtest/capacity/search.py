@@ -1,4 +1,4 @@
-"""Chooses the next step: double the rooms until a step fails, bisect the range, and repeat the best step.
+"""Chooses the next step: double the rooms until a step fails, bisect the range, and repeat both of its ends.
 
 If the first step fails, the range begins at zero, so the next step has half as many rooms.
 """
@@ -48,10 +48,13 @@ def next_rooms(trials: Sequence[Trial], *, first: int, maximum: int) -> int | No
     if failing is not None:
         if failing - passing > max(1.0, _PRECISION * passing):
             return (passing + failing) // 2
-        # A single failure may be an outlier far below the capacity, such as a pause of the machine.
-        failures = [each for each in trials if each.rooms >= failing and not each.passed]
-        if len(failures) == 1:
+        # A single failure may be an outlier, such as a pause of the machine. Failures of larger steps do not tell.
+        if not _is_confirmed(trials, failing):
             return failing
-    outcomes = [each.passed for each in trials if each.rooms == passing]
-    is_confirmed = outcomes[-2:] == [True, True]
-    return passing if passing and not is_confirmed else None
+    return passing if passing and not _is_confirmed(trials, passing) else None
+
+
+def _is_confirmed(trials: Sequence[Trial], rooms: int) -> bool:
+    """Whether the last two trials with this many rooms agree."""
+    outcomes = [each.passed for each in trials if each.rooms == rooms]
+    return len(outcomes) > 1 and outcomes[-1] == outcomes[-2]
