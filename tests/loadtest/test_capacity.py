@@ -65,6 +65,32 @@ def test_one_accident_does_not_end_the_search(accident):
     assert bounds_of(trials).passing == 200
 
 
+def test_an_accident_is_repeated_although_larger_steps_have_failed_too():
+    for capacity in range(1001):
+        for accident in range(13):
+            trials = trials_of(lambda rooms, number, most=capacity, bad=accident: rooms <= most and number != bad)
+            assert capacity / 1.15 <= bounds_of(trials).passing <= capacity
+
+
+@pytest.mark.parametrize(("thresholds", "warns"), [((), False), (("p95<1s",), True), (("p95<1s", "errors<5%"), False)])
+def test_it_warns_if_no_threshold_limits_errors(thresholds, warns, capsys):
+    capacity = search(lambda result: None, *thresholds)
+    single_run = capacity.best.result
+    for report in (capsys.readouterr().out, render_capacity(capacity), capacity.as_json(), single_run.as_json()):
+        assert ("Add --threshold" in str(report)) == warns
+
+
+@pytest.mark.parametrize("threshold", ["p95<2s", "p95<1ms"])
+def test_the_headline_has_the_turns_of_the_deciding_step_without_its_warm_up(threshold):
+    def overload(result):
+        result.add(0, meter_with({}, **{"turns errors": 9}))
+        result.add(3, meter_with({}, **{"turns ok": 5, "turns refused": 2, "turns not_begun": 3}))
+
+    found = search(overload, threshold, max_rooms=1, is_slow=lambda rooms: True).as_json()
+    assert "Of 10 planned taps at 5 players, 20 % were refused, 30 % were never begun" in found["headline"]
+    assert found["steps"][-1]["turns"] == {"planned": 10, "ok": 5, "errors": 0, "refused": 2, "not_begun": 3}
+
+
 def test_a_result_that_is_not_confirmed_is_lowered():
     trials = trials_of(lambda rooms, number: rooms <= 36 or number == 1)
     assert bounds_of(trials).passing == 35
@@ -154,7 +180,7 @@ def test_errors_that_no_threshold_limits_are_in_the_headline():
     def refuse(result):
         result.add(3, meter_with({}, errors=result.measured.requests, refused=result.measured.requests))
 
-    assert search(refuse, "p95<2s", max_rooms=16).headline.endswith(" Errors at 80 players: 50 %.")
+    assert search(refuse, "p95<2s", max_rooms=16).headline.endswith(" Errors at 80 players: 50 % of requests.")
 
 
 def test_a_busy_load_generator_is_noticed_if_a_step_ends_in_its_ramp_up():

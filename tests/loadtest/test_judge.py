@@ -78,11 +78,21 @@ def test_a_room_that_plays_on_does_not_raise_the_rate():
     assert dict(result.summary)["deliveries"].endswith(", 10 a second")
 
 
-@pytest.mark.parametrize(("failed", "ending"), [(47, "But 47 of 48 turns failed."), (2, "could be judged.")])
-def test_the_headline_says_if_most_turns_failed(failed, ending):
+@pytest.mark.parametrize(
+    ("failed", "ending"),
+    [(47, "Of 48 planned turns, 97.9 % were refused."), (2, "4.17 % were refused."), (0, "could be judged.")],
+)
+def test_the_headline_gives_each_share_that_is_not_zero(failed, ending):
     plan = LoadPlan(rooms=1, players=1, publishers=1, rate=1, size=60, seconds=2, drops=0, patience=1)
     result = GameResult(plan, "here")
-    counts = {"sent": 48, "acknowledged": 1, "delivered": 1, "step play": 48, "failed step play": failed}
+    counts = {
+        "sent": 48,
+        "acknowledged": 1,
+        "delivered": 1,
+        "step play": 48,
+        "turns ok": 48 - failed,
+        "turns refused": failed,
+    }
     meter = Meter(Counter(counts))
     meter.took["step play"].add(0.1)
     result.add(0, meter)

@@ -401,6 +401,32 @@ async def play(player):
     assert "<td>errors were 40 %</td>" in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.timed
+async def test_each_planned_turn_is_accounted_for(play, tmp_path):
+    async def rpc(client, method, data):
+        if method == "freeze":
+            await asyncio.sleep(3)
+            return
+        raise RefusedError("no", data, temporary=method == "temporary")
+
+    turn = """\
+CALLS = [("temporary", 503), ("final", 401), ("final", 408), ("final", 503), ("temporary", 409), ("freeze", 0)]
+async def play(player):
+    await player.publish({"x": 1})
+    if CALLS:
+        await player.rpc(*CALLS.pop(0))
+"""
+    answer = await play(JOIN + turn, "--players 1 --seconds 3 --html report.html", rpc=rpc)
+    assert (answer.code, answer.json["error_percent"] > 0) == (0, True), answer.err
+    # The player starts a moment after the load, so its last turn may fall after the end.
+    planned = answer.json["turns"]["planned"]
+    assert planned == pytest.approx(30, abs=2)
+    assert answer.json["turns"] == {"planned": planned, "ok": 1, "errors": 3, "refused": 2, "not_begun": planned - 6}
+    for report in (answer.err, (tmp_path / "report.html").read_text()):
+        assert f"Of {planned} planned turns, {300 / planned:.3g} % had errors, " in report
+        assert f"{planned - 6} turns were left out" in report
+
+
 async def test_a_timeout_of_the_file_itself_is_one_error_whether_it_is_caught_or_not(play):
     turn = """\
 import asyncio

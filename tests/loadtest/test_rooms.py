@@ -111,6 +111,21 @@ async def test_a_player_that_is_sent_away_has_lost_nothing(relay):
         answer = await loadtest(f"--target {served.url} --token-key {KEY}")
     assert (answer.code, answer.json["stranded"], answer.json["lost"]) == (1, 1, 0)
     assert "4500 out" in answer.err
+    assert "were never begun" in answer.err
+
+
+async def test_a_refused_tap_is_an_error_unless_a_rule_of_the_game_refused_it(relay):
+    refusals = [RefusedError("busy", 503, temporary=True), RefusedError("log in", 401), RefusedError("late", 409)]
+
+    async def publish(member, data):
+        if is_load(member) and refusals:
+            raise refusals.pop()
+        await relay.publish(member.channel, "t", data)
+
+    async with serving(relay, publish=publish, messages_per_second=1000) as served:
+        answer = await loadtest(f"--target {served.url} --token-key {KEY} --publishers 2 --threshold errors<1%")
+    assert (answer.code, answer.json["exact"]) == (1, True), answer.err
+    assert (answer.json["turns"]["errors"], answer.json["turns"]["refused"]) == (2, 1)
 
 
 async def test_what_an_overloaded_hub_refuses_is_not_lost(relay, monkeypatch):

@@ -9,7 +9,7 @@ that the user describes in a file. The runner imports no scenario.
 3. ``player_group`` is a child process with many players, and ``processes`` starts it. Players connect through ``sdk``.
 4. ``deployment`` starts private servers, and ``faults`` breaks them.
 5. ``meter`` measures, ``tally`` compares numbered messages with what has arrived, and ``result`` adds it all up.
-   ``thresholds`` limit errors and latencies. ``sql`` has the statements.
+   ``turns`` accounts for the planned turns, and ``thresholds`` limit errors and latencies. ``sql`` has the statements.
 6. ``terminal`` and ``page`` show the result, with ``charts`` and ``machine``.
 7. ``capacity`` repeats all that with more and more rooms.
 

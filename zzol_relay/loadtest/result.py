@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 from zzol_relay.loadtest.machine import describe_machine
 from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
-from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded
+from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded, warnings_about
+from zzol_relay.loadtest.turns import TurnCounts
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:
@@ -241,6 +242,11 @@ class Result:
 
     @property
     def headline(self) -> str:
+        return f"{self.outcome.removesuffix('.')}. {self.shares}" if self.shares else self.outcome
+
+    @property
+    def outcome(self) -> str:
+        """The first part of the headline: whether the run has passed, and why."""
         headline = self.delivery_headline
         missed = [f"{each.threshold} ({each.measured})" for each in self.evaluations if not each.passed]
         if missed and self.exact:
@@ -249,10 +255,18 @@ class Result:
             headline = f"{headline.removesuffix('.')}. It also missed {', '.join(missed)}."
         if self.passed and (late := self.total.counts["late rooms"]):
             headline = f"{headline} But {late:,} rooms joined only after the ramp-up."
+        return headline
+
+    @property
+    def shares(self) -> str:
+        """The second part of the headline: how much of the load did not go well. It may be empty."""
+        sentences = []
+        if turns := TurnCounts.of(self.total).describe(self.load_name):
+            sentences.append(turns)
         if percent := self.total.error_percent:
             counts = f"{self.total.counts['errors']:,} in {self.total.requests:,} requests"
-            headline = f"{headline.removesuffix('.')}. Errors: {rounded(percent)} % ({counts})."
-        return headline
+            sentences.append(f"Errors: {rounded(percent)} % ({counts}).")
+        return " ".join(sentences)
 
     @property
     def delivery_headline(self) -> str:
@@ -336,7 +350,7 @@ class Result:
             remarks.append(f"{late:,} rooms were still joining after the ramp-up, so the load was lower than planned.")
         if self.plan.thresholds and self.faults:
             remarks.append("The thresholds include the time of the faults.")
-        return remarks
+        return [*remarks, *warnings_about(self.plan.thresholds)]
 
     def _on_deliveries(self) -> list[str]:
         verdict, remarks = self.verdict, []
@@ -405,10 +419,10 @@ class Result:
                 f"The servers refused {counts['turned_away']:,} connections: they were overloaded, full or restarting."
                 " Their players tried again. A player taps on its WebSocket only while it is in its room."
             )
-        if counts["held_back"] > SHORTFALL * counts["sent"]:
+        if not_begun := TurnCounts.of(self.total).not_begun:
             remarks.append(
-                f"{counts['held_back']:,} taps were left out, because a player waits for the answer to its last one."
-                " So the load was lower than planned."
+                f"{not_begun:,} {self.load_name} were left out, because a player waits for its previous one, and for"
+                " its connection. So the load was lower than planned, and the latencies have no samples of them."
             )
         done = counts["committed"] + counts["rolled_back"]
         planned = plan.transactions * plan.load_seconds(self.seconds)
@@ -429,6 +443,7 @@ class Result:
             "passed": self.passed,
             "thresholds": [each.as_json() for each in self.evaluations],
             "error_percent": self.total.error_percent,
+            "turns": TurnCounts.of(self.total).as_json(),
             **self.flaws,
             **{name: self.verdict[name] for name in ("expected", "announced", "live_only", "unreached")},
             **{name: counts[name] for name in ("delivered", "recovered", "not_recovered")},

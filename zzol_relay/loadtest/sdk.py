@@ -17,16 +17,24 @@ from zzol_relay.loadtest.plan import LoadPlan
 
 MAX_BACKOFF_SECONDS = 2.0
 """The max backoff between two attempts to connect or to subscribe."""
-OVERLOAD_CODES = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, HTTPStatus.TOO_MANY_REQUESTS)
-"""Rejections that the load test counts as errors. Others are expected: the application's own rules cause them."""
+ERRORS_IF_UNCAUGHT = (HTTPStatus.UNAUTHORIZED, HTTPStatus.REQUEST_TIMEOUT)
+"""No rule of a game causes these codes. But a test script may handle them, as by logging in again."""
+
+_OVERLOAD_CODES = (ErrorCode.INTERNAL, ErrorCode.TOO_MANY_REQUESTS, HTTPStatus.TOO_MANY_REQUESTS)
+
+
+def is_overload(code: int, *, temporary: bool) -> bool:
+    """Whether a refusal means that the server cannot do the work now. That is always an error."""
+    return code in _OVERLOAD_CODES or (temporary and 500 <= code <= 599)
 
 
 class PlayerError(Exception):
     """A failure that a player saw. ``code`` is a protocol code or an HTTP status, or 0 if there was no response."""
 
-    def __init__(self, text: str, code: int = 0, *, refused: bool = False) -> None:
+    def __init__(self, text: str, code: int = 0, *, refused: bool = False, temporary: bool = False) -> None:
         super().__init__(text)
         self.code = code
+        self.is_overload = is_overload(code, temporary=temporary)
         self.refused = refused
         """The command certainly had no effect."""
 
@@ -34,7 +42,8 @@ class PlayerError(Exception):
 def failure_of(what: str, error: BaseException) -> PlayerError:
     if isinstance(error, centrifuge.ReplyError):
         refused = error.temporary or error.code != ErrorCode.INTERNAL
-        return PlayerError(f"{what}: {error.code} {error.message}", error.code, refused=refused)
+        text = f"{what}: {error.code} {error.message}"
+        return PlayerError(text, error.code, refused=refused, temporary=error.temporary)
     status = getattr(getattr(error, "response", None), "status_code", 0)
     if isinstance(error, centrifuge.ClientDisconnectedError | centrifuge.OperationTimeoutError):
         # Use fixed texts: the SDK's contain the command id, so equal failures would not be grouped.

@@ -92,7 +92,13 @@ def print_result(result: Result, *, stderr: bool) -> None:
     print_remarks(console, result.remarks, result.not_judged)
     if result.traceback:
         console.print(f"\n{result.traceback}", style="red")
-    console.print(f"\n{result.headline}", style="bold green" if result.passed else "bold red")
+    print_headline(console, result.headline, result.shares, passed=result.passed)
+
+
+def print_headline(console: Console, headline: str, shares: str, *, passed: bool) -> None:
+    """The headline ends with the ``shares``, which get the colour of warnings."""
+    outcome = Text(headline.removesuffix(shares), "bold green" if passed else "bold red")
+    console.print(Text.assemble("\n", outcome, (shares, "bold yellow")))
 
 
 def print_remarks(console: Console, remarks: list[str], not_judged: list[str]) -> None:

@@ -127,6 +127,13 @@ class Evaluation(NamedTuple):
         }
 
 
+def warnings_about(thresholds: Collection[Threshold]) -> list[str]:
+    """Warn if only latencies are limited. A game that sheds load meets those with the requests that it accepts."""
+    if not thresholds or any(each.percentile is None for each in thresholds):
+        return []
+    return ["No threshold limits errors, and latencies leave out what has failed. Add --threshold 'errors<1%'."]
+
+
 def rounded(value: float) -> str:
     """Format with three significant digits or more, so that a small error rate does not read as 0."""
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

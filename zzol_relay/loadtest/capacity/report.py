@@ -15,7 +15,7 @@ from zzol_relay.loadtest.capacity.result import Capacity
 from zzol_relay.loadtest.capacity.step import Step
 from zzol_relay.loadtest.charts import linear_chart, log_chart
 from zzol_relay.loadtest.page import PAGES, footer
-from zzol_relay.loadtest.terminal import print_remarks, print_result
+from zzol_relay.loadtest.terminal import print_headline, print_remarks, print_result
 from zzol_relay.loadtest.thresholds import rounded
 
 _COLUMNS = ("players", "rooms", "offered/s", "achieved/s", "p95, ms", "errors, %")
@@ -35,7 +35,7 @@ def print_capacity(capacity: Capacity, *, stderr: bool) -> None:
         out_of_cpu = f", out of CPU: {', '.join(step.out_of_cpu)}" if step.out_of_cpu else ""
         console.print(f"{cells}  {'failed' if step.failure else 'passed'}{out_of_cpu}")
     print_remarks(console, capacity.remarks, capacity.not_judged)
-    console.print(f"\n{capacity.headline}", style="bold green" if capacity.passed else "bold red")
+    print_headline(console, capacity.headline, capacity.shares, passed=capacity.passed)
 
 
 def render_capacity(capacity: Capacity) -> str:

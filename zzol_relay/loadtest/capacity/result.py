@@ -11,7 +11,7 @@ from typing import Any
 from zzol_relay.loadtest.capacity.search import Trial, bounds_of, next_rooms
 from zzol_relay.loadtest.capacity.step import Step
 from zzol_relay.loadtest.plan import LoadPlan
-from zzol_relay.loadtest.thresholds import rounded
+from zzol_relay.loadtest.thresholds import rounded, warnings_about
 
 
 @dataclasses.dataclass(slots=True)
@@ -67,6 +67,23 @@ class Capacity:
 
     @property
     def headline(self) -> str:
+        return f"{self.outcome} {self.shares}".rstrip()
+
+    @property
+    def shares(self) -> str:
+        """How much of the deciding step's load did not go well. It may be empty."""
+        sentences = []
+        if step := self.failed_step or self.best:
+            at_size = f"at {step.players:,} players"
+            if shares := step.turns.describe(f"{step.result.load_name} {at_size}"):
+                sentences.append(shares)
+            # Thresholds limit this rate. It also has the errors between turns, such as lost connections.
+            if percent := step.result.samples.error_percent:
+                sentences.append(f"Errors {at_size}: {rounded(percent)} % of requests.")
+        return " ".join(sentences)
+
+    @property
+    def outcome(self) -> str:
         if self.failure:
             return f"Failed: {self.failure.removesuffix('.')}."
         best = self.best
@@ -74,15 +91,14 @@ class Capacity:
             beginning = "Interrupted before a step had passed" if self.interrupted else "Failed: no step passed"
             return f"{beginning}; {self._upper_end()}"
         at_least = "at least " if self.is_lower_bound else ""
-        headline = f"Holds {at_least}{size_of(best.result.plan)} at {self.conditions}; {self._upper_end()}"
-        # A game that sheds load meets a latency threshold with the requests that it accepts.
-        if percent := best.result.samples.error_percent:
-            headline += f" Errors at {best.players:,} players: {rounded(percent)} %."
-        return headline
+        return f"Holds {at_least}{size_of(best.result.plan)} at {self.conditions}; {self._upper_end()}"
 
     @property
     def remarks(self) -> list[str]:
         remarks = [self.stopped_because] if self.stopped_because else []
+        # The report of a failed step has the same warnings.
+        if not self.failed_step:
+            remarks += warnings_about(self.plan.thresholds)
         if self.passed and not self.is_confirmed:
             remarks.append("The search ended early, so its result is not confirmed.")
         if self.limit and self.limit.out_of_cpu:

@@ -24,7 +24,7 @@ from zzol_relay.loadtest.errors import JoinError, OpenFilesError, PlanError, Unr
 from zzol_relay.loadtest.plan import LoadPlan, new_run_id
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Watcher
-from zzol_relay.loadtest.thresholds import parse_threshold
+from zzol_relay.loadtest.thresholds import parse_threshold, warnings_about
 
 RunLoad = Callable[[LoadPlan, Watcher], Result]
 
@@ -39,6 +39,8 @@ def find_capacity(plan: LoadPlan, max_rooms: int, run: RunLoad, watcher: Watcher
     plan = dataclasses.replace(plan, thresholds=thresholds, warm_up=_WARM_UP_SECONDS)
     capacity = Capacity(plan, max_rooms)
     watcher.say(f"Searching up to {max_rooms:,} rooms, in steps of {plan.seconds:g} s, for {capacity.conditions}.")
+    for warning in warnings_about(thresholds):
+        watcher.say(warning)
     try:
         _search(capacity, run, watcher)
     except KeyboardInterrupt:

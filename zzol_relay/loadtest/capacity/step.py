@@ -11,6 +11,7 @@ from typing import Any
 from zzol_relay.loadtest.capacity.cpu import CpuUse
 from zzol_relay.loadtest.result import BUSY, SHORTFALL, Result
 from zzol_relay.loadtest.thresholds import Threshold
+from zzol_relay.loadtest.turns import TurnCounts
 
 _NEVER_ALLOWED = ("duplicated", "out_of_order", "invented")
 _BACKLOGS = ("stuck", "overdue", "unhandled", "still_arriving")
@@ -32,6 +33,11 @@ class Step:
     @property
     def players(self) -> int:
         return self.result.plan.clients
+
+    @property
+    def turns(self) -> TurnCounts:
+        """The turns after the warm-up, as for thresholds."""
+        return TurnCounts.of(self.result.measured)
 
     @property
     def has_drained(self) -> bool:
@@ -110,6 +116,7 @@ class Step:
             "failure": self.failure,
             "offered_per_second": round(self.result.offered_rate, 2),
             "achieved_per_second": round(self.result.achieved_rate, 2),
+            "turns": self.turns.as_json(),
             "cpu": self.cpu.cores,
             "out_of_cpu": self.out_of_cpu,
             "run": self.result.as_json(),

@@ -21,14 +21,7 @@ from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, UnansweredError
 from zzol_relay.loadtest.plan import redact_url
-from zzol_relay.loadtest.sdk import (
-    MAX_BACKOFF_SECONDS,
-    OVERLOAD_CODES,
-    ConnectionEvents,
-    PlayerError,
-    failure_of,
-    new_client,
-)
+from zzol_relay.loadtest.sdk import MAX_BACKOFF_SECONDS, ConnectionEvents, PlayerError, failure_of, new_client
 
 _READ_THE_LOG = "The game has failed or is overloaded; read its log."
 
@@ -263,7 +256,7 @@ class Connection:
 
     def record_failure(self, failure: PlayerError, is_terminal: bool) -> None:
         self._shared.meter.record_error(str(failure))
-        self._shared.meter.counts["errors"] += failure.code in (HTTPStatus.SERVICE_UNAVAILABLE, *OVERLOAD_CODES)
+        self._shared.meter.counts["errors"] += failure.is_overload or failure.code == HTTPStatus.SERVICE_UNAVAILABLE
         self._failure = failure
         if is_terminal:
             self.is_rejected = True

@@ -48,6 +48,8 @@ class Device:
     """As ``last_input_failed``, but a later request that only reads does not change it."""
     has_moved: bool = False
     """The game has accepted a move of this turn."""
+    was_refused: bool = False
+    """The game has refused an input of this turn, even if the test script has caught that."""
     is_joining: bool = False
     counted_errors: list[BaseException] = dataclasses.field(default_factory=list)
     """The errors of the inputs of this turn. One that also ends the turn must not count twice."""
@@ -256,6 +258,7 @@ class Player:
         self._shared.meter.counts["sent"] += 1
         self._shared.meter.counts[outcome] += 1
         self._device.is_in_doubt = outcome == "uncertain"
+        self._device.was_refused |= outcome == "refused"
         self._device.last_input_failed = broke
         if is_move:
             self._device.last_move_failed = broke

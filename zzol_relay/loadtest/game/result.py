@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 from zzol_relay.loadtest.game.player import ACTIVE_TURN, STEP
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Latencies
-from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, SHORTFALL, Result, Row, counted
+from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, Result, Row, counted
 from zzol_relay.loadtest.thresholds import Samples
 
 _MAX_PLOTTED_STEPS = 3
@@ -130,14 +130,6 @@ class GameResult(Result):
 
     @property
     def delivery_headline(self) -> str:
-        turns = self.total.counts[f"{STEP}play"]
-        failed = self.total.counts[f"failed {STEP}play"]
-        # That fails no run: a game may rightly refuse most moves, as all but the quickest buzzer.
-        if self.exact and failed > turns / 2:
-            return f"{self._outcome()} But {failed:,} of {turns:,} turns failed."
-        return self._outcome()
-
-    def _outcome(self) -> str:
         if self.traceback:
             return f"Failed: an error in {self.plan.script} ended the run."
         if self.breakdown and super().exact:
@@ -207,13 +199,6 @@ class GameResult(Result):
             remarks.append(f"{counts['internal errors']:,} of these refusals were internal errors.")
         if counts["uncertain"]:
             remarks.append(f"{counts['uncertain']:,} of {counts['sent']:,} inputs got no clear answer.")
-        turns = counts[f"{STEP}play"]
-        planned = self.offered_rate * self.plan.load_seconds(self.seconds)
-        if turns + self.plan.clients < (1 - SHORTFALL) * planned:
-            remarks.append(
-                f"The players made only {turns:,} of {planned:,.0f} planned turns, because a turn begins only when the"
-                " last one is over. So the load was lower than planned."
-            )
         return remarks
 
     @property

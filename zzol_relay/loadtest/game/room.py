@@ -21,10 +21,13 @@ from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.browser import Browser
 from zzol_relay.loadtest.game.player import Device, Player
+from zzol_relay.loadtest.game.schedule import Schedule
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError, is_error
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
+from zzol_relay.loadtest.sdk import ERRORS_IF_UNCAUGHT
+from zzol_relay.loadtest.turns import Outcome, count_turns
 
 _POLL_INTERVAL_SECONDS = 0.05
 
@@ -44,6 +47,8 @@ class Room:
         self._script = script
         self._turn_began: dict[int, float] = {}
         """The start time of each seat's current turn."""
+        self._planned_until = math.inf
+        """The end of the load. Later turns are not planned: they only let the open ones finish."""
         self.devices: list[Device] = []
         self._players: list[Player] = []
         common: dict[str, Any] = {}
@@ -76,6 +81,7 @@ class Room:
 
         A turn may wait for another player's move. So all play on until the turns from before the end are over.
         """
+        self._planned_until = end
         async with asyncio.TaskGroup() as tasks:
             player_tasks = [
                 tasks.create_task(self._keep_playing(player, device, end))
@@ -83,10 +89,11 @@ class Room:
             ]
             await asyncio.sleep(end - time.monotonic())
             if not may_finish.is_set():
+                self._planned_until = math.inf
                 await may_finish.wait()
-                end = time.monotonic()
+                self._planned_until = time.monotonic()
             # Each turn has a time limit, so this ends.
-            while any(began < end for began in self.open_turns):
+            while any(began < self._planned_until for began in self.open_turns):
                 await asyncio.sleep(_POLL_INTERVAL_SECONDS)
             for seat in player_tasks:
                 seat.cancel()
@@ -97,17 +104,29 @@ class Room:
         A player drops out only between two turns, so that it cuts off none of its own inputs.
         """
         interval = 1 / self._plan.rate
-        turn_at = time.monotonic() + random.random() * interval if player.seat < self._plan.publishers else math.inf
+        has_turns = player.seat < self._plan.publishers
+        first = time.monotonic() + random.random() * interval if has_turns else math.inf
+        schedule = Schedule(first, interval)
         drop_at = self._next_drop(end)
-        while (due := min(turn_at, drop_at)) < math.inf:
-            await asyncio.sleep(due - time.monotonic())
-            if due == drop_at:
-                await _drop_out(device)
-                drop_at = self._next_drop(end)
-                continue
-            await self._turn(player, device, load_began=end - self._plan.duration)
-            # No burst after a delay.
-            turn_at = max(turn_at + interval, time.monotonic())
+        try:
+            while (due := min(schedule.due, drop_at)) < math.inf:
+                await asyncio.sleep(due - time.monotonic())
+                if due == drop_at:
+                    await _drop_out(device, schedule)
+                    drop_at = self._next_drop(end)
+                    continue
+                outcome = await self._turn(player, device, load_began=end - self._plan.duration)
+                if due < self._planned_until:
+                    count_turns(self._meter, outcome)
+                self._advance(schedule)
+        finally:
+            # The load may end while the player still waits, as for its reconnect.
+            if schedule.due < time.monotonic():
+                self._advance(schedule)
+
+    def _advance(self, schedule: Schedule) -> None:
+        missed = schedule.advance(time.monotonic(), self._planned_until)
+        count_turns(self._meter, "not_begun", missed)
 
     def _next_drop(self, end: float) -> float:
         if not self._plan.drops:
@@ -115,30 +134,33 @@ class Room:
         due = time.monotonic() + random.expovariate(self._plan.drops / 60)
         return due if due < end else math.inf
 
-    async def _turn(self, player: Player, device: Device, load_began: float) -> None:
+    async def _turn(self, player: Player, device: Device, load_began: float) -> Outcome:
         began = self._turn_began[player.seat] = time.monotonic()
         device.was_used = False
         device.last_input_failed = False
         device.has_tried_to_move = False
         device.last_move_failed = False
         device.has_moved = False
+        device.was_refused = False
         device.counted_errors.clear()
         device.cancelled_inputs = 0
+        uncaught: list[BaseException] = []
         cause = None
         try:
             await self._call("play", self._script.play, player)
         except (Exception, SystemExit) as error:
-            cause = _first(error)
+            uncaught = _flattened(error)
+            cause = uncaught[0]
             if not isinstance(cause, RefusedError | ConnectionError | TimeoutError):
                 raise ScriptError(self._script.traceback(error)) from None
             self._meter.record_error(f"{self._script.location(cause)}: {str(cause) or type(cause).__name__}")
         finally:
             del self._turn_began[player.seat]
-        self._count_errors(device, cause)
+        new_errors = self._count_errors(device, uncaught)
         # In a turn-based game, most iterations send nothing. Counting them would hide the moves that fail.
         is_idle = cause is None and not device.was_used
         if is_idle:
-            return
+            return "ok"
         # A script that catches the game's refusals also catches its internal errors.
         has_caught_failure = cause is None and (device.last_input_failed or device.last_move_failed)
         has_raised_failure = isinstance(cause, ServerError | ConnectionError | TimeoutError)
@@ -154,14 +176,21 @@ class Room:
         self._turns[turn] += 1
         if cause is None and device.has_moved and not turn.broken:
             self.last_success = max(self.last_success or 0.0, began - load_began)
+        if new_errors or device.counted_errors:
+            return "errors"
+        return "refused" if turn.refused or device.was_refused else "ok"
 
-    def _count_errors(self, device: Device, cause: BaseException | None) -> None:
-        """Count the errors of a turn that its inputs have not counted. ``cause`` has ended the turn."""
+    def _count_errors(self, device: Device, uncaught: list[BaseException]) -> int:
+        """Count the errors of a turn that its inputs have not counted, and return their number."""
+        cause = uncaught[0] if uncaught else None
         # After any other error, it was a TaskGroup that cancelled the remaining inputs.
         timeouts = device.cancelled_inputs if cause is None or isinstance(cause, TimeoutError) else 0
         is_new_error = cause is not None and is_error(cause) and cause not in device.counted_errors
+        errors = max(timeouts, is_new_error)
+        errors += sum(isinstance(each, RefusedError) and each.code in ERRORS_IF_UNCAUGHT for each in uncaught)
         self._meter.counts["timed out"] += timeouts
-        self._meter.counts["errors"] += max(timeouts, is_new_error)
+        self._meter.counts["errors"] += errors
+        return errors
 
     async def _call(self, name: str, function: Callable[[Player], Awaitable[object]], player: Player) -> None:
         """Run a function of the script as a timed step, with a time limit."""
@@ -184,17 +213,21 @@ class Room:
 
 def _kind_of_join_error(error: BaseException) -> type[PlanError]:
     """A refusal or a timeout may be the game's limit. Any other error is a bug of the test script."""
-    return JoinError if isinstance(_first(error), RefusedError | TimeoutError) else PlanError
+    return JoinError if isinstance(_flattened(error)[0], RefusedError | TimeoutError) else PlanError
 
 
-def _first(error: BaseException) -> BaseException:
+def _flattened(error: BaseException) -> list[BaseException]:
     """Unwrap exception groups, because the script may use a ``TaskGroup``."""
-    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
+    if isinstance(error, BaseExceptionGroup):
+        return [each for inner in error.exceptions for each in _flattened(inner)]
+    return [error]
 
 
-async def _drop_out(device: Device) -> None:
+async def _drop_out(device: Device, schedule: Schedule) -> None:
     connection = device.connection
     if connection and connection.is_subscribed:
         await connection.drop()
-        await asyncio.sleep(random.uniform(0.1, 0.5))
+        seconds = random.uniform(0.1, 0.5)
+        schedule.pause(time.monotonic(), seconds)
+        await asyncio.sleep(seconds)
         await connection.connect()

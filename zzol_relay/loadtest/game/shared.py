@@ -10,7 +10,7 @@ from typing import NamedTuple
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.log import ChannelLog
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.sdk import OVERLOAD_CODES
+from zzol_relay.loadtest.sdk import is_overload
 
 
 class UnansweredError(TimeoutError):
@@ -28,7 +28,7 @@ class SentAwayError(RefusedError, ConnectionError):
 def is_error(error: BaseException) -> bool:
     """Whether it counts for the error rate. A refusal by a rule of the game does not."""
     if isinstance(error, RefusedError):
-        return isinstance(error, ServerError) or error.code in OVERLOAD_CODES
+        return isinstance(error, ServerError) or is_overload(error.code, temporary=error.temporary)
     return isinstance(error, ConnectionError | TimeoutError)
 
 

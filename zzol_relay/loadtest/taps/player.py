@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import random
 import time
 from collections.abc import Callable
@@ -24,8 +25,9 @@ from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
-from zzol_relay.loadtest.sdk import OVERLOAD_CODES, ChannelClient, PlayerError, failure_of
+from zzol_relay.loadtest.sdk import ERRORS_IF_UNCAUGHT, ChannelClient, PlayerError, failure_of
 from zzol_relay.loadtest.tally import Received, Sent
+from zzol_relay.loadtest.turns import count_turns
 
 ALTERED = "a publication is not what was published"
 
@@ -63,6 +65,8 @@ class Player(ChannelClient):
         self._api = api
         self._subscribed_at = 0.0
         self._has_left = False
+        self._expected_back_at = 0.0
+        """After a deliberate disconnect, the reconnect may take the time of one tap."""
 
     async def enter(self, gives_up: Callable[[PlayerError], bool] = lambda failure: False) -> None:
         """Connect and subscribe. Raises ``EntryError``."""
@@ -83,6 +87,7 @@ class Player(ChannelClient):
         """Reconnect after a deliberate disconnect."""
         if self._has_left:
             self._has_left = False
+            self._expected_back_at = time.monotonic() + 1 / self._plan.rate
             await self._connect()
 
     async def play(self, end: float) -> None:
@@ -105,13 +110,16 @@ class Player(ChannelClient):
             # A player that drops out cuts its own tap off.
             if not self._has_left:
                 self._meter.record_error(str(failure))
-                self._meter.counts["errors"] += not failure.refused or failure.code in (0, *OVERLOAD_CODES)
+                is_error = not failure.refused or failure.is_overload or failure.code in (0, *ERRORS_IF_UNCAUGHT)
+                self._meter.counts["errors"] += is_error
+                count_turns(self._meter, "errors" if is_error else "refused")
             self._meter.counts["refused" if failure.refused else "uncertain"] += 1
             if failure.refused:
                 self.sent.refused.append(number)
             return failure
         self.sent.acknowledged.append(number)
         self._meter.counts["acknowledged"] += 1
+        count_turns(self._meter, "ok")
         return None
 
     async def _drop_until(self, end: float) -> None:
@@ -130,11 +138,16 @@ class Player(ChannelClient):
             await asyncio.sleep(due - time.monotonic())
             if self._api or self.inside.is_set():
                 await self.tap()
+            elif not self._has_left and due > self._expected_back_at:
+                count_turns(self._meter, "not_begun")
             due += interval
             if (now := time.monotonic()) > due + interval:
-                skipped = int((min(now, end) - due) / interval)
-                self._meter.counts["held_back"] += max(0, skipped)
-                due += int((now - due) / interval) * interval
+                overdue = int((now - due) / interval)
+                remaining = math.ceil((end - due) / interval)
+                skipped = min(overdue, remaining)
+                self._meter.counts["held_back"] += skipped
+                count_turns(self._meter, "not_begun", skipped)
+                due += overdue * interval
 
     async def _send(self, data: Any) -> None:
         if self._api is None:
@@ -156,7 +169,8 @@ class Player(ChannelClient):
             code, message = int(refusal["code"]), refusal["message"]
         except (AttributeError, LookupError, TypeError, ValueError):
             raise PlayerError("publish: the answer is not one of the HTTP API", response.status) from None
-        raise PlayerError(f"publish: {code} {message}", code, refused=code != ErrorCode.INTERNAL)
+        temporary = bool(refusal.get("temporary"))
+        raise PlayerError(f"publish: {code} {message}", code, refused=code != ErrorCode.INTERNAL, temporary=temporary)
 
     def _mark_disconnected(self) -> None:
         has_lost_connection = self.inside.is_set() and not self._has_left

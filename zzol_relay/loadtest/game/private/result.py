@@ -147,13 +147,14 @@ class PrivateGameResult(GameResult):
             return f"Only {rooms:,} of {self.plan.rooms:,} rooms were seen to work after the last fault."
         return "The game was not seen to work after the last fault."
 
-    def _outcome(self) -> str:
+    @property
+    def delivery_headline(self) -> str:
         if self.checked and self.checked.error:
             others = [f"{count:,} {self.flaw_names[name]}" for name, count in self.flaws.items() if count]
             return f"Failed: {', '.join([*others, f'check() says: {self.checked.error}'])}"
         if not self.exact:
-            return super()._outcome()
-        sentences = [super()._outcome()]
+            return super().delivery_headline
+        sentences = [super().delivery_headline]
         if self.faults:
             sentences.append(self._on_survival())
         if self.found_no_work:

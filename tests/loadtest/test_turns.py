@@ -1,0 +1,78 @@
+"""Each planned turn has one outcome: it went well, had errors, was refused, or was never begun."""
+
+import asyncio
+import random
+from unittest.mock import Mock
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from tests.loadtest.test_thresholds import plan_with
+from zzol_relay.hub import RefusedError
+from zzol_relay.loadtest.game.room import Room
+from zzol_relay.loadtest.game.schedule import Schedule
+from zzol_relay.loadtest.game.shared import Shared, is_error
+
+pytestmark = pytest.mark.load
+
+
+@pytest.mark.parametrize("slowest", [0.49, 0.6, 3, 30])
+def test_each_planned_turn_is_either_begun_or_missed(slowest):
+    for seed in range(100):
+        chance = random.Random(seed)
+        schedule = Schedule(chance.uniform(0, 0.5), interval=0.5)
+        begun = missed = 0
+        while schedule.due < 25:
+            begun += schedule.due < 20
+            missed += schedule.advance(schedule.due + chance.uniform(0, slowest), end=20)
+        assert begun + missed == 40
+        assert slowest > 0.5 or not missed
+
+
+@pytest.mark.parametrize(("reconnect_seconds", "missed"), [(0.5, 0), (4.5, 3)])
+def test_a_slow_reconnect_misses_turns_but_the_deliberate_pause_does_not(reconnect_seconds, missed):
+    schedule = Schedule(1, interval=1)
+    schedule.pause(0, 5)
+    assert schedule.advance(5 + reconnect_seconds, end=20) == missed
+
+
+@pytest.mark.parametrize(("code", "counts"), [(499, False), (500, True), (599, True), (600, False)])
+def test_only_a_temporary_refusal_from_500_to_599_is_an_error(code, counts):
+    assert is_error(RefusedError("busy", code, temporary=True)) == counts
+    assert not is_error(RefusedError("a rule", code))
+
+
+@pytest.mark.parametrize(
+    ("statuses", "catches", "outcome", "errors"),
+    [
+        ([], False, "ok", 0),
+        ([200], False, "ok", 0),
+        ([401], False, "errors", 1),
+        ([408], False, "errors", 1),
+        ([409, 401, 401], False, "errors", 2),
+        ([401, 408, 200], True, "refused", 0),
+        ([403], False, "refused", 0),
+        ([503], False, "errors", 1),
+        ([503, 409, 200], True, "errors", 1),
+    ],
+)
+async def test_the_outcome_of_a_turn_with_http_requests(statuses, catches, outcome, errors):
+    async def respond(request):
+        return web.Response(status=await request.json())
+
+    async def play(player):
+        requests = [player.request("POST", "/", json=status) for status in statuses]
+        refusals = [each for each in await asyncio.gather(*requests, return_exceptions=True) if each]
+        if refusals and not catches:
+            raise ExceptionGroup("as from a TaskGroup", refusals)
+
+    app = web.Application()
+    app.add_routes([web.post("/", respond)])
+    async with TestServer(app, host="127.0.0.1") as server:
+        shared = Shared(50, Mock(), load_has_begun=True)
+        plan = plan_with(players=1, patience=50, targets=(f"ws://127.0.0.1:{server.port}/ws",))
+        room = Room(plan, shared, Mock(play=play), 0)
+        found = await room._turn(room._players[0], room.devices[0], load_began=0)
+        await room.devices[0].close()
+    assert (found, shared.meter.counts["errors"]) == (outcome, errors)

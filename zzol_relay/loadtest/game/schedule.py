@@ -1,0 +1,34 @@
+"""When a player's next turn is due, and how many planned turns it has missed. It does no I/O."""
+
+from __future__ import annotations
+
+import math
+
+
+class Schedule:
+    """A turn is planned every ``interval`` seconds, but begins only when the previous one is over."""
+
+    def __init__(self, first: float, interval: float) -> None:
+        self.due = first
+        self._interval = interval
+        self._planned_at = first
+        """The planned time of the turn that is due. Short delays add up, until a whole turn is missed."""
+        self._paused_seconds = 0.0
+
+    def pause(self, now: float, seconds: float) -> None:
+        """The load test itself keeps the player away. That delay does not count as missed turns."""
+        self._paused_seconds += max(0.0, now + seconds - max(now, self.due))
+
+    def advance(self, now: float, end: float) -> int:
+        """The due turn is over. Returns how many more of the turns planned before ``end`` are missed."""
+        # No burst after a delay.
+        delay = max(0.0, now - self.due - self._interval)
+        self.due += self._interval + delay
+        self._planned_at += self._interval + min(delay, self._paused_seconds)
+        self._paused_seconds = 0.0
+        if self.due < end:
+            missed = int((self.due - self._planned_at) / self._interval)
+        else:
+            missed = max(0, math.ceil((end - self._planned_at) / self._interval))
+        self._planned_at += missed * self._interval
+        return missed
