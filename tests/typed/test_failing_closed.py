@@ -205,13 +205,22 @@ class Masking(BaseModel):
     ],
 )
 @pytest.mark.parametrize("data", [{"to": row(email=SECRET)}, row(to={"email": SECRET})])
-def test_a_row_that_bypasses_a_serializer_gets_one_warning(model, data, caplog):
-    send = sender(create_model("Outer", to=model))
-    send(data)
-    send(data)
+def test_a_row_goes_through_the_serializer(model, data, caplog):
+    assert SECRET not in sender(create_model("Outer", to=model))(data)
+    assert not warnings_with("bypass", caplog)
+
+
+def test_a_subclass_that_bypasses_a_serializer_gets_one_warning(caplog):
+    class Clear(Masking):
+        @field_serializer("email")
+        def _mask(self, email):
+            return email
+
+    send = sender(Masking)
+    send(Clear(email=SECRET))
+    send(Clear(email=SECRET))
     (warning,) = warnings_with("bypass", caplog)
-    assert "field=Contact.email" in warning
-    assert "from_attributes=True" in warning
+    assert "field=Masking.email" in warning
 
 
 def test_data_that_ran_the_serializer_gets_no_such_warning(caplog):

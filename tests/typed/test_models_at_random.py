@@ -122,18 +122,16 @@ class Generated:
                 annotation, self.makers[name] = self.some_inner_model(is_ordinary, depth)
                 if self.wants_serializer():
                     methods[f"write_{name}"] = field_serializer(name, check_fields=False)(field_unchanged)
-                    self.row_bypasses.add(name)
             else:
                 annotation, value = chance.choice(ORDINARY if is_ordinary else ORDINARY + CHANGING * 2)
                 self.makers[name] = lambda form, value=value: value
             fields[name] = (annotation, Field(**self.some_alias(name)))
-            if "alias_generator" in self.config or fields[name][1].alias or "PlainSerializer" in repr(annotation):
+            if "alias_generator" in self.config or fields[name][1].alias:
                 self.row_bypasses.add(name)
         if chance.random() < 0.3 or requires_hidden:
             fields["hidden"] = (str, Field(... if requires_hidden else "", exclude=True, **self.some_alias("hidden")))
         if self.wants_serializer():
             methods["write"] = model_serializer(mode="wrap")(model_unchanged)
-            self.row_bypasses.add("*")
         base = type("Base", (BaseModel,), {"model_config": self.config} | methods)
         self.model = create_model(self.name, __base__=base, **fields)
         secrets = {self.secret: (str, Field(UNDECLARED, **self.some_alias(self.secret)))}
@@ -271,7 +269,7 @@ def test_what_is_declared_is_what_is_sent(plain, sqlite_engine, caplog, is_ordin
             assert bypassed >= each.row_bypasses, name
             listed = schema.schema["$defs"][each.name].get("properties")
             assert listed is None or json.loads(sent.text).keys() - listed.keys() <= bypassed, name
-        if form != "row" or not (each.with_serializers or each.row_bypasses):
+        if form != "row" or not each.row_bypasses:
             assert not bypassed, name
         if is_ordinary:
             assert declared_values(types.events["room"][name].read(sent.text)) == declared_values(each.make("model"))

@@ -4,7 +4,9 @@
 2. ``data_type`` reads JSON as a model, and formats the errors. ``model_rules`` refuses models that would lose data.
 3. ``writing`` checks an event's data. ``pruning`` removes the keys that are not in the type's ``shapes``, and
    ``read_back`` finds values that change in a round trip. ``objects`` finds the declared class of each object, and
-   ``serializer_input`` the undeclared keys that a serializer may have written.
+   ``serializer_input`` the undeclared keys that a serializer may have written. If the data has ``rows``, their
+   ``relationships`` are added before pruning. After it, ``conversion`` builds the declared class from each
+   ``row_input``, and ``idempotence`` finds the values that a handler would change again.
 4. ``handlers`` gives the model to a consumer that asks for it.
 5. ``inputs`` reads what clients send, with ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.
 6. ``private_names`` compares the rule ``per_user`` with the ``written_keys`` of the models.
@@ -18,7 +20,8 @@ Design decisions:
 
 - **The JSON is checked, and not the object.** A model may have been changed after it was made, and it may leave fields
   out. So the check reads the bytes that will be stored, as a consumer would.
-- **Keys are only removed.** Sending the model's own JSON would add defaults, and convert values.
+- **Only rows are converted.** A row gets the values that its declared model writes, under its own keys and without
+  defaults. Dicts and instances of the model only lose keys.
 - **Pruning fails closed.** If a key may be an excluded field, or that of a subclass, it is removed, even if handlers
   then cannot read the event. Only checks that warn may sample.
 - **Writers are strict, and readers are tolerant.** Declarations are not stored, so each process knows only its own. In

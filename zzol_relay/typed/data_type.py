@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 _MIN_PYDANTIC_VERSION = (2, 12)
 """The first version that can ignore extra fields in a single call."""
-_UNKNOWN_KEY = ("extra_forbidden", "unexpected_keyword_argument")
+UNKNOWN_KEY_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 """The errors of a model and of a dataclass with ``extra="forbid"``."""
 _MAX_PROBLEMS = 3
 _MAX_PROBLEM_LENGTH = 150
@@ -93,7 +93,7 @@ class DataType:
         try:
             return self.adapter.validate_json(text)
         except self._invalid as error:
-            if all(each["type"] not in _UNKNOWN_KEY for each in error.errors(include_input=False)):
+            if all(each["type"] not in UNKNOWN_KEY_ERRORS for each in error.errors(include_input=False)):
                 raise
         # A newer release may have added a field.
         with suppress(self._invalid):

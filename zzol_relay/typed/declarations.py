@@ -17,6 +17,7 @@ from zzol_relay.typed.model_rules import check_aliases
 from zzol_relay.typed.private_names import check_private_field
 from zzol_relay.typed.writing import TypeWriter
 
+_DEFAULT_MAX_PAYLOAD_BYTES = 256 * 1024
 _OWN_TYPES = ("join", "leave")
 """Built-in types that hubs emit with ``Rules.record_joins``. Consumers need no declaration and no hub to use them."""
 
@@ -24,7 +25,8 @@ _OWN_TYPES = ("join", "leave")
 class EventTypes:
     """The declarations of one relay. They hold no connections, so a forked child keeps them."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_payload_bytes: int = _DEFAULT_MAX_PAYLOAD_BYTES) -> None:
+        self._max_payload_bytes = max_payload_bytes
         self.events: dict[str, dict[str, DataType]] = {}
         """The declared events, by stream and type."""
         self._writers: dict[str, dict[str, TypeWriter]] = {}
@@ -54,20 +56,25 @@ class EventTypes:
         if stream in self._first_readers:
             raise ConfigurationError(f"declare the types of {stream!r} before {self._first_readers[stream]}")
         types = {name: _event_type(stream, name, model) for name, model in models.items()}
-        self._writers[stream] = {name: TypeWriter(stream, name, each) for name, each in types.items()}
+        self._writers[stream] = {
+            name: TypeWriter(stream, name, each, self._max_payload_bytes) for name, each in types.items()
+        }
         self.events[stream] = types
 
     def adopt(self, stream: str, other: EventTypes) -> None:
         """Declare a stream as ``other`` has it. A warning that one of them has given is not repeated by the other."""
         self._declare(stream, other.models_of(stream))
         self._writers[stream] = other._writers[stream]
+        # Django declares without a relay, so ``other`` does not know the limit.
+        for writer in self._writers[stream].values():
+            writer.max_bytes = self._max_payload_bytes
 
     def models_of(self, stream: str) -> dict[str, Any]:
         """The stream's models, as they were passed to ``declare``."""
         return {name: each.annotation for name, each in self.events[stream].items()}
 
     def check(self, event: Event, data: bytes) -> bytes:
-        """Validate an outgoing event, and return its JSON with undeclared keys pruned. This is a ``DataCheck``."""
+        """Validate an outgoing event, and return its JSON, pruned and with rows converted. This is a ``DataCheck``."""
         if not self.events:
             return data
         writers = self._writers.get(event.stream)

@@ -82,7 +82,7 @@ def matches_in(shape: Shape | None, data: Any, max_consumed: int = 0) -> Iterato
     seen: dict[object, dict[int, Any]] = defaultdict(dict)
     while stack:
         shapes, batch = stack.pop()
-        forms = _forms(shapes)
+        forms = forms_of(shapes)
         if not forms:
             continue
         for values in _new_by_type(batch, seen[tuple(forms)]):
@@ -141,7 +141,7 @@ def _children(record: Record, values: list[Any]) -> Iterator[_Batch]:
 
 def records_in(*shapes: Shape) -> list[Record]:
     """The records at any depth."""
-    found = _forms(shapes)
+    found = forms_of(shapes)
     # The list grows during the loop.
     for form in found:
         inner: Iterable[Shape | None] = ()
@@ -152,7 +152,7 @@ def records_in(*shapes: Shape) -> list[Record]:
                 inner = form.shapes
             case Entries():
                 inner = [form.values]
-        found.extend(each for each in _forms(inner) if each not in found)
+        found.extend(each for each in forms_of(inner) if each not in found)
     return [each for each in found if isinstance(each, Record)]
 
 
@@ -165,7 +165,7 @@ def subclasses_of(cls: type) -> Iterator[type]:
             yield from subclasses_of(each)
 
 
-def _forms(shapes: Iterable[Shape | None]) -> list[Shape]:
+def forms_of(shapes: Iterable[Shape | None]) -> list[Shape]:
     """Unwrap references, unions and serializers, down to ``Record``, ``Items`` (array) and ``Entries`` (map)."""
     found = [each for each in dict.fromkeys(shapes) if each is not None]
     # The list grows during the loop.
@@ -187,12 +187,12 @@ def _wrapped_by(shape: Shape) -> Collection[Shape | None]:
 
 def classes_in(shape: Shape | None) -> set[type]:
     """The classes that are declared for a value of this shape, or for its items."""
-    found = _forms([shape])
+    found = forms_of([shape])
     # The list grows during the loop.
     for form in found:
         if isinstance(form, Items | Entries):
             inner = form.shapes if isinstance(form, Items) else [form.values]
-            found.extend(each for each in _forms(inner) if each not in found)
+            found.extend(each for each in forms_of(inner) if each not in found)
     return {each.cls for each in found if isinstance(each, Record)}
 
 
@@ -218,6 +218,11 @@ def _excluded(record: Record, aliases: Mapping[str, str | None]) -> set[str]:
 def is_object(value: object) -> bool:
     """Whether it is a model or a dataclass. A row is one of them."""
     return is_model(value) or hasattr(type(value), "__dataclass_fields__")
+
+
+def is_mapped(value: object) -> bool:
+    """Whether it is an ORM object of SQLAlchemy or SQLModel."""
+    return "_sa_instance_state" in getattr(value, "__dict__", ())
 
 
 def is_root_model(value: object) -> bool:

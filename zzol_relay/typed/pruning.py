@@ -35,6 +35,7 @@ from zzol_relay.typed.objects import (
     excluded_keys,
     field_value,
     has_field_serializer,
+    is_mapped,
     is_object,
     is_plain,
     is_root_model,
@@ -77,8 +78,6 @@ class _Mode(NamedTuple):
     """The input of the outermost serializer that has written the value. That serializer may have added keys."""
     holder: Match | None = None
     """The ``self`` of its field serializer."""
-    in_row: bool = False
-    """Whether the nearest enclosing object is not an instance of its declared class."""
 
 
 class Pruning:
@@ -97,11 +96,11 @@ class Pruning:
         self.excluded: set[Key] = set()
         """The undeclared keys that belong to excluded fields."""
         self.bypassed: dict[Key, None] = {}
-        """The fields that were written without their serializer or alias. ``*`` stands for a model serializer."""
+        """The fields whose serializer or alias a subclass overrides. ``*`` stands for a model serializer."""
 
-    def of(self, data: object, text: bytes) -> bytes:
-        """Return the pruned form of ``text``, which is the JSON of ``data``."""
-        pruned = self._value(self._shapes.root, data, _decode_value(text), _Mode())
+    def of(self, data: object, text: bytes, shape: Shape | None = None) -> bytes:
+        """Return the pruned form of ``text``, which is the JSON of ``data``. ``shape`` defaults to the root."""
+        pruned = self._value(shape or self._shapes.root, data, _decode_value(text), _Mode())
         return text if pruned is None else bytes(pruned)
 
     def restored(self, text: bytes, pruned: bytes, public: bytes) -> bytes:
@@ -143,7 +142,7 @@ class Pruning:
         if is_root_model(original):
             is_declared = any(is_written_as(original, cls) for cls in self._shapes.root_models)
             is_own = is_declared or not model_serializers(type(original))
-            return self._value(shape, original.root, text, mode._replace(is_own=is_own, in_row=False))
+            return self._value(shape, original.root, text, mode._replace(is_own=is_own))
         shape = _resolved(shape, original, text, mode)
         match shape:
             case None:
@@ -208,12 +207,9 @@ class Pruning:
 
     def _in_record(self, record: Record, original: Any, keys: Collection[str], mode: _Mode) -> _Mode:
         if is_object(original):
-            is_row = record.cls not in type(original).__mro__
-            if is_row or not mode.is_own:
+            if record.cls in type(original).__mro__ and not mode.is_own and not is_mapped(original):
                 self._track_bypassed(record, type(original), keys)
-            mode = mode._replace(is_own=is_written_as(original, record.cls), in_row=is_row)
-        elif mode.in_row and original is not None:
-            self._track_bypassed(record, type(original), keys)
+            mode = mode._replace(is_own=is_written_as(original, record.cls))
         if record.extra == "forbid" and not mode.removes:
             mode = mode._replace(removes=True)
         if record.has_serializer and mode.is_own:
@@ -437,6 +433,11 @@ def _records_among(shape: Shape | None, seen: frozenset[int] = frozenset()) -> I
     elif isinstance(shape, Choice):
         for member in shape.members:
             yield from _records_among(member, seen)
+
+
+def member_of(shape: Shape | None, original: Any, text: Raw) -> Shape | None:
+    """The shape behind references and unions, as pruning chooses it."""
+    return _resolved(shape, original, text, _Mode())
 
 
 def _resolved(shape: Shape | None, original: Any, text: Raw, mode: _Mode) -> Shape | None:

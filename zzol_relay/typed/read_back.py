@@ -20,12 +20,13 @@ from zzol_relay.typed.shapes import Shapes, is_base_model
 
 _SEQUENCES = (list, tuple, deque)
 _MISSING = object()
+_ASTERISKS = "**********"
 
 _FOR_SECRETS = (
     "It is a secret type, which Pydantic writes as asterisks. Leave it out with Field(exclude=True) and a default, or"
     " use a plain type if every reader may see it"
 )
-_FOR_CLEAR_SECRETS = "It is a secret type, but a dict or a row sends it in clear. Pass the model, or leave the key out"
+_FOR_CLEAR_SECRETS = "It is a secret type, but a dict sends it in clear. Pass the model, or leave the key out"
 _FOR_ROWS = "It has a row of a table, which is sent with every column. Give the field a model, which names the columns"
 _FOR_BASE_MODEL = "A typed handler gets a BaseModel without fields. If it needs them, declare a union of the models"
 _FOR_BYTES = "Give ser_json_bytes and val_json_bytes the same value in the model's config"
@@ -114,7 +115,8 @@ def _fix(before: Any, after: Any, shapes: Shapes, is_converted: bool, takes_any_
     if hasattr(before, "get_secret_value"):
         return _FOR_SECRETS
     if hasattr(after, "get_secret_value"):
-        return _FOR_CLEAR_SECRETS
+        is_masked = after.get_secret_value() in (_ASTERISKS, _ASTERISKS.encode())
+        return _FOR_SECRETS if is_masked else _FOR_CLEAR_SECRETS
     if isinstance(before, bytes) and isinstance(after, bytes):
         return _FOR_BYTES
     return None if is_converted else _FOR_OTHERS

@@ -1,4 +1,4 @@
-"""``TypeWriter``: checks the data of one declared type, and removes the keys that were not declared.
+"""``TypeWriter``: checks the data of one declared type, converts its rows, and removes the keys that were not declared.
 
 Removing them is called pruning. It keeps the extra fields of a subclass or an ORM row from leaking to clients. Here, to
 write is to serialize to JSON, and to read is to validate JSON as a consumer would. A record describes the fields of a
@@ -12,15 +12,19 @@ import sys
 from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
-from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.base.errors import InvalidEventError, PayloadTooLargeError
 from zzol_relay.base.events.data import EncodedData, decode_data, encode_data
 from zzol_relay.base.log import get_logger
+from zzol_relay.typed import row_warnings
+from zzol_relay.typed.conversion import Conversion
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.objects import UNKNOWN, is_plain, keys_of_objects, matches_in
 from zzol_relay.typed.pruning import Doubling, Key, Pruning, is_declared_dict
 from zzol_relay.typed.read_back import changes_in, is_same_model
+from zzol_relay.typed.relationships import Relationships, UnsendableError
+from zzol_relay.typed.rows import has_rows
 
 _log = get_logger("zzol_relay.typed")
 
@@ -28,6 +32,10 @@ _MAX_NAMES = 20
 _MAX_WARNED_KEYS = 50
 _MAX_NAME_LENGTH = 80
 _UNREADABLE = object()
+_BYPASSED = (
+    "a subclass bypassed the serializer or the alias of a declared field, so every reader gets the field as the"
+    " subclass writes it. Pass an instance of the declared model as the data"
+)
 
 _LARGE_EVENT_BYTES = 500
 _UNSAMPLED_EVENTS = 10
@@ -36,6 +44,17 @@ _SAMPLE_INTERVAL = 101
 
 It is a prime, so that events that alternate are all sampled.
 """
+
+
+class _Result(NamedTuple):
+    """The JSON to send, and the model that a handler reads."""
+
+    text: bytes
+    read: Any
+    is_rewritten: bool = False
+    """Whether it is the model's own JSON, so that its validators and serializers have run."""
+    built: Any = None
+    """The model that was built from the data, if that is a row whose values it has changed."""
 
 
 class _Pruned:
@@ -57,7 +76,8 @@ class _PrunedList(_Pruned, list[Any]):
 class TypeWriter:
     """Validates and prunes the events of one type. Thread-safe. Each warning is logged once."""
 
-    def __init__(self, stream: str, name: str, data_type: DataType) -> None:
+    def __init__(self, stream: str, name: str, data_type: DataType, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
         self._where = {"stream": stream, "type": name}
         self._name = (stream, name)
         self._data_type = data_type
@@ -89,15 +109,85 @@ class TypeWriter:
                 )
 
     def write(self, data: object, text: bytes) -> bytes:
-        """Validate and prune ``text``, the JSON of ``data``. Raises ``InvalidEventError`` if it is invalid."""
+        """The JSON to send for ``text``, the JSON of ``data``. Raises ``InvalidEventError`` if it is invalid."""
         if type(data) is EncodedData:
             data = data.made_of
         if isinstance(data, _Pruned) and data.text == text and data.writer == self._name:
             return text
+        root = self._shapes.root
+        is_plain_dict = type(data) is dict and is_declared_dict(root, data)
+        is_instance = type(data) in self._data_type.members
+        # A row is read only with its relationships, because the model may require them.
+        if not is_plain_dict and not is_instance and has_rows(root, data):
+            return self._write_rows(data, text)
         read = self._data_type.read(text)
-        if self._has_only_declared_keys(data, text, read):
-            self._warn_of_changes(data, read, text)
+        if is_plain_dict or self._has_only_declared_keys(data, text, read):
+            self._warn_of_changes(text, read, data)
             return text
+        if is_instance and has_rows(root, data):
+            return self._write_rows(data, text)
+        result = self._prune(data, text, read)
+        self._warn_of_changes(text, result.read, data)
+        return result.text
+
+    def _write_rows(self, data: object, text: bytes) -> bytes:
+        """Send the declared relationships if that is possible, and otherwise the columns alone."""
+        max_bytes = max(self.max_bytes, len(text))
+        related = Relationships(max_bytes)
+        converted = None
+        try:
+            converted = self._convert_with(related, data, text, max_bytes)
+        except Exception as error:
+            # The application's validators may raise anything. Only the reasons that name no value are logged.
+            reason = str(error) if isinstance(error, UnsendableError | PayloadTooLargeError) else type(error).__name__
+            self._warn_of_fields(row_warnings.LEFT_OUT, related.followed, reason=reason)
+        self._warn_of_fields(row_warnings.NOT_LOADED, related.not_loaded)
+        self._warn_of_fields(row_warnings.WITHOUT_CLASS, related.without_class)
+        result, conversion = converted or self._convert(data, text, self._data_type.read(text))
+        self._warn_of_fields(row_warnings.UNMASKED, conversion.unmasked)
+        self._warn_of_fields(row_warnings.WITHOUT_ALIAS, conversion.without_alias)
+        for model, reason in conversion.failed.items():
+            self._warn_of_fields(row_warnings.NOT_CONVERTED, [(model, "*")], reason=reason)
+        whole = [(self._data_type.name, "*")]
+        if len(result.text) > max_bytes:
+            self._warn_of_fields(row_warnings.TOO_LARGE, whole)
+        if result.read is _UNREADABLE:
+            self._warn_of_fields(row_warnings.UNREADABLE, whole)
+        self._warn_of_changes(text, result.read, data, result.built)
+        return result.text
+
+    def _convert_with(
+        self, related: Relationships, data: object, text: bytes, max_bytes: int
+    ) -> tuple[_Result, Conversion] | None:
+        """Convert with the relationships. Returns None if there are none, and raises if they cannot be sent."""
+        extended = related.added_to(self._shapes.root, data, text)
+        if not related.followed:
+            return None
+        try:
+            read = self._data_type.read(extended)
+        except InvalidEventError as error:
+            raise UnsendableError(error.reason) from None
+        result, conversion = self._convert(data, extended, read)
+        if len(result.text) > max_bytes:
+            raise PayloadTooLargeError(len(result.text), max_bytes)
+        if conversion.failed:
+            raise UnsendableError(f"a validator or a serializer of {', '.join(conversion.failed)} has raised")
+        if unmasked := conversion.unmasked & (related.followed | related.columns):
+            raise UnsendableError(f"the validator of {_listed(sorted(unmasked))} must keep its own result as it is")
+        if self._try_read(result.text) is _UNREADABLE and self._try_read(text) is not _UNREADABLE:
+            raise UnsendableError("the model cannot read what it writes")
+        return result, conversion
+
+    def _convert(self, data: object, text: bytes, read: Any) -> tuple[_Result, Conversion]:
+        is_pruned = self._has_only_declared_keys(data, text, read)
+        pruned = _Result(text, read) if is_pruned else self._prune(data, text, read)
+        conversion = Conversion(self._data_type, data)
+        converted = pruned.text if pruned.is_rewritten else conversion.of(pruned.text)
+        if converted == pruned.text:
+            return pruned, conversion
+        return _Result(converted, self._try_read(converted), built=conversion.model), conversion
+
+    def _prune(self, data: object, text: bytes, read: Any) -> _Result:
         pruning = Pruning(self._shapes)
         pruned = pruning.of(data, text)
         # A dict may be the JSON of the model, as each model is after Django's record().
@@ -107,19 +197,23 @@ class TypeWriter:
             pruning.sent = {key: None for key in pruning.sent if key not in added}
         if pruning.ambiguous and (public := self._public_json(pruned)):
             pruned = pruning.restored(text, pruned, public)
+        rewritten = None
         if pruning.removed:
             read_as_sent = self._try_read(pruned)
             if read_as_sent is _UNREADABLE:
-                pruning, pruned = self._readable(data, text, read, pruning)
-            elif rewritten := self._with_lost_values(data, text, read, read_as_sent, pruning.removed):
-                pruned = rewritten
-                pruning.bypassed.clear()
-            else:
+                is_misread = self._is_read_as_other_member(data, read)
+                # It is read again, because a field that is an Iterable can be written only once.
+                rewritten = None if is_misread else self._own_json(self._try_read(text))
+                if not rewritten:
+                    pruning = Pruning(self._shapes, self._needed_keys(data, text, read, pruning, is_misread))
+                    pruned = pruning.of(data, text)
+            elif not (rewritten := self._with_lost_values(data, text, read, read_as_sent, pruning.removed)):
                 read = read_as_sent
-        self._warn_of_changes(data, read, text)
         self._warn_of_keys(pruning)
-        self._warn_of_bypassed(pruning)
-        return pruned
+        if rewritten:
+            return _Result(rewritten, read, is_rewritten=True)
+        self._warn_of_fields(_BYPASSED, pruning.bypassed)
+        return _Result(pruned, read)
 
     def decoded(self, pruned: bytes) -> Any:
         """The result of ``write`` as plain data that can be written again."""
@@ -134,8 +228,6 @@ class TypeWriter:
     def _has_only_declared_keys(self, data: object, text: bytes, read: Any) -> bool:
         """The fast path for most events: what the declared model itself writes has no undeclared keys."""
         shapes = self._shapes
-        if type(data) is dict and is_declared_dict(shapes.root, data):
-            return True
         if not shapes.writes_only_declared:
             return False
         # With User | Admin, a subclass of User may have been read as an Admin.
@@ -186,17 +278,12 @@ class TypeWriter:
         with_other_objects = {key for key, _ in of_dict.with_objects - pruning.with_objects}
         return {*pruning.removed, *pruning.sent} - excluded - with_other_objects
 
-    def _readable(self, data: object, text: bytes, read: Any, pruning: Pruning) -> tuple[Pruning, bytes]:
-        """Keep an event readable whose validator needs undeclared keys, such as ``first`` and ``last`` for a name.
+    def _needed_keys(self, data: object, text: bytes, read: Any, pruning: Pruning, is_misread: bool) -> set[Key]:
+        """The undeclared keys that a validator needs, such as ``first`` and ``last`` for a name.
 
-        Without them, the event would be lost to its handlers. So the model's own JSON is sent. If the model cannot read
-        that either, the keys that it needs count as declared, unless they are excluded, or the fields of a subclass.
+        Without them, the event would be lost to its handlers. So they count as declared, unless they are excluded, or
+        the fields of a subclass.
         """
-        is_misread = self._is_read_as_other_member(data, read)
-        # It is read again, because a field that is an Iterable can be written only once.
-        if not is_misread and (rewritten := self._own_json(self._try_read(text))):
-            pruning.bypassed.clear()
-            return pruning, rewritten
         needed = set(pruning.removed)
         groups = [list(pruning.removed)]
         while groups:
@@ -217,8 +304,7 @@ class TypeWriter:
         elif of_subclass := [(owner, key) for owner, key in pruning.removed if (owner, key) in needed and key in built]:
             self._warn_of_unreadable(of_subclass)
             needed.clear()
-        pruning = Pruning(self._shapes, needed)
-        return pruning, pruning.of(data, text)
+        return needed
 
     def _is_read_as_other_member(self, data: object, read: Any) -> bool:
         """With ``User | Admin``, a subclass of User may be read as an Admin, whose JSON has its further fields."""
@@ -285,12 +371,15 @@ class TypeWriter:
             # A validator may raise KeyError for a key that it misses.
             return _UNREADABLE
 
-    def _warn_of_changes(self, data: object, read: Any, text: bytes) -> None:
+    def _warn_of_changes(self, text: bytes, read: Any, data: object, built: object = None) -> None:
         if len(text) > _LARGE_EVENT_BYTES:
             number = next(self._large_events)
             if number >= _UNSAMPLED_EVENTS and number % _SAMPLE_INTERVAL:
                 return
-        for change in changes_in(data, read, self._shapes):
+        changes = changes_in(data, read, self._shapes)
+        if built is not None:
+            changes = itertools.chain(changes_in(built, read, self._shapes), changes)
+        for change in changes:
             if self._is_first((change.model, change.field)):
                 _log.warning(
                     "a model does not read back what it writes, or readers get more of a field than it may seem",
@@ -313,14 +402,10 @@ class TypeWriter:
                 extra=self._where | {"keys": _listed(keys)},
             )
 
-    def _warn_of_bypassed(self, pruning: Pruning) -> None:
-        for model, field in pruning.bypassed:
-            if self._is_first(("bypassed", model, field)):
-                _log.warning(
-                    "a row bypassed the serializer or the alias of a declared field, so every reader gets the field as"
-                    " the row has it. Pass Model.model_validate(row, from_attributes=True) as the data",
-                    extra=self._where | {"field": f"{model}.{field}"},
-                )
+    def _warn_of_fields(self, message: str, fields: Collection[Key], **details: str) -> None:
+        for model, field in fields:
+            if self._is_first((message, model, field)):
+                _log.warning(message, extra=self._where | {"field": f"{model}.{field}"} | details)
 
     def _warn_of_keys(self, pruning: Pruning) -> None:
         if pruning.removed and self._is_first("removed"):

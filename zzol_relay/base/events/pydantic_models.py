@@ -34,20 +34,21 @@ def encode_model(value: object) -> object:
     return dump_model(value)
 
 
-def dump_model(model: Any) -> object:
+def dump_model(model: Any, **options: Any) -> object:
     """What ``model_dump(mode="json")`` gives. Raises ``InvalidEventError`` where that would lose something silently."""
     try:
         # Pydantic's warnings quote the values, and end up in logs.
-        written = model.model_dump(mode="json", warnings=False)
+        written = model.model_dump(mode="json", warnings=False, **options)
     except (ValueError, TypeError) as error:
         raise InvalidEventError("data", f"the model {type(model).__name__} is not JSON: {error}") from None
     try:
-        original = model.model_dump(warnings=False)
+        original = model.model_dump(warnings=False, **options)
     except (ValueError, TypeError):
         # A set of models has only the JSON form.
         original = written
     _check(original, written)
-    if "sqlmodel" in sys.modules:
+    # A caller that chooses the columns checks that they are loaded.
+    if "sqlmodel" in sys.modules and "include" not in options:
         _check_loaded(model)
     return written
 

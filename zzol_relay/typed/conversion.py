@@ -1,0 +1,264 @@
+"""Builds the declared class from each row, and puts the values that it writes into the row's pruned JSON.
+
+The JSON keeps its keys, their order, and the bytes of each value that the class has not changed.
+"""
+
+from __future__ import annotations
+
+import functools
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from zzol_relay.base.events.data import decode_data
+from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.typed.data_type import UNKNOWN_KEY_ERRORS, DataType
+from zzol_relay.typed.idempotence import Path, reveals, unstable_values
+from zzol_relay.typed.objects import is_object
+from zzol_relay.typed.pruning import Key, Pruning
+from zzol_relay.typed.row_input import RowInput
+from zzol_relay.typed.rows import Node, children, joined, replace_rows, resolved, split
+from zzol_relay.typed.shapes import Record, Serialized, Shape, Shapes
+
+_MISSING = object()
+
+
+class Conversion:
+    """One pass over the data of one event."""
+
+    def __init__(self, data_type: DataType, data: object) -> None:
+        self._data_type = data_type
+        self._data = data
+        self.unmasked: set[Key] = set()
+        """The fields that keep the row's value, because their validator is not idempotent."""
+        self.without_alias: set[Key] = set()
+        self.failed: dict[str, str] = {}
+        """The classes that could not be built or written, each with the type of the exception."""
+        self.model: Any = None
+        """The built model, if the data itself is a row."""
+
+    def of(self, pruned: bytes) -> bytes:
+        return bytes(replace_rows(Node(self._data_type.shapes.root, self._data, Raw(pruned)), self._row))
+
+    def _row(self, record: Record, row: Node) -> Raw:
+        data_type = self._data_type
+        try:
+            if row.value is self._data and len(data_type.members) == 1:
+                # The declaration may add validators to the class, with Annotated or a RootModel.
+                converter = _RowConverter(data_type.shapes, data_type.shapes.root, data_type.adapter)
+            else:
+                converter = _RowConverter(data_type.shapes, record, _adapter_of(record.cls))
+            model, text = converter.convert(row)
+        except Exception as error:
+            # The application's validators and serializers may raise anything, and their messages may quote values.
+            self.failed[record.cls.__name__] = type(error).__name__
+            return row.text
+        if row.value is self._data:
+            self.model = model
+        self.unmasked |= converter.unmasked
+        self.without_alias |= converter.without_alias
+        return text
+
+
+class _Position(NamedTuple):
+    """What the row has at one path: its JSON, and the plain input that the class got. ``field`` is the nearest one."""
+
+    text: Raw | None
+    given: Any
+    path: Path = ()
+    field: Key = ("", "")
+    adds_derived: bool = False
+    """Whether to add the fields that the row lacks, and that a validator has set."""
+
+    def child(self, parts: Any, key: str | int) -> _Position:
+        return self._replace(text=_get(parts, key, None), given=_get(self.given, key, _MISSING), path=(*self.path, key))
+
+
+class _RowConverter:
+    """Converts one row, with all that is in it."""
+
+    def __init__(self, shapes: Shapes, shape: Shape | None, adapter: Any) -> None:
+        self._shapes = shapes
+        self._shape = shape
+        self._adapter = adapter
+        self._input = RowInput(shapes)
+        self._unstable: dict[Path, Any] = {}
+        self._has_derived = False
+        self.unmasked: set[Key] = set()
+        self.without_alias: set[Key] = set()
+
+    def convert(self, row: Node) -> tuple[Any, Raw]:
+        given, model = self._build_with_columns(row) or self._build(row)
+        written = self._written(model)
+        if written == bytes(row.text):
+            return model, row.text
+        self._unstable = unstable_values(given, self._input.plain(model), self._validate_plain)
+        new = Node(self._shape, model, Raw(written))
+        merged = self._merged(new, _Position(row.text, given))
+        if self._has_derived and merged != row.text and not self._reads_as(merged, written):
+            # A validator has derived a field from a value that is masked now, such as the number of cards.
+            with_derived = self._merged(new, _Position(row.text, given, adds_derived=True))
+            if self._reads_as(with_derived, written):
+                return model, with_derived
+        return model, merged
+
+    def _written(self, model: Any) -> bytes:
+        # The class may override model_dump.
+        is_bare_model = is_model(model) and self._adapter.core_schema is type(model).__pydantic_core_schema__
+        dump = model.model_dump if is_bare_model else functools.partial(self._adapter.dump_python, model)
+        try:
+            written = dump(mode="json", warnings=False)
+        except Exception:
+            # A computed field may need what the row lacks. That must not unmask the other fields.
+            written = dump(mode="json", warnings=False, exclude_computed_fields=True)
+        return Pruning(self._shapes).of(model, msgspec.json.encode(written), self._shape)
+
+    def _reads_as(self, text: Raw, written: bytes) -> bool:
+        with suppress(Exception):
+            return self._written(_validated(self._adapter.validate_json, bytes(text))) == written
+        return False
+
+    def _build_with_columns(self, row: Node) -> tuple[Any, Any] | None:
+        """A validator may mask by an undeclared column. But if it collects unknown keys, it must not get any."""
+        if not any(map(_validates_raw_input, self._shapes.classes)):
+            return None
+        with suppress(Exception):
+            given, model = self._build(row, "")
+            _, with_copies = self._build(row, "", "_zzol_copy")
+            if self._input.plain(model) == self._input.plain(with_copies):
+                # It is built again, because the comparison has exhausted each Iterable.
+                return given, self._build(row, "")[1]
+        return None
+
+    def _build(self, row: Node, *suffixes: str) -> tuple[Any, Any]:
+        values = self._input.of(row, suffixes)
+        given = self._input.plain(values)
+        with suppress(Exception):
+            return given, _validated(self._adapter.validate_python, values)
+        # Some columns fit only as JSON, such as a UUID for a field of the type str.
+        return given, _validated(self._adapter.validate_json, msgspec.json.encode(given))
+
+    def _validate_plain(self, values: Any) -> Any:
+        with suppress(Exception):
+            return self._input.plain(_validated(self._adapter.validate_json, msgspec.json.encode(values)))
+        return None
+
+    def _merged(self, new: Node, old: _Position) -> Raw:
+        if old.text is not None and self._keeps_bytes(new, old.text, old):
+            return old.text
+        parts = split(new.text)
+        if parts is None:
+            return new.text
+        old_parts: Any = None if old.text is None else split(old.text)
+        if type(old_parts) is not type(parts):
+            old_parts = type(parts)()
+        is_serialized = isinstance(resolved(new, stops_at_serializer=True).shape, Serialized)
+        # A serializer may have moved the values, so they cannot be paired with its output.
+        new = resolved(new._replace(value=None) if is_serialized else new)
+        if isinstance(new.shape, Record) and isinstance(parts, dict):
+            return self._merged_fields(new.shape, new, old, old_parts)
+        for key, child in children(new, parts):
+            parts[key] = self._merged(child, old.child(old_parts, key))
+        return joined(parts)
+
+    def _keeps_bytes(self, new: Node, old_text: Raw, old: _Position) -> bool:
+        if new.text == old_text:
+            return True
+        written = decode_data(bytes(new.text))
+        if isinstance(new.value, set | frozenset) and _has_same_items(written, old.given):
+            return True
+        is_unchanged = new.shape is None and _is_same(written, old.given)
+        if is_unchanged or _is_same(written, decode_data(bytes(old_text))):
+            return True
+        if old.path in self._unstable and reveals(written, self._unstable[old.path]):
+            self.unmasked.add(old.field)
+            return True
+        return False
+
+    def _merged_fields(self, record: Record, new: Node, old: _Position, old_parts: dict[str, Raw]) -> Raw:
+        row_keys = self._input.keys.get(record.cls, {})
+        keys_here = {record.slots[key].name: key for key in old_parts if key in record.slots}
+        merged = {}
+        for written_as, child in children(new, split(new.text)):
+            slot = record.slots.get(written_as)
+            name = slot.name if slot else written_as
+            key = keys_here.get(name) or row_keys.get(name, written_as)
+            if slot and name not in keys_here and not self._adds(record, new.value, written_as, child.text, old):
+                continue
+            # The keys of extras are data, and must not be logged.
+            field = (record.cls.__name__, name if slot else "*")
+            if key != written_as:
+                self.without_alias.add(field)
+            merged[key] = self._merged(child, old.child(old_parts, key)._replace(field=field))
+        if record.extra != "allow" and not record.has_serializer:
+            # Pruning has left these keys, because a validator needs them.
+            merged = {key: text for key, text in old_parts.items() if key not in record.slots} | merged
+        in_order = {key: merged[key] for key in old_parts if key in merged}
+        return joined(in_order | merged)
+
+    def _adds(self, record: Record, holder: Any, key: str, text: Raw, old: _Position) -> bool:
+        """Whether to send a field that the row's JSON does not have at this position."""
+        name = record.slots[key].name
+        if _is_default(holder, name, text) or (record.cls, name) in self._input.unwritten:
+            return False
+        # A validator may have built this object, or moved it here from another position in a list.
+        row_keys = self._input.keys.get(record.cls)
+        if row_keys is None or name in row_keys:
+            return True
+        is_derived = is_model(holder) and key not in record.computed
+        self._has_derived |= is_derived
+        return is_derived and old.adds_derived
+
+
+@functools.lru_cache(1024)
+def _adapter_of(cls: Any) -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(cls)
+
+
+@functools.lru_cache(1024)
+def _validates_raw_input(cls: type) -> bool:
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    return decorators is not None and any(each.info.mode != "after" for each in decorators.model_validators.values())
+
+
+def _validated(validate: Any, values: object) -> Any:
+    from pydantic import ValidationError
+
+    try:
+        return validate(values)
+    except ValidationError as error:
+        if all(each["type"] not in UNKNOWN_KEY_ERRORS for each in error.errors(include_input=False)):
+            raise
+    return validate(values, extra="ignore")
+
+
+def _is_default(holder: Any, name: str, text: Raw) -> bool:
+    if is_model(holder):
+        return name not in holder.model_fields_set and name in type(holder).model_fields
+    field = holder.__dataclass_fields__.get(name) if is_object(holder) else None
+    return field is not None and bool(field.default == decode_data(bytes(text)))
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Whether two JSON values are equal. 1 equals 1.0, but not true."""
+    if one != other:
+        return False
+    if isinstance(one, dict):
+        return all(_is_same(value, other[key]) for key, value in one.items())
+    if isinstance(one, list):
+        return all(map(_is_same, one, other))
+    return isinstance(one, bool) == isinstance(other, bool)
+
+
+def _has_same_items(one: Any, other: Any) -> bool:
+    return isinstance(one, list) and isinstance(other, list) and sorted(one, key=repr) == sorted(other, key=repr)
+
+
+def _get(parts: Any, key: str | int, default: Any) -> Any:
+    if isinstance(parts, dict):
+        return parts.get(key, default)
+    return parts[key] if isinstance(parts, list) and isinstance(key, int) and key < len(parts) else default

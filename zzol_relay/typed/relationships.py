@@ -1,0 +1,128 @@
+"""Adds to the JSON of SQLAlchemy rows the loaded relationships that their declared classes name. It runs no query."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from msgspec import Raw
+
+from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.base.events.data import encode_data, key_as_text
+from zzol_relay.base.events.pydantic_models import dump_model, is_model
+from zzol_relay.typed.objects import COLLECTIONS, forms_of, is_mapped
+from zzol_relay.typed.pruning import Key
+from zzol_relay.typed.rows import Node, children, joined, replace_rows, resolved, shape_at, split
+from zzol_relay.typed.shapes import Choice, Entries, Items, Record, Shape
+
+_MIN_ROW_BYTES = len("{},")
+
+
+class UnsendableError(Exception):
+    """The relationships of an event cannot be sent. The message has no values, so it can be logged."""
+
+
+class _NoDeclaredClassError(Exception):
+    """A related row would be sent as ``dict`` or ``Any``, with every column."""
+
+
+class Relationships:
+    """One pass over the data of one event. It stops when even empty rows would exceed ``max_bytes``."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._rows_left = max_bytes // _MIN_ROW_BYTES
+        self._ancestors: set[tuple[Record, int]] = set()
+        self.followed: set[Key] = set()
+        self.columns: set[Key] = set()
+        """The fields that were filled from related rows."""
+        self.not_loaded: set[Key] = set()
+        self.without_class: set[Key] = set()
+
+    def added_to(self, shape: Shape | None, data: object, text: bytes) -> bytes:
+        """``text`` with the relationships. Raises ``UnsendableError``."""
+        return bytes(replace_rows(Node(shape, data, Raw(text)), self._row))
+
+    def _row(self, record: Record, row: Node) -> Raw:
+        visit = (record, id(row.value))
+        if visit in self._ancestors:
+            raise UnsendableError(f"the relationships of {record.cls.__name__} have a cycle")
+        self._ancestors.add(visit)
+        parts = split(row.text)
+        for key, child in children(row, parts):
+            parts[key] = replace_rows(child, self._row)
+        if is_mapped(row.value):
+            parts |= self._relationships(record, row.value, parts)
+        self._ancestors.remove(visit)
+        return joined(parts)
+
+    def _relationships(self, record: Record, row: Any, written_keys: Collection[str]) -> dict[str, Raw]:
+        attributes = vars(row)
+        relationships = attributes["_sa_instance_state"].mapper.relationships
+        written = {record.slots[key].name for key in written_keys if key in record.slots}
+        added = {}
+        for key, slot in record.slots.items():
+            name = key if key in relationships else slot.name
+            is_wanted = key not in record.excluded and key not in record.computed and slot.name not in written
+            if name not in relationships or not is_wanted:
+                continue
+            written.add(slot.name)
+            field = (record.cls.__name__, slot.name)
+            if slot.shape is None:
+                self.without_class.add(field)
+            elif name not in attributes:
+                self.not_loaded.add(field)
+            else:
+                self.followed.add(field)
+                try:
+                    added[slot.written_as] = self._related(slot.shape, attributes[name])
+                except _NoDeclaredClassError:
+                    self.without_class.add(field)
+        return added
+
+    def _related(self, shape: Shape, value: Any) -> Raw:
+        if value is None:
+            return joined(None)
+        if isinstance(value, Mapping):
+            inner = _inner_shape(shape, Entries, "")
+            return joined({key_as_text(key): self._related(inner, each) for key, each in value.items()})
+        if isinstance(value, COLLECTIONS):
+            return joined([self._related(_inner_shape(shape, Items, index), each) for index, each in enumerate(value)])
+        return self._related_row(shape, value)
+
+    def _related_row(self, shape: Shape, row: Any) -> Raw:
+        candidates = [each for each in forms_of([shape]) if isinstance(each, Record)]
+        text = _declared_columns(candidates, row)
+        record = resolved(Node(shape, row, text)).shape
+        if not isinstance(record, Record):
+            raise _NoDeclaredClassError
+        if len(candidates) > 1:
+            text = _declared_columns([record], row)
+        self.columns.update((record.cls.__name__, slot.name) for slot in record.slots.values())
+        self._rows_left -= 1
+        if self._rows_left < 0:
+            raise UnsendableError("the related rows do not fit into max_payload_bytes")
+        return self._row(record, Node(record, row, text))
+
+
+def _inner_shape(shape: Shape, kind: type[Items | Entries], key: str | int) -> Shape:
+    """The shape of a collection's item. For ``list[Cat] | list[Dog]``, it is that of ``Cat | Dog``."""
+    members = [shape_at(each, key) for each in forms_of([shape]) if isinstance(each, kind)]
+    return Choice(members, choose=lambda text: 0 if len(members) == 1 else None)
+
+
+def _declared_columns(records: list[Record], row: Any) -> Raw:
+    """The JSON of the columns that the classes name. A class that allows extras gets no others."""
+    names = {name for record in records for key, slot in record.slots.items() for name in (key, slot.name)}
+    attributes = vars(row)
+    state = attributes["_sa_instance_state"]
+    columns = [each.key for each in state.mapper.column_attrs if each.key in names]
+    if missing := [name for name in columns if name not in attributes]:
+        what = f"{type(row).__name__} has no value for {', '.join(missing)}"
+        raise UnsendableError(f"{what}; call session.refresh() on it first")
+    try:
+        written = dump_model(row, include=names) if is_model(row) else {name: attributes[name] for name in columns}
+        return Raw(encode_data(written, sys.maxsize))
+    except InvalidEventError:
+        what = f"a column of {type(row).__name__} is not JSON"
+        raise UnsendableError(f"{what}, such as NaN or a datetime without a time zone") from None
