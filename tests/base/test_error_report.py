@@ -1,11 +1,15 @@
 """An error says what happened and where, within limits, and without the data of its event."""
 
+import functools
 import json
 
+import pydantic
 import pytest
 import redis
+import sqlmodel
 
 from zzol_relay.base.reporting.error_report import MAX_ERROR, MAX_TRACEBACK, report_error
+from zzol_relay.base.reporting.masking import mask_url
 
 DATA = {
     "mail": "ann@example.org",
@@ -30,6 +34,15 @@ DATA = {
         ("too long: for your eyes only...", "too long: <data>"),
         ("no table\n[parameters: (2,)]", "no table"),
         ("mysql://ann:s3cret@db is away", "mysql://ann:***@db is away"),
+        ("404 for https://a.test/?to=erika%40example.com&n=7", "404 for https://a.test/?to=<data>&n=<data>"),
+        ("with url: /send?to=erika (Caused by)", "with url: /send?to=<data> (Caused by)"),
+        ("url='http://a.test?to[]=o'neil,b&empty='.", "url='http://a.test?to[]=<data>&empty='."),
+        ("(see /a?next=/b?c=d#e), twice", "(see /a?next=<data>), twice"),
+        ("no /find?erika%40example.com", "no /find?<data>"),
+        ("/a?note=for your eyes only, Bob&password=x", "/a?note=<data>&password=***"),
+        ("mysql://ann:s3?c=ret@db", "mysql://ann:***@db"),
+        ("is it in /tmp? x=1 & y=?", "is it in /tmp? x=1 & y=?"),
+        ("bad URL '/a?name=Erika Muster' (found ' ')", "bad URL '/a?name=<data>' (found ' ')"),
         ("half a character: \ud83d", "half a character: ?"),
     ],
 )
@@ -63,3 +76,69 @@ def test_an_installed_application_is_not_taken_for_a_library():
     with pytest.raises(ValueError) as raised:
         redis.Redis.from_url("nonsense")
     assert report_error(raised.value, package="redis").location.startswith("redis/connection.py:")
+    only_libraries = raised.value.with_traceback(raised.tb.tb_next)
+    location = report_error(only_libraries, handler=redis.Redis.from_url).location
+    assert location == f"redis/client.py:{raised.tb.tb_next.tb_lineno} in from_url"
+
+
+def test_the_identity_of_a_redis_keeps_its_query():
+    assert mask_url("unix:///run/redis.sock?db=2") == "unix:///run/redis.sock?db=2"
+
+
+@pydantic.dataclasses.dataclass
+class Line:
+    price: int
+
+
+class Address(sqlmodel.SQLModel):
+    zip: int
+
+
+class Order(pydantic.BaseModel, extra="forbid", validate_assignment=True):
+    zip_code: int = pydantic.Field(0, alias="zipCode")
+    lines: dict[str | int, Line] = {}
+    default: list["Order"] = []
+
+    @pydantic.model_validator(mode="after")
+    def _deliverable(self):
+        if self.zip_code:
+            raise ValueError(f"nobody delivers to {self.zip_code}")
+        return self
+
+
+@pytest.mark.parametrize(
+    ("validate", "shown"),
+    [
+        (lambda: Order(zipCode="erika"), "zipCode (int_parsing)"),
+        (lambda: Order(zipCode=4711), "value_error"),
+        (lambda: Order(zipCode=None, erika=1), "zipCode (int_type), * (extra_forbidden)"),
+        (lambda: Order.model_validate({"lines": {"erika": {}, 4711: {}}}), "lines.*.price (missing)"),
+        (lambda: Order.model_validate_json('{"default": [{"lines": 1}]}'), "default.*.lines (dict_type)"),
+        (lambda: setattr(Order(), "lines", "erika"), "lines (dict_type)"),
+        (Address, "zip (missing)"),
+        (lambda: Line("erika"), "* (int_parsing)"),
+        (lambda: Line(price="erika"), "price (int_parsing)"),
+        (lambda: pydantic.TypeAdapter(dict[str, Line]).validate_python({"erika": {}}), "*.price (missing)"),
+        (lambda: Order.__pydantic_validator__.validate_python({"lines": {"erika": {}}}), "*.*.* (missing)"),
+    ],
+)
+def test_a_pydantic_error_has_types_and_declared_fields_but_no_input(validate, shown):
+    with pytest.raises(pydantic.ValidationError) as raised:
+        validate()
+    headline = str(raised.value).splitlines()[0]
+    assert report_error(raised.value, {"state": "missing"}).text == f"ValidationError: {headline}: {shown}"
+
+
+class Billing:
+    def __call__(self, session, event): ...
+
+
+@pytest.mark.parametrize(
+    "handler", [Billing(), Billing().__call__, functools.partial(functools.cache(Billing.__call__), None)]
+)
+def test_an_error_without_a_line_of_the_application_names_the_handler(handler):
+    with pytest.raises(ValueError) as raised:
+        json.loads("{")
+    assert "in test_an_error" in report_error(raised.value, handler=handler).location
+    report = report_error(raised.value.with_traceback(raised.tb.tb_next), handler=handler)
+    assert report.location == f"base/test_error_report.py:{Billing.__call__.__code__.co_firstlineno} in __call__"

@@ -1,5 +1,5 @@
 """How the relay reports.
 
 ``observers`` get its telemetry. ``masking``, ``error_report`` and ``tracebacks`` keep secrets and data out.
-``histogram`` counts durations.
+``pydantic_errors`` names invalid fields. ``histogram`` counts durations.
 """

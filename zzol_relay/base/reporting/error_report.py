@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import json
 import re
 import sysconfig
@@ -10,8 +11,11 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import PurePath
+from types import CodeType
+from typing import Any
 
 from zzol_relay.base.reporting.masking import mask_url
+from zzol_relay.base.reporting.pydantic_errors import invalid_fields
 
 # In characters.
 MAX_ERROR = 500
@@ -28,6 +32,17 @@ _QUOTED_BY_DATABASE = re.compile(
     r"(Duplicate entry |[Ii]ncorrect \w+ value: |syntax to use near )\\?'(?:.*'(?= for key | for column | at line )|.*)"
 )
 """Errors 1062, 1292, 1366 and 1064 quote a value, which a handler may have changed or read from another table."""
+_QUERY_VALUE = re.compile(
+    r"""
+    ( [?&] [^\s"?&=]+ =                 # A name. The host is optional, because urllib3 quotes only the path.
+    | / [^\s"?/]* \? (?![^\s"?&=]+=) )  # Or a query that begins without a name.
+    [^\s"&]* [^\s"&'),.:;\]]            # Punctuation after the value belongs to the message.
+    """,
+    re.VERBOSE,
+)
+_QUOTED_URL = re.compile(r"""(['"])(?:\w+:)?/[^\s'"?]*\?.*?\1""")
+_MAX_WRAPPERS = 20
+_OUTSIDE_HANDLER = "(raised before or after this handler's code ran, for example when its changes were flushed)"
 _OURS = f"{PurePath(__file__).parents[2]}/"
 _LIBRARIES = (_OURS, *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")), "<")
 
@@ -41,16 +56,19 @@ class ErrorReport:
     traceback: str = ""
 
 
-def report_error(error: BaseException, data: object = None, package: str = "") -> ErrorReport:
+def report_error(error: BaseException, data: object = None, package: str = "", handler: object = None) -> ErrorReport:
     """Describe an exception of a handler. Values of the event's ``data`` are removed from its message.
 
     The traceback has the lines of the application: those outside the libraries, and those of its installed ``package``.
+    If there are none, it names the ``handler``.
     """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     frames = traceback.extract_tb(error.__traceback__)
     installed = (f"{sysconfig.get_path('purelib')}/{package}/", f"{sysconfig.get_path('purelib')}/{package}.py")
-    own = [each for each in frames if not each.filename.startswith(_LIBRARIES) or each.filename.startswith(installed)]
+    own = [each for each in frames if not _is_library(each.filename) or each.filename.startswith(installed)]
+    if not own and (code := _code_of(handler)):
+        own = _frames_of_handler(code, frames)
     shown = (own or frames)[-_MAX_FRAMES:]
     lines = "\n".join(f"{_location(frame)}\n    {(frame.line or '')[:120]}" for frame in shown)
     return ErrorReport(
@@ -61,11 +79,49 @@ def report_error(error: BaseException, data: object = None, package: str = "") -
 
 
 def message_of(error: BaseException, *data: object) -> str:
-    """The first line of the error's message, without the ``data`` of these events and what the database quotes."""
+    """The first line of the error's message, and the fields that Pydantic has refused.
+
+    The ``data`` of these events, what the database quotes, and the query values of URLs are removed.
+    """
     message = _QUOTED_BY_DATABASE.sub(rf"\1'{HIDDEN}'", _first_line(error))
     for of_one_event in data:
         message = without_data(of_one_event, message)
+    message = _without_query_values(message)
+    if fields := invalid_fields(error):
+        message += f": {', '.join(fields)}"[:MAX_ERROR]
     return message
+
+
+def _without_query_values(message: str) -> str:
+    # Passwords come first, because a part of one may look like a query.
+    message = mask_url(message)
+    # Between quotes, a space does not end a value.
+    message = _QUOTED_URL.sub(lambda url: url[0].replace(" ", "+"), message)
+    return _QUERY_VALUE.sub(rf"\1{HIDDEN}", message)
+
+
+def _frames_of_handler(code: CodeType, frames: traceback.StackSummary) -> list[traceback.FrameSummary]:
+    """The handler's frames, which may be in a file that looks like a library's. Otherwise its definition."""
+    running = [each for each in frames if (each.filename, each.name) == (code.co_filename, code.co_name)]
+    definition = traceback.FrameSummary(code.co_filename, code.co_firstlineno, code.co_name, line=_OUTSIDE_HANDLER)
+    return running or [definition]
+
+
+def _is_library(filename: str) -> bool:
+    # The frames of a compiled driver have no directory of installation: "asyncmy/errors.pyx".
+    return filename.startswith(_LIBRARIES) or filename.endswith(".pyx")
+
+
+def _code_of(handler: Any) -> CodeType | None:
+    """The application's function inside of decorators, partials and callable objects. A webhook has none."""
+    for _ in range(_MAX_WRAPPERS):
+        inner = getattr(handler, "__wrapped__", None) or getattr(handler, "func", None)
+        if not callable(inner):
+            break
+        handler = inner
+    function = handler if inspect.isroutine(handler) else type(handler).__call__
+    code: CodeType | None = getattr(function, "__code__", None)
+    return None if code is None or code.co_filename.startswith(_OURS) else code
 
 
 def _first_line(error: BaseException) -> str:

@@ -103,7 +103,7 @@ class FailureRecorder:
         # That reason has no data, and a discard recognises it by its words.
         waits_for_release = isinstance(error, RetryLater) and str(error).startswith(WAITS_FOR_RELEASE)
         data = None if waits_for_release else self.data(received)
-        report = report_error(error, data, self._consumer.package)
+        report = report_error(error, data, self._consumer.package, self._consumer.handler)
         if not isinstance(error, RetryLater):
             return report
         if error.reason or error.__cause__ is None:
