@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import html
 import http.client
 import os
 import re
@@ -13,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 
 import psutil
 from sqlalchemy import Engine, text
@@ -201,6 +202,10 @@ def _add_incident(engine: Engine, tables: Tables, number: int) -> None:
             " channel, fields, status, deliveries, replays, last_error, created_at, updated_at) SELECT 'wallets',"
             f" stream_key, id, event_id, event_type, CONCAT('room:', {key}), {fields}, status, 10, 0, {error},"
             f" due_at, due_at FROM {outbox} {added}",
+            f"INSERT INTO {tables.failure.name} (consumer, stream_key, event_id, event_type, channel, status, attempts,"
+            " attempt_times, last_error, location, traceback, first_at, last_at, next_at) SELECT 'wallets', stream_key,"
+            f" event_id, event_type, CONCAT('room:', {key}), 'ENDED', 10, '', {error},"
+            f" CONCAT('game/wallets.py:', id MOD 3, ' in pay'), '', due_at, due_at, due_at FROM {outbox} {added}",
         ):
             connection.execute(text(statement))
 
@@ -208,13 +213,17 @@ def _add_incident(engine: Engine, tables: Tables, number: int) -> None:
 def _incident_requests(dashboard: _Dashboard, quick: bool) -> dict[str, Callable[[], float]]:
     """The requests whose cost grows with the number of dead letters."""
     path = "/consumer-dead-letters"
-    group = re.findall(r'name="group" value="(\d+)"', dashboard.get(path))[0]
+    link = re.findall(r'href="[^"?]+\?([^"]*group=\d+)"', dashboard.get(path))[0]
+    group = parse_qsl(html.unescape(link))
+    cause = [(name, value) for name, value in group if name != "group"]
     usual = _requests(dashboard, quick)
     return {
         **{f"incident_{name}": usual[name] for name in ("overview_fresh", "dead_letters", "consumers", "event")},
-        "incident_group": lambda: dashboard.time(f"{path}?group={group}"),
+        "incident_cause": lambda: dashboard.time(f"{path}?{urlencode(cause)}"),
+        "incident_cause_preview": lambda: dashboard.time(f"{path}/preview", [("do", "replay-matching"), *cause]),
+        "incident_group": lambda: dashboard.time(f"{path}?{urlencode(group)}"),
         "incident_payload": lambda: dashboard.time(path, [("payload", "a")]),
-        "incident_preview": lambda: dashboard.time(f"{path}/preview", [("do", "replay-matching"), ("group", group)]),
+        "incident_preview": lambda: dashboard.time(f"{path}/preview", [("do", "replay-matching"), *group]),
     }
 
 
@@ -367,7 +376,9 @@ BENCHMARK = Benchmark(
         "incident_dead_letters": "then, the first page of the outbox's dead letters",
         "incident_consumers": "then, the first page of the consumers' dead letters",
         "incident_event": "then, one event's history",
-        "incident_group": "then, the events of the largest group",
+        "incident_cause": "then, the groups and events of the largest cause",
+        "incident_cause_preview": "then, the dead letters and errors that a replay of that cause would take",
+        "incident_group": "then, the events of its largest group",
         "incident_payload": "then, a search in the payloads",
         "incident_preview": "then, how many dead letters a replay of that group would take",
         "commit": "record() and commit, one event a transaction",

@@ -109,14 +109,14 @@ def test_find_the_causes_fix_one_and_read_the_result(
     expect(page.locator("main")).to_contain_text(ERRORS["order.paid"])
     page.locator("#dead-letters-entrance a").click()
     expect(page.locator(".tabs .pill")).to_have_text(["0", "5,000"])
-    groups = page.locator(".groups li")
-    expect(groups.locator(".number")).to_have_text([stored(event_type=type) for type in CAUSES])
-    expect(groups).to_contain_text(list(ERRORS.values()))
-    expect(groups).to_contain_text(["billing"] * 3)
-    expect(groups).to_contain_text(["test_browser_incident.py:"] * 3)
+    causes = page.locator(".causes > li")
+    expect(causes.locator(".cause .number")).to_have_text([stored(event_type=type) for type in CAUSES])
+    expect(causes).to_contain_text(list(ERRORS.values()))
+    expect(causes).to_contain_text(["billing"] * 3)
+    expect(causes).to_contain_text(["test_browser_incident.py:"] * 3)
     check_layout("causes")
 
-    groups.last.get_by_role("button", name="Replay these").click()
+    causes.last.get_by_role("button", name="Replay these").click()
     page.get_by_role("button", name="Replay 80").click()
     expect(page.locator("[data-state=done]")).to_contain_text("80 of 80")
     expect_result("0", "0", "80")
@@ -133,4 +133,6 @@ def test_find_the_causes_fix_one_and_read_the_result(
     expect(page.locator("#job tbody .why")).to_have_text(["ValueError: the refund is too large"] * 30)
     check_layout("failures")
     page.get_by_role("link", name="Back to the list").click()
-    expect(groups.locator(".number")).to_have_text([stored(event_type=type, status="DEAD_LETTER") for type in CAUSES])
+    expect(causes.locator(".cause .number")).to_have_text(
+        [stored(event_type=type, status="DEAD_LETTER") for type in CAUSES]
+    )

@@ -1,7 +1,8 @@
-"""The lists of failed events: what their groups leave out, and the preview and search of payloads."""
+"""The lists of failed events: their causes, the preview of an action, and the search of payloads."""
 
 import html
 import re
+import uuid
 
 import msgspec
 import pytest
@@ -9,7 +10,7 @@ from sqlalchemy import event
 
 from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import TABLES, add_consumer_dead_letter, column, make_dead, record
+from tests.support.outbox import TABLES, add_consumer_dead_letter, column, execute, make_dead, record
 from tests.support.waiting import wait_until
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
@@ -44,13 +45,86 @@ def confirm(admin, path, preview):
     wait_until(lambda: 'data-state="running"' not in admin.get(job.place).text)
 
 
-def test_the_last_row_counts_all_that_the_groups_leave_out(engine, admin, monkeypatch):
-    for number, error in enumerate("abcdefghijkl", 1):
-        add_consumer_dead_letter(engine, number, last_error=error, consumer="mail" if number > 3 else "billing")
-    assert "4 with other errors" in words(admin.get(LIST))
+def follow(admin, page, text):
+    return admin.get(html.unescape(re.search(f'href="([^"#]+)[^"]*">{text}', page.text)[1]))
+
+
+def fail(engine, event_id, error, location="", consumer="billing"):
+    attempt = FailedAttempt(event_id.bytes, "key", "orders:o", None, "paid", ErrorReport(error, location), retry_in=60)
+    with engine.begin() as connection:
+        record_attempts(connection, TABLES, consumer, [attempt])
+
+
+@pytest.mark.parametrize(("path", "action"), [(LIST, "replay"), ("/retries", "retry")])
+def test_the_largest_cause_comes_first_and_is_moved_alone(engine, admin, path, action):
+    same = "HTTPError: 500 for cus_a"
+    failures = [(f"HTTPError: 404 for cus_{id}", "a.py:1", "billing") for id in "abcdefghijkl"]
+    failures += [(same, "a.py:1", "billing")]
+    failures += [(same, "a.py:2", "billing")] * 4 + [(same, "a.py:1", "mail")] * 3
+    failures += [("KeyError: <b>", "a.py:1", "billing")] * 2
+    for number, (error, location, consumer) in enumerate(failures, 1):
+        add_consumer_dead_letter(engine, number, last_error=error, consumer=consumer)
+        fail(engine, uuid.UUID(int=number), error, location, consumer)
+    page = admin.get(path)
+    ids = sorted(listed(page))[:13]
+    assert "<b>" not in page.text
+    assert re.findall(r"\d+ \w+ in \w+ a.py:\d", words(page)) == [
+        "13 HTTPError in billing a.py:1",
+        "4 HTTPError in billing a.py:2",
+        "3 HTTPError in mail a.py:1",
+        "2 KeyError in billing a.py:1",
+    ]
+    assert listed(follow(admin, page, "with other messages")) == ids[::-1]
+    assert listed(follow(admin, page, "# for cus_a")) == [ids[-1], ids[0]]
+    preview = admin.post(f"{path}/preview", fields(page, '/preview"') | {"do": f"{action}-matching"})
+    assert "12 HTTPError: 404 for …" in words(preview)
+    assert f"1 {same}" in words(preview)
+    assert "KeyError" not in preview.text
+    confirm(admin, path, preview)
+    retried = "SELECT id FROM zzol_relay_failure WHERE next_at < last_at + INTERVAL 60 SECOND ORDER BY id"
+    assert column(engine, REPLAYED if path == LIST else retried) == ids
+
+
+def test_a_preview_says_whose_errors_it_lists(engine, admin, monkeypatch):
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_GROUPED_ROWS", 2)
+    for number, error in enumerate(("<b>", None, "third"), 1):
+        add_consumer_dead_letter(engine, number, last_error=error)
+    preview = words(admin.post(f"{LIST}/preview", {"do": "discard-matching"}))
+    assert "Discard 3 consumer dead letters? 1 No message 1 <b> These are the errors of the first 2." in preview
+    assert "letter? 1 third No" in words(admin.post(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
+
+
+def test_an_invalid_cause_is_refused(admin):
+    assert admin.get(f"{LIST}?cause=x").status == 400
+    assert admin.get("/undone?cause=1").status == 400
+    assert admin.post(f"{LIST}/act", {"do": "discard-matching", "cause": "x", "expected": "9"}).status == 400
+
+
+def test_the_page_of_an_event_leads_with_the_failure_of_a_consumer(producer, engine, admin):
+    dead, retried = record(producer, engine, "A", 2)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED'")
+    # It has no failed attempt, as after the cleanup.
+    add_consumer_dead_letter(engine, 1, event_id=dead.event_id.bytes, channel="room:A", last_error="KeyError: 7")
+    fail(engine, retried.event_id, "KeyError: 7")
+    for each, status in ((dead, "DEAD_LETTER"), (retried, "RETRYING")):
+        page = admin.get(f"/events/{each.event_id}").text
+        assert f'id="status">{status}<' in page
+        assert page.rindex("KeyError: 7") < page.index("Published")
+    producer.consumer_dead_letters.discard([1])
+    assert 'id="status">PUBLISHED<' in admin.get(f"/events/{dead.event_id}").text
+
+
+def test_the_last_rows_lead_to_all_that_the_causes_leave_out(engine, admin, monkeypatch):
+    for number, name in enumerate("ABCDEFGHIJKL", 1):
+        consumer = "mail" if number > 3 else "billing"
+        add_consumer_dead_letter(engine, number, last_error=f"{name}Error: no", consumer=consumer)
+    first = admin.get(LIST)
+    assert "4 with smaller causes" in words(first)
+    second = follow(admin, first, "with smaller causes")
+    assert sorted(re.findall(r"(\w)Error in", words(first) + words(second))) == list("ABCDEFGHIJKL")
     monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_GROUPED_ROWS", 9)
     page = words(admin.get(LIST))
-    assert "4 not shown above: 1 with other errors, and 3 not checked" in page
+    assert "1 with smaller causes 3 not checked" in page
     assert "billing (3), mail (9)" in page
 
 
@@ -148,7 +222,7 @@ def test_find_knows_the_entry_id_of_a_dead_letter(engine, admin):
 
 @pytest.mark.parametrize("counts_all", [False, True])
 def test_an_action_takes_only_what_the_preview_has_counted(engine, admin, monkeypatch, counts_all):
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_COUNTED_KEYLESS_ROWS", 2)
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_SLOWLY_COUNTED_ROWS", 2)
     for number, key in enumerate("ABC", 1):
         add_consumer_dead_letter(engine, number, channel=f"room:{key}", last_error=f"no wallet in game {key}")
     preview = admin.post(f"{LIST}/preview", {**fields(admin.get(LIST), '/preview"'), "do": "replay-matching"})

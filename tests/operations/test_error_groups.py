@@ -9,6 +9,7 @@ from sqlalchemy import create_engine
 from tests.support.outbox import STREAMS, TABLES, add_consumer_dead_letter
 from zzol_relay import DeadLetterFilter, migrate
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
+from zzol_relay.base.database.failures.failure_list import CauseFilter
 from zzol_relay.base.reporting.error_report import ErrorReport
 
 KEYS = ("ABCD", "a", "all", "E1", "7", "x.*(\\E", "방😀", "a:b", str(uuid.UUID(int=2**127 - 1)))
@@ -37,6 +38,11 @@ def check_groups(relay, engine):
         ("E170: no wallet in game ABCD", 1),
     ]
     assert [letters.count(DeadLetterFilter(group=group.id)) for group in groups] == [9, 4, 3, 2, 1]
+    causes = letters.store.causes(DeadLetterFilter(), offset=0, limit=8, scan_limit=100).causes
+    assert [(cause.exception, cause.groups) for cause in causes] == [("E170", groups[::4]), ("", groups[1:4])]
+    assert [letters.count(CauseFilter(cause=cause.id)) for cause in causes] == [10, 9]
+    counted, first = letters.store.preview("replay", CauseFilter(cause=causes[0].id), max_errors=1, scan_limit=100)
+    assert (counted.number, first) == (10, ["E170: no wallet in game ABCD"])
     # The ids that scripts have kept are checksums of the error without its numbers.
     assert groups[2].id == zlib.crc32(b"not a number")
     kept = DeadLetterFilter(group=zlib.crc32(b"E: no wallet in game "))
@@ -67,6 +73,8 @@ def test_a_group_names_its_consumers_and_their_code(producer, engine):
         with engine.begin() as connection:
             record_attempts(connection, TABLES, consumer, [attempt])
     for letters in (producer.consumer_dead_letters, producer.retries):
+        causes = letters.store.causes(DeadLetterFilter(), offset=0, limit=8, scan_limit=100).causes
+        assert [cause.location for cause in causes] == ["mail.py:7 in handle", "billing.py:7 in handle"]
         (group,) = letters.groups()
         assert group.consumers == ("mail", "billing")
         assert group.locations == ("mail.py:7 in handle", "billing.py:7 in handle")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import uuid
-from typing import Any
+from typing import Any, cast
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -16,6 +16,7 @@ from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
+from zzol_relay.consumers.sql.dead_letter_list import ConsumerDeadLetterStore
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.disagreements import settings_among
@@ -53,8 +54,10 @@ class EventPages:
         before = await self._site.fetch(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
         shown = self._site.shows_payload(record.event_type or None)
         settings = await self._site.fetch(self._deployment_settings)
+        store = cast(ConsumerDeadLetterStore, parts.consumer_dead_letters.store)
+        given_up = await self._site.fetch(store.in_channel, record.channel, record.event_id)
         return self._site.render(
-            request, "event.html", viewer, history=history, record=record, before=before,
+            request, "event.html", viewer, history=history, record=record, before=before, given_up=given_up,
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
             max_attempts=settings.max_attempts, policy=settings.on_dead_letter,
         )  # fmt: skip

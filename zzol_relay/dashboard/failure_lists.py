@@ -1,6 +1,6 @@
-"""Lists dead letters, retries and undone events, and acts on one, some, a group, or all that match a filter.
+"""Lists dead letters, retries and undone events, and acts on one, some, a cause, a group, or all that match.
 
-A preview shows how many are affected. A background job then acts on them, and its page shows each outcome.
+A preview shows their number and their errors. A background job then acts on them, and its page shows each outcome.
 
 ``letters`` are the rows of any of these lists. A discard by filter spares (skips) the retries that wait for a newer
 release, or for an outage to end.
@@ -20,14 +20,16 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.base.database.failures.error_groups import FIRST_KEYLESS_ID, ErrorSummary
-from zzol_relay.base.database.failures.failure_list import Count, DeadLetterFilter, ListCursor, Order, Page
+from zzol_relay.base.database.failures.error_causes import CauseSummary
+from zzol_relay.base.database.failures.error_groups import FIRST_KEYLESS_ID
+from zzol_relay.base.database.failures.failure_list import CauseFilter, Count, DeadLetterFilter, ListCursor, Order, Page
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy
+from zzol_relay.dashboard.messages import fold
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.payloads import Payloads
 from zzol_relay.operations.diagnosis import is_silent
@@ -53,18 +55,29 @@ _MAX_SCANNED_ROWS = 10_000
 """Dead letters that the search for one page reads at most."""
 _MAX_COUNTED_ROWS = 100_000
 """Dead letters that the preview reads at most to count those that match."""
-_MAX_COUNTED_KEYLESS_ROWS = 25_000
-"""The same for a group that ignores keys, whose condition is slower."""
-_MAX_GROUPS = 8
+_MAX_SLOWLY_COUNTED_ROWS = 25_000
+"""The same for a cause, or a group that ignores keys. Their conditions are slower."""
+_CAUSES_PER_PAGE = 8
 _MAX_GROUPED_ROWS = 5_000
-"""Events that are grouped by error at most. The preview of an action counts again."""
+"""Events that are grouped by cause at most, or whose errors a preview lists. The preview counts again."""
 _MAX_SELECTED_ROWS = 500
 
 
 class Query:
     """A filter as text, as it appears in URLs and forms."""
 
-    NAMES = ("channel", "type", "error", "older_than", "newer_than", "consumer", "group", "stream", "aggregate")
+    NAMES = (
+        "channel",
+        "type",
+        "error",
+        "older_than",
+        "newer_than",
+        "consumer",
+        "cause",
+        "group",
+        "stream",
+        "aggregate",
+    )
     """``DeadLetterFilter`` takes the last two as old names."""  # compat
 
     def __init__(self, values: Mapping[str, str]) -> None:
@@ -76,11 +89,13 @@ class Query:
         fields: dict[str, Any] = {
             name: parse_duration(text) if name.endswith("_than") else text for name, text in self.given.items()
         }
-        if "group" in fields:
-            fields["group"] = parse_number(fields["group"])
-            if fields["group"] is None:
-                raise ConfigurationError("group is not a number")
-        return DeadLetterFilter(**fields)
+        for name in fields.keys() & {"cause", "group"}:
+            fields[name] = parse_number(fields[name])
+            if fields[name] is None:
+                raise ConfigurationError(f"{name} is not a number")
+        cause = fields.pop("cause", None)
+        wanted = DeadLetterFilter(**fields)
+        return wanted if cause is None else CauseFilter(cause=cause, **wanted.given())
 
     def address(self, **more: str | None) -> str:
         return urlencode(self.given | {name: value for name, value in more.items() if value})
@@ -143,7 +158,7 @@ class ListPages:
         after = self._position(values.get("after", ""))
         offset = parse_number(values.get("offset", "")) or 0
         page: Page[Any] = Page([], None, True)
-        summary = ErrorSummary([])
+        summary = CauseSummary([])
         matches = None
         error = ""
         try:
@@ -163,7 +178,9 @@ class ListPages:
                 )
                 has_errors = self._kind != UNDONE
                 if has_errors and page.letters and after is None and row_filter.group is None:
-                    summary = await fetch(store.summary, row_filter, limit=_MAX_GROUPS, scan_limit=_MAX_GROUPED_ROWS)
+                    summary = await fetch(
+                        store.causes, row_filter, offset=offset, limit=_CAUSES_PER_PAGE, scan_limit=_MAX_GROUPED_ROWS
+                    )
         # These lists are sorted by consumer, so the scan limit can leave out whole consumers.
         may_miss_consumers = summary.unchecked and self._by_consumer and "consumer" not in query.given
         by_consumer = await fetch(store.count_by_consumer) if may_miss_consumers else {}
@@ -206,24 +223,15 @@ class ListPages:
         return self._site.render(request, "undone.html", viewer, event=event, payload=payload)
 
     async def preview(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        """Ask for confirmation: how many dead letters, and what will happen to them."""
+        """Ask for confirmation: how many dead letters, with which errors, and what will happen to them."""
         choice = await self._choice(form)
         now = await self._site.fetch(self.letters.store.now)
         scan_limit = None if choice.selected or form.get("count") == "all" else self._count_limit(choice.query)
-        if choice.selected:
-            counted = Count(len(choice.ids), True)
-        else:
-            counted = await self._site.fetch(self.letters.store.count, choice.query.filter(), scan_limit=scan_limit)
-        example = None
-        if not choice.selected and "group" in choice.query.given and counted.number:
-            # The oldest match is among the counted rows, so this reads no more than the count.
-            page = await self._site.fetch(self.letters.store.page, choice.query.filter(), order="oldest", limit=1)
-            example = page.letters[0].last_error if page.letters else None
+        counted, errors = await self._site.fetch(self._covered, choice, scan_limit)
         spared = choice.spared
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
             count_spared = self._site.parts.retries.store.count_spared
             spared = await self._site.fetch(count_spared, choice.query.filter(), scan_limit=scan_limit)
-            counted = dataclasses.replace(counted, number=max(0, counted.number - spared))
         await self._site.read_header(request)
         sample = await self._site.live.latest()
         settings = deployment_settings(sample, self._site.settings)
@@ -240,7 +248,8 @@ class ListPages:
         else:
             fields += [("id", id) for id in choice.ids]
         return self._site.render(
-            request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice, example=example,
+            request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice,
+            messages=fold(errors), checked=len(errors),
             counted=counted, spared=spared, fields=fields, scan_limit=scan_limit,
             worker=has_worker, redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
@@ -277,12 +286,26 @@ class ListPages:
     def parse_id(self, value: Any) -> Any:
         return uuid.UUID(value) if self._kind == EVENTS else int(value)
 
+    def _covered(self, choice: _Choice, scan_limit: int | None) -> tuple[Count, Sequence[str]]:
+        """How many events the action would move, and the errors of the first ones."""
+        store = self.letters.store
+        has_errors = self._kind != UNDONE
+        if choice.selected:
+            errors = store.errors_of(choice.ids[:_MAX_GROUPED_ROWS]) if has_errors else []
+            return Count(len(choice.ids), True), errors
+        wanted = choice.query.filter()
+        if not has_errors:
+            return store.count(wanted, scan_limit=scan_limit), []
+        counted, errors = store.preview(choice.action, wanted, max_errors=_MAX_GROUPED_ROWS, scan_limit=scan_limit)
+        return counted, errors
+
     def _count_limit(self, query: Query) -> int | None:
         """The rows that a preview reads, unless the operator asks to count all."""
         is_indexed = self._kind != RETRIES and query.given.keys() <= {"consumer"}
         if is_indexed:
             return None
-        return _MAX_COUNTED_KEYLESS_ROWS if (query.filter().group or 0) >= FIRST_KEYLESS_ID else _MAX_COUNTED_ROWS
+        is_slow = "cause" in query.given or (query.filter().group or 0) >= FIRST_KEYLESS_ID
+        return _MAX_SLOWLY_COUNTED_ROWS if is_slow else _MAX_COUNTED_ROWS
 
     async def _choice(self, form: Form) -> _Choice:
         action, _, scope = form.get("do").partition("-")

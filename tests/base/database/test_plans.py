@@ -232,6 +232,7 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
         "stream keys": (20, overview.stream_keys),
         "deliveries": (30, lambda: tools.finder.deliveries(letter.event_id)),
         "predecessor": (5, lambda: tools.finder.predecessor(letter)),
+        "given up": (30, lambda: consumers.store.in_channel(letter.channel, letter.event_id)),
         "newest": (120, lambda: tools.events.search(limit=50)),
         "channel": (200, lambda: tools.finder.by_channel("room:PUBLISHED7", payloads=False)),
         "correlation": ((PUBLISHED + DEAD) * 2 + 100, lambda: tools.events.of_correlation("none")),

@@ -37,6 +37,15 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         chosen = searched.with_only_columns(*self._columns(payloads=False)).where(is_wanted).limit(limit)
         return [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
 
+    def in_channel(self, channel: str, event_id: uuid.UUID) -> list[ConsumerDeadLetter]:
+        """The dead letters of one event. With its channel and the consumers, the server can use an index."""
+        c = self._t.c
+        # Without a condition on the status, the server jumps from one consumer to the next.
+        consumers = [name for (name,) in self._db.read("dead_letters", select(c.consumer).distinct())]
+        is_wanted = (c.consumer.in_(consumers), c.channel == channel, self._is_listed, c.event_id == event_id.bytes)
+        chosen = select(*self._columns(payloads=False)).where(*is_wanted).order_by(c.consumer)
+        return [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
+
     def payloads(self, numbers: Sequence[int]) -> dict[int, bytes]:
         """The stream entry's ``data`` field, if it has one, by dead letter id. ``numbers`` are those ids."""
         found = {}

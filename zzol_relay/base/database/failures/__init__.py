@@ -1,7 +1,7 @@
 """What all lists of failed events share.
 
 1. ``failed_attempts``: records each failure.
-2. ``failure_list``: the queries of a list, with ``error_groups``.
+2. ``failure_list``: the queries of a list, with ``error_groups`` and the ``error_causes`` above them.
 
 The lists themselves are elsewhere:
 

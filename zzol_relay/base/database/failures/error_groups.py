@@ -22,6 +22,7 @@ from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.base.reporting.error_report import HIDDEN
 
 FIRST_KEYLESS_ID = 2**32
+_UNUSED = literal("")
 _MARKER = "\x1f"
 _MARKER_AS_WORD = f"(?<![A-Za-z0-9{_MARKER}]){_MARKER}(?![A-Za-z0-9{_MARKER}])"
 
@@ -43,15 +44,6 @@ class ErrorGroup:
     last_seen: datetime
     consumers: tuple[str, ...] = dataclasses.field(default=(), compare=False)
     locations: tuple[str, ...] = dataclasses.field(default=(), compare=False)
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ErrorSummary:
-    """The largest ``groups``. ``others`` events are in smaller ones, and ``unchecked`` are beyond the scan limit."""
-
-    groups: list[ErrorGroup]
-    others: int = 0
-    unchecked: int = 0
 
 
 def in_group(table: Table, id: int) -> ColumnElement[bool]:
@@ -92,19 +84,24 @@ def _replace_key(table: Table, replacement: str) -> Any:
     return case((_mentions_key(table), restored), else_=error)
 
 
-def read_groups(
-    connection: Connection, table: Table, rows: Select[Any], *, first_at: Any, last_at: Any, location: Any, limit: int
-) -> ErrorSummary:
-    """The ``limit`` largest groups among the ``rows`` of a table."""
-    buckets = connection.execute(_select_buckets(table, rows, first_at, last_at, location)).all()
+def read_groups(connection: Connection, table: Table, buckets: Sequence[Row[Any]], *, limit: int) -> list[ErrorGroup]:
+    """The ``limit`` largest groups of these rows of ``select_buckets``."""
     by_id = _merge(buckets)
-    sizes = Counter({id: sum(int(bucket.total) for bucket in members) for id, members in sorted(by_id.items())})
-    groups = [_read_group(connection, table, id, size, by_id[id]) for id, size in sizes.most_common(limit)]
-    return ErrorSummary(groups, others=sizes.total() - sum(group.count for group in groups))
+    sizes = Counter({id: count_events(members) for id, members in sorted(by_id.items())})
+    return [_read_group(connection, table, id, size, by_id[id]) for id, size in sizes.most_common(limit)]
 
 
-def _select_buckets(table: Table, rows: Select[Any], first_at: Any, last_at: Any, location: Any) -> Select[Any]:
-    """One row for each combination of both fingerprints, consumer and location."""
+def count_events(buckets: Sequence[Row[Any]]) -> int:
+    return sum(int(bucket.total) for bucket in buckets)
+
+
+def select_buckets(
+    table: Table, rows: Select[Any], first_at: Any, last_at: Any, *, location: Any = _UNUSED, cause: Any = _UNUSED
+) -> Select[Any]:
+    """One row for each combination of both fingerprints, consumer, location and cause.
+
+    The ``cause`` is read for each row, but the ``location`` only for one of the rows with the same text.
+    """
     c = table.c
     # Equal texts are joined first, so that the slow regular expressions run once for each text.
     texts = rows.with_only_columns(
@@ -112,10 +109,11 @@ def _select_buckets(table: Table, rows: Select[Any], first_at: Any, last_at: Any
         func.count().label("number"),
         func.min(first_at).label("first_at"),
         func.max(last_at).label("last_at"),
+        cause.label("cause"),
     )
     checksum = func.crc32(func.coalesce(c.last_error, ""))
     texts = texts.group_by(checksum, case((_mentions_key(table), func.crc32(c.channel)), else_=0))
-    texts = texts.group_by(func.crc32(_masked_channel(table)))
+    texts = texts.group_by(func.crc32(_masked_channel(table)), literal_column("cause"))
     if "consumer" in c:
         texts = texts.group_by(func.crc32(c.consumer), func.crc32(c.event_type))
     same = texts.subquery()
@@ -124,6 +122,7 @@ def _select_buckets(table: Table, rows: Select[Any], first_at: Any, last_at: Any
         keyless_error_group(table).label("keyless_id"),
         (c.consumer if "consumer" in c else literal("")).label("consumer_name"),
         location.label("raised_at"),
+        same.c.cause.label("cause_id"),
     )
     buckets = select(
         *keys,

@@ -21,7 +21,8 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
-from zzol_relay.base.database.failures.error_groups import ErrorGroup, ErrorSummary, in_group, read_groups
+from zzol_relay.base.database.failures.error_causes import CauseSummary, cause_id, read_causes
+from zzol_relay.base.database.failures.error_groups import ErrorGroup, in_group, read_groups, select_buckets
 from zzol_relay.base.database.failures.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream
@@ -74,6 +75,13 @@ class DeadLetterFilter:
     def given(self) -> dict[str, Any]:
         """The fields that are set."""
         return {name: value for name, value in dataclasses.asdict(self).items() if value is not None}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class CauseFilter(DeadLetterFilter):
+    """The dashboard's filter, which also selects by the ``id`` of a ``Cause``."""
+
+    cause: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -238,22 +246,47 @@ class FailureList(Generic[Letter, Id]):
         [(number,)] = self._db.read("dead_letters", rows.with_only_columns(func.count()))
         return Count(number, exact)
 
+    def preview(
+        self, action: Action, wanted: DeadLetterFilter, *, max_errors: int, scan_limit: int | None
+    ) -> tuple[Count, list[str]]:
+        """How many events an action by filter would move, and the errors of the first ones. Reads each row once."""
+        rows, exact = self._searched(wanted, "oldest", scan_limit)
+        rows = rows.where(*self._movable(action))
+        with_errors = rows.add_columns(self._t.c.last_error).order_by(self._sorted_by, self._t.c.id)
+        first = self._db.read("dead_letters", with_errors.limit(max_errors))
+        further = 0
+        if len(first) == max_errors:
+            rest = rows.where(self._after(_position(first[-1]), "oldest"))
+            [(further,)] = self._db.read("dead_letters", rest.with_only_columns(func.count()))
+        return Count(len(first) + further, exact), [row.last_error or "" for row in first]
+
+    def errors_of(self, ids: Sequence[Id]) -> list[str]:
+        """The errors of the rows with these ids."""
+        chosen = select(self._t.c.last_error).where(self._has_id(ids))
+        return [error or "" for (error,) in self._db.read("dead_letters", chosen)]
+
     def groups(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> list[ErrorGroup]:
         """The most frequent errors of those that match. With ``scan_limit``, only the newest rows are searched."""
-        return self.summary(wanted, limit=limit, scan_limit=scan_limit).groups
+        rows, _ = self._searched(wanted, "newest", scan_limit)
+        buckets = select_buckets(self._t, rows, self._failed_at, self._failed_last_at, location=self._location_column())
 
-    def summary(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> ErrorSummary:
-        """Group the matching events by error, and count those that the groups leave out."""
+        def read(connection: Connection) -> list[ErrorGroup]:
+            return read_groups(connection, self._t, connection.execute(buckets).all(), limit=limit)
+
+        return self._db.run("dead_letters", read)
+
+    def causes(self, wanted: DeadLetterFilter, *, offset: int, limit: int, scan_limit: int) -> CauseSummary:
+        """Group the matching events by cause, and count those that this page of causes leaves out."""
         rows, is_complete = self._searched(wanted, "newest", scan_limit)
+        location = self._location_column()
+        chosen = select_buckets(self._t, rows, self._failed_at, self._failed_last_at, cause=cause_id(self._t, location))
 
-        def read(connection: Connection) -> ErrorSummary:
-            return read_groups(
-                connection, self._t, rows, first_at=self._failed_at, last_at=self._failed_last_at,
-                location=self._location_column(), limit=limit,
-            )  # fmt: skip
+        def read(connection: Connection) -> CauseSummary:
+            buckets = connection.execute(chosen).all()
+            return read_causes(connection, self._t, buckets, location=location, offset=offset, limit=limit)
 
         summary = self._db.run("dead_letters", read)
-        if scan_limit is None or is_complete:
+        if is_complete:
             return summary
         listed = self.count(DeadLetterFilter(consumer=wanted.consumer)).number
         return dataclasses.replace(summary, unchecked=max(0, listed - scan_limit))
@@ -275,10 +308,12 @@ class FailureList(Generic[Letter, Id]):
 
     def find(self, ids: Sequence[Id], *, payloads: bool = False) -> dict[Id, Letter]:
         """The rows with these ids, in any status. Ids without a row are left out."""
-        values = [id.bytes if isinstance(id, uuid.UUID) else id for id in ids]
-        chosen = select(*self._columns(payloads)).where(self._id.in_(values))
+        chosen = select(*self._columns(payloads)).where(self._has_id(ids))
         letters = [self._letter(row, payloads) for row in self._db.read("dead_letters", chosen)]
         return {getattr(letter, self._id.name): letter for letter in letters}
+
+    def _has_id(self, ids: Sequence[Id]) -> Any:
+        return self._id.in_([id.bytes if isinstance(id, uuid.UUID) else id for id in ids])
 
     def move(
         self,
@@ -435,6 +470,10 @@ class FailureList(Generic[Letter, Id]):
             conditions.append(self._failed_at <= from_now(-wanted.older_than))
         if wanted.newer_than is not None:
             conditions.append(self._failed_at >= from_now(-wanted.newer_than))
+        if isinstance(wanted, CauseFilter):
+            if "last_error" not in c:
+                raise ConfigurationError("these events have no error; filter them by channel, type or age")
+            conditions.append(cause_id(self._t, self._location_column()) == wanted.cause)
         return conditions
 
 
