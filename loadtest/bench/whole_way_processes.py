@@ -37,7 +37,7 @@ __all__ = [
     "consumer",
 ]
 
-STREAM = Stream(name="room", groups=True, retention=30)
+STREAM = Stream(name="room", groups=True, retention=30.0)
 APPLICATIONS = 2
 THREADS = 4
 """Threads per application."""
