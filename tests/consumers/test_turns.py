@@ -95,11 +95,11 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     async def room() -> None:
         await asyncio.sleep(0.01)
 
-    bookmark = mock.AsyncMock(is_suspect=False)
+    safeguards = mock.AsyncMock(must_resume=lambda key: False)
     linger = Linger(0.0, BatchSize(1, shares=False))
     context = ConsumerContext(consumer, settings, facts, lanes)
     flow = mock.Mock(wait_until_free=room, is_paused=lambda: False)
-    shard = ShardReader(context, Shard(0, ours, bookmark, None), "us", linger, flow)
+    shard = ShardReader(context, Shard(0, ours, safeguards, None), "us", linger, flow)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

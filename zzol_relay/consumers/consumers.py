@@ -1,7 +1,4 @@
-"""Declares, starts and stops the consumers of a relay.
-
-A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
-"""
+"""Declares, starts and stops the consumers of a relay."""
 
 from __future__ import annotations
 
@@ -35,9 +32,7 @@ from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.telemetry import ConsumerBehind
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.data_loss.bookmark import Bookmark
-from zzol_relay.consumers.data_loss.repaired import RepairedEntries
-from zzol_relay.consumers.data_loss.undone import UndoneCheck
+from zzol_relay.consumers.data_loss.safeguards import Safeguards
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
 from zzol_relay.consumers.monitoring.activity import ActivityWindow
@@ -49,7 +44,6 @@ from zzol_relay.consumers.runner import BatchExecutor, ConsumerRunner
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
 from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import Shard
-from zzol_relay.consumers.sql.bookmarks import BookmarkStore
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.consumers.sql.inbox import Inbox
@@ -286,9 +280,6 @@ class Consumers(Part):
         self._timers[consumer.name] = timer
         self._activity[consumer.name] = ActivityWindow(timer.durations, self._observe, time.monotonic())
 
-    def _redis_id(self) -> str:
-        return self._deployment.current_redis.id
-
     def _shards(self, consumer: Consumer) -> int:
         return self._streams[consumer.stream.name].shards
 
@@ -309,23 +300,21 @@ class Consumers(Part):
             suspect_deliveries=2 if settings.max_attempts <= 2 else 3,
             workers=settings.consumer_concurrency,
         )
-        failures = FailedAttempts(self._database)
         store = GroupStore(self._database, consumer.stream.name)
         # After a change of shards, ``consumer`` no longer says that it has begun at the end.
         as_declared = self.declared.get(consumer.name, consumer)
-        dedup_seconds = max(settings.inbox_retention, settings.retention)
         keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
         groups = [Group(settings, key, consumer.name) for key in keys]
         schemas = None if consumer.webhook else engine.get_execution_options().get("schema_translate_map")
-        saved = BookmarkStore(self._database, consumer.name, schemas)
-        bookmarks = {group.key: Bookmark(as_declared, group, saved, settings, self._redis_id) for group in groups}
+        safeguards = Safeguards(
+            as_declared, groups, database=self._database, settings=settings, servers=self._deployment, schemas=schemas
+        )
         stores = ConsumerStores(
             inbox=Inbox(self._database.tables, consumer.name, blocks=consumer.on_dead_letter == "block"),
             dead_letters=DeadLetterQueue(self._database),
-            failures=failures,
+            failures=FailedAttempts(self._database),
             unfinished_replays=UnfinishedReplays(groups[0]),
-            repaired=RepairedEntries(as_declared, store, dedup_seconds),
-            undone=UndoneCheck(saved, bookmarks, self._deployment.databases.all, self._redis_id, dedup_seconds),
+            safeguards=safeguards,
         )
         context = ConsumerContext(consumer, settings, self._activity[consumer.name].observe, lanes)
         execution: BatchExecutor
@@ -347,7 +336,7 @@ class Consumers(Part):
                 is_paused=lambda: self._pauses.of("consumer", consumer.name) is not None,
                 span_of=span_of,
             )
-        shards = [Shard(number, group, bookmarks[group.key], store) for number, group in enumerate(groups)]
+        shards = [Shard(number, group, safeguards, store) for number, group in enumerate(groups)]
         return ConsumerRunner(
-            context, shards, execution, isolation=self._isolation, failures=failures, deployment=self._deployment
+            context, shards, execution, isolation=self._isolation, stores=stores, deployment=self._deployment
         )

@@ -2,8 +2,6 @@
 
 If the process dies between the commit and the acknowledgement, the entry is delivered again, and the inbox recognises
 it. All loops run as asyncio tasks. A loop that fails is logged and restarts with backoff.
-
-A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
 """
 
 from __future__ import annotations
@@ -21,7 +19,6 @@ from zzol_relay.base.background.loops import LoopHealth, restart
 from zzol_relay.base.background.tasks import end_tasks, wait_for_event
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.context import DeploymentCache
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
 from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
@@ -35,6 +32,7 @@ from zzol_relay.consumers.scheduling.batching import BatchSize, Linger, TakenBat
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.shard_reader import Shard, ShardReader
+from zzol_relay.consumers.transactions.stores import ConsumerStores
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -77,18 +75,18 @@ class ConsumerRunner:
         execution: BatchExecutor,
         *,
         isolation: CrashIsolation,
-        failures: FailedAttempts,
+        stores: ConsumerStores,
         deployment: DeploymentCache,
     ) -> None:
         consumer = context.consumer
         self.name = consumer.name
         self._groups = {shard.group.key: shard.group for shard in shards}
-        self._bookmarks = {shard.group.key: shard.bookmark for shard in shards}
+        self._safeguards = stores.safeguards
         self._lanes = context.lanes
         self._execution = execution
         # A webhook runs no application code, so its events cannot crash the process.
         self._isolation = None if consumer.webhook else isolation
-        self._failures = failures
+        self._failures = stores.failures
         self._pauses = deployment.pauses
         self._deployment = deployment
         self._settings = context.settings
@@ -189,7 +187,7 @@ class ConsumerRunner:
             self._spawn(f"{name} retries", self._retry_on_request),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.maintain) for shard in self._shards),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.trim) for shard in self._shards),
-            *(self._spawn(f"{name} upkeep {shard.group.key}", shard.keep_bookmark) for shard in self._shards),
+            *(self._spawn(f"{name} upkeep {shard.group.key}", shard.save_offsets) for shard in self._shards),
             *(self._spawn(f"{name} worker {number}", self._work) for number in range(self._execution.concurrency)),
         ]
 
@@ -215,7 +213,7 @@ class ConsumerRunner:
         for shard in self._shards:
             try:
                 async with asyncio.timeout(max(0.1, deadline - time.monotonic())):
-                    await shard.group.ack(self._acks[shard.group.key], shard.bookmark.stored_watermark)
+                    await shard.group.ack(self._acks[shard.group.key], self._safeguards.watermark(shard.group.key))
                     await shard.refund(idle[shard.group.key])
                     await shard.leave()
             except Exception as error:
@@ -281,7 +279,7 @@ class ConsumerRunner:
                 self._busy -= 1
                 self._progress.end(has_progressed=any(not result.is_stuck for result in results))
                 self._batch_done.set()
-            self._advance_watermarks(results)
+            self._safeguards.committed([result.handled for result in results])
             for result in results:
                 if result.failure_kind is FailureKind.ASKED_TO_WAIT and waits_ended != self._waits_ended:
                     result.failure_kind = None
@@ -326,10 +324,6 @@ class ConsumerRunner:
                 await store(self._groups[key], [one for one in entries if one.key == key])
             except (BrokerError, GroupGone) as error:
                 _log.info("could not count a delivery", extra={"consumer": self.name, "error": repr(error)})
-
-    def _advance_watermarks(self, results: Sequence[LaneResult]) -> None:
-        for key in {received.key for result in results for received in result.handled}:
-            self._bookmarks[key].committed([one for one in result.handled if one.key == key] for result in results)
 
     def _finish(self, result: LaneResult) -> None:
         """Acknowledge and report what was handled, and give the lane back."""
@@ -404,7 +398,7 @@ class ConsumerRunner:
             while handled:
                 # More may be added while Redis responds.
                 count = len(handled)
-                await self._groups[key].ack(handled[:count], self._bookmarks[key].stored_watermark)
+                await self._groups[key].ack(handled[:count], self._safeguards.watermark(key))
                 del handled[:count]
             self._to_ack[key].clear()
             await self._to_ack[key].wait()

@@ -6,9 +6,7 @@ read but not acknowledged, and then reads new ones. The previous process may sti
 channel's checkpoint and the inbox make sure that no event is handled twice.
 
 When Redis may have lost data, the lease ends. The process forgets what it has read, and begins like any other process.
-The same happens when the database may have lost the consumer's work: see ``bookmark``.
-
-A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
+The same happens when the database may have lost the consumer's work: see ``data_loss``.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.data_loss.bookmark import Bookmark
+from zzol_relay.consumers.data_loss.safeguards import Safeguards
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.scheduling.batching import Linger
@@ -48,7 +46,7 @@ class Shard:
 
     number: int
     group: Group
-    bookmark: Bookmark
+    safeguards: Safeguards
     store: GroupStore
 
 
@@ -73,7 +71,7 @@ class ShardReader:
         settings = context.settings
         group = shard.group
         self.group = group
-        self.bookmark = shard.bookmark
+        self._safeguards = shard.safeguards
         self.loop = f"consumer {consumer.name} {group.key}"
         self._consumer = consumer
         self._number = shard.number
@@ -161,7 +159,7 @@ class ShardReader:
         else:
             self._deliveries |= self._lanes.drop_shard(self.group.key)
         self._generation = self.group.generation
-        await self.bookmark.resume()
+        await self._safeguards.resume(self.group.key)
         self._resumed_lease = self._lease_number
         if self._generation != self.group.generation:
             self._deliveries |= self._lanes.drop_shard(self.group.key)
@@ -263,12 +261,12 @@ class ShardReader:
                     self._trimmed_after = await self._trim(retention)
                 await asyncio.sleep(_TRIM_INTERVAL_SECONDS)
 
-    async def keep_bookmark(self) -> None:
+    async def save_offsets(self) -> None:
         while True:
             await asyncio.sleep(self._settings.heartbeat_interval)
             if self._has_lease and self._resumed_lease == self._lease_number:
                 with contextlib.suppress(GroupGone):
-                    await self.bookmark.keep()
+                    await self._safeguards.save_offset(self.group.key)
 
     async def refund(self, idle: Collection[Received]) -> None:
         """Decrement the delivery counts before a handover, so that a deploy costs these entries no attempt."""
@@ -381,7 +379,7 @@ class ShardReader:
         return self._may_continue()
 
     def _may_continue(self) -> bool:
-        return self._has_lease and not self.bookmark.is_suspect
+        return self._has_lease and not self._safeguards.must_resume(self.group.key)
 
     def _add(self, received: list[Received]) -> int:
         return sum(self._lanes.add(lane_of(self._consumer.stream.name, one), one) for one in received)

@@ -1,4 +1,4 @@
-"""Keeps consumers correct after the database or Redis has lost data.
+"""Keeps consumers correct after the database or Redis has lost data. Other packages import only ``safeguards``.
 
 1. ``bookmark``: detects that the consumer's own commits were lost, and rewinds to the committed offset.
 2. ``undone``: skips events whose producer's commit was lost.

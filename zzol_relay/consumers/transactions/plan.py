@@ -2,8 +2,6 @@
 
 The plan assumes that each handler succeeds. A transaction follows it until one fails, or until its time is over.
 
-An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
-
 A lane's *checkpoint* is the last sequence that the consumer has handled in it.
 """
 
@@ -17,6 +15,7 @@ from typing import NamedTuple
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.data_loss.safeguards import Safeguards
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.inbox import LaneProgress
 from zzol_relay.consumers.transactions.sequence_check import (
@@ -27,7 +26,6 @@ from zzol_relay.consumers.transactions.sequence_check import (
     must_wait,
     next_checkpoint,
 )
-from zzol_relay.consumers.transactions.stores import ConsumerStores
 
 OUTCOMES = {Decision.APPLY: "applied", Decision.STALE: "stale", Decision.DECLINED: "declined"}
 """What the inbox records for these decisions. The others get no row."""
@@ -51,7 +49,7 @@ class Step(NamedTuple):
 
 
 def plan(
-    consumer: Consumer, stores: ConsumerStores, arrivals: Sequence[Arrival], progress: LaneProgress
+    consumer: Consumer, safeguards: Safeguards, arrivals: Sequence[Arrival], progress: LaneProgress
 ) -> Iterator[Step]:
     """One step for each arrival. It does not change ``progress``."""
     if consumer.on_gap == "wait":
@@ -63,7 +61,7 @@ def plan(
         if consumer.knows(arrival.event):
             event_id = id_of(arrival.event)
             outcome = planned.get(event_id) or progress.outcomes.get(event_id)
-            step = _step_of_known(consumer, stores, arrival, progress, checkpoint, outcome)
+            step = _step_of_known(consumer, safeguards, arrival, progress, checkpoint, outcome)
             if step.decision in OUTCOMES:
                 planned[event_id] = OUTCOMES[step.decision]
         else:
@@ -87,7 +85,7 @@ def id_of(event: InboundEvent) -> uuid.UUID:
 
 def _step_of_known(
     consumer: Consumer,
-    stores: ConsumerStores,
+    safeguards: Safeguards,
     arrival: Arrival,
     progress: LaneProgress,
     checkpoint: int,
@@ -95,10 +93,7 @@ def _step_of_known(
 ) -> Step:
     received, sent, has_waited = arrival
     sequence = sent.sequence
-    if outcome is None and sequence is not None and sequence <= checkpoint and stores.undone.reuses_sequence(received):
-        # The events 8 and 9 were undone, and the checkpoint is 9. A new event 8 sets it to 7, and so is not stale.
-        checkpoint = sequence - 1
-    event = stores.repaired.mark(received, sent, outcome, checkpoint)
+    event, checkpoint = safeguards.correct(received, sent, outcome, checkpoint)
     decision = decide(
         sequence,
         checkpoint,

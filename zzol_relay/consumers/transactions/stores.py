@@ -1,15 +1,11 @@
-"""The stores in which a consumer tracks its events.
-
-An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
-"""
+"""The stores in which a consumer tracks its events."""
 
 from __future__ import annotations
 
 import dataclasses
 
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
-from zzol_relay.consumers.data_loss.repaired import RepairedEntries
-from zzol_relay.consumers.data_loss.undone import UndoneCheck
+from zzol_relay.consumers.data_loss.safeguards import Safeguards
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
@@ -27,7 +23,5 @@ class ConsumerStores:
     """The attempts that have failed, for operators to see."""
     unfinished_replays: UnfinishedReplays
     """Counts the replay attempts that started and never ended."""
-    repaired: RepairedEntries
-    """Recognises entries that were sent again after a loss in Redis."""
-    undone: UndoneCheck
-    """Recognises events that the database has lost in a failover or restore."""
+    safeguards: Safeguards
+    """The recovery after the database or Redis has lost data."""
