@@ -10,7 +10,7 @@ An entry's path from Redis to the commit of your handler:
 2. ``shard_reader``: reads the entries of one shard. Only one process reads a shard at a time.
 3. ``scheduling``: puts each entry into its lane (a channel's queue), and forms batches from the ready lanes.
 4. ``runner``: takes a batch, has it handled, and acknowledges its entries after the commit.
-5. ``execution``: begins and commits the batch's transaction.
+5. ``execution``: the batch's transaction, from top to bottom.
 6. ``transactions``: deduplicates and orders the events inside that transaction.
 7. ``handler_calls``: calls your handler, with a session from ``sessions``. ``timeouts`` cancels it if it is too slow.
 

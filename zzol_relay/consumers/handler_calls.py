@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -14,7 +15,6 @@ from zzol_relay.consumers.monitoring.handler_checks import ResultCheck
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
 from zzol_relay.consumers.sessions import Scope
 from zzol_relay.consumers.sql.inbox import Inbox, LaneProgress
-from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transactions.sharing import NotUndoneError
 
 _TIME_SLICE_SECONDS = 0.5
@@ -71,14 +71,12 @@ class HandlerCalls:
         span: HandlerSpan,
         *,
         shares: bool,
-        timeout: HandlerTimeout | None = None,
     ) -> None:
         self._scope = scope
         self._inbox = inbox
         self._results = results
         self._span = span
         self._shares = shares
-        self._timeout = timeout
         self._slice_ends = time.monotonic() + _TIME_SLICE_SECONDS
         self._last_seconds = 0.0
         self.applied = 0
@@ -99,53 +97,57 @@ class HandlerCalls:
 
     def apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
         """Run the handler. Returns its error if only its own changes were rolled back."""
-        connection = self._scope.connection
-        self._inbox.mark(connection, progress)
-        error, self.was_committed = self._scope.run_in_savepoint(
-            lambda: self._call_and_flush(event), lambda: self._inbox.has_mark(connection, progress)
-        )
+        scope = self._scope
+        self._inbox.mark(scope.connection, progress)
+        was_committed = functools.partial(self._inbox.has_mark, scope.connection, progress)
+        with scope.savepoint(was_committed) as ending, self._measuring(event):
+            with _translating_errors(event), keep_thread_alive():
+                result = scope.call_handler(event)
+            self._results.check(result)
+            scope.flush()
+        error = ending.error
+        self.was_committed = ending.committed
         if error is None:
             self.applied += 1
-            self.needs_commit = not (self._shares and self._scope.prepare_for_next())
-        elif self.applied and not self.was_committed and not self._scope.may_commit_after_failure():
+            self.needs_commit = not (self._shares and scope.prepare_for_next())
+        elif self.applied and not self.was_committed and not scope.may_commit_after_failure():
             raise NotUndoneError from error
         # What listeners do at the commit is a part of the last handler's work.
         if not self.needs_commit:
             self._span.end(error)
         return error
 
-    def _call_and_flush(self, event: InboundEvent) -> None:
+    @contextlib.contextmanager
+    def _measuring(self, event: InboundEvent) -> Iterator[None]:
         began = time.monotonic()
         self._span.begin(event)
         try:
-            with self._timeout.enforce(self._scope.connection) if self._timeout else contextlib.nullcontext():
-                self._call(event)
-                self._scope.flush()
+            yield
         finally:
             self._last_seconds = time.monotonic() - began
             self.seconds += self._last_seconds
 
-    def _call(self, event: InboundEvent) -> None:
-        try:
-            with keep_thread_alive():
-                result = self._scope.call_handler(event)
-            self._results.check(result)
-        except ForbiddenTransitionError as error:
-            if event.gap:
-                advice = "events before it are missing: replay them first, then this one"
-            elif event.replayed:
-                advice = "if events before it are missing too, replay them first"
-            else:
-                raise
-            raise OutOfOrderError(f"{error}; {advice}") from error
-        except ExceptionGroup as group:
-            # A TaskGroup wraps what its tasks raise.
-            errors = _errors_in(group)
-            waits = [each for each in errors if isinstance(each, RetryLater)]
-            if len(waits) < len(errors):
-                raise
-            longest = max(waits, key=lambda wait: wait.after)
-            raise longest from longest.__cause__
+
+@contextlib.contextmanager
+def _translating_errors(event: InboundEvent) -> Iterator[None]:
+    try:
+        yield
+    except ForbiddenTransitionError as error:
+        if event.gap:
+            advice = "events before it are missing: replay them first, then this one"
+        elif event.replayed:
+            advice = "if events before it are missing too, replay them first"
+        else:
+            raise
+        raise OutOfOrderError(f"{error}; {advice}") from error
+    except ExceptionGroup as group:
+        # A TaskGroup wraps what its tasks raise.
+        errors = _errors_in(group)
+        waits = [each for each in errors if isinstance(each, RetryLater)]
+        if len(waits) < len(errors):
+            raise
+        longest = max(waits, key=lambda wait: wait.after)
+        raise longest from longest.__cause__
 
 
 def _errors_in(error: Exception) -> list[Exception]:

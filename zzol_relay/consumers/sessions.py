@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from sqlalchemy import Connection
@@ -14,7 +15,8 @@ from sqlalchemy.orm.exc import FlushError
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.sql.routing import Routing
-from zzol_relay.consumers.transactions.savepoint import Ending, run_in_savepoint
+from zzol_relay.consumers.timeouts import HandlerTimeout
+from zzol_relay.consumers.transactions.savepoint import Ending, savepoint
 from zzol_relay.consumers.transactions.sharing import Sharing
 
 SessionClass = type[Session] | type[AsyncSession]
@@ -37,8 +39,12 @@ class Scope(Protocol):
         """Flush the ORM's pending changes."""
         ...
 
-    def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
-        """Run the handler in a savepoint, and report what became of the transaction."""
+    def savepoint(self, was_committed: Callable[[], bool]) -> AbstractContextManager[Ending]:
+        """Catches the error of its block, and undoes its changes. Read the ``Ending`` after the block.
+
+        If it raises, earlier work is gone too, and you must roll back. If the transaction has ended, ``was_committed``
+        must tell whether a row that it wrote earlier exists.
+        """
         ...
 
     def prepare_for_next(self) -> bool:
@@ -53,7 +59,14 @@ class Scope(Protocol):
 class SessionScope:
     """The transaction of a session of SQLAlchemy."""
 
-    def __init__(self, session: Session, call_handler: Callable[[InboundEvent], object], routing: Routing) -> None:
+    def __init__(
+        self,
+        session: Session,
+        call_handler: Callable[[InboundEvent], object],
+        routing: Routing,
+        timeout: HandlerTimeout | None,
+    ) -> None:
+        self._timeout = timeout
         self._session = session
         self.call_handler = call_handler
         self.connection = routing.connection_of(session)
@@ -89,8 +102,8 @@ class SessionScope:
     def may_commit_after_failure(self) -> bool:
         return self._sharing.may_commit_after_failure()
 
-    def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
-        return run_in_savepoint(self._session, self.connection, handler, was_committed)
+    def savepoint(self, was_committed: Callable[[], bool]) -> AbstractContextManager[Ending]:
+        return savepoint(self._session, self.connection, was_committed, self._timeout)
 
 
 class HandlerSession(Session):

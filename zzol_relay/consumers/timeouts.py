@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from sqlalchemy import Connection
@@ -50,12 +50,15 @@ class HandlerTimeout:
         # These fail if the connection is closed already.
         self._sqlite_steps = TaskSet(on_error=lambda error: None)
 
-    @contextmanager
-    def enforce(self, connection: Connection) -> Iterator[None]:
+    def enforce(self, connection: Connection) -> AbstractContextManager[None]:
         """Once the time is up, raises ``HandlerTimeoutError``, whatever the handler does with its cancellation."""
         is_sqlite = connection.dialect.name == "sqlite"
         self._session = None if is_sqlite else identify_session(connection)
-        sqlite = connection.connection.driver_connection if is_sqlite else None
+        return self._timed(connection)
+
+    @contextmanager
+    def _timed(self, connection: Connection) -> Iterator[None]:
+        sqlite = connection.connection.driver_connection if connection.dialect.name == "sqlite" else None
         loop = self._task.get_loop()
         began = loop.time()
         self._timer = loop.call_later(self._seconds_left, self._expire, sqlite)
@@ -90,7 +93,7 @@ class HandlerTimeout:
 
         SQLAlchemy has no event between that step and the first ``COMMIT`` of a session with several connections.
         """
-        vars(transaction)["_prepare_impl"] = self.enforce(connection)(transaction._prepare_impl)
+        vars(transaction)["_prepare_impl"] = self._timed(connection)(transaction._prepare_impl)
 
     async def release_locks(self, timeout: float) -> None:
         """Kill the database session after the transaction. Closing its connection does not stop a statement."""

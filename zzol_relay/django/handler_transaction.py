@@ -128,29 +128,35 @@ class _Scope:
         """Always true. Django drops the callbacks of a savepoint that it rolls back."""
         return True
 
-    def run_in_savepoint(self, handler: Callable[[], None], was_committed: Callable[[], bool]) -> Ending:
-        wrapper, error = self._wrapper, None
+    @contextmanager
+    def savepoint(self, was_committed: Callable[[], bool]) -> Iterator[Ending]:
+        wrapper = self._wrapper
         callbacks = len(wrapper.run_on_commit)
+        ending = Ending()
         returned = False
+        stack = ExitStack()
+        stack.enter_context(transaction.atomic(using=wrapper.alias))
         try:
-            with transaction.atomic(using=wrapper.alias), _leaving_no_block_open(wrapper):
-                handler()
+            with stack, _leaving_no_block_open(wrapper):
+                yield ending
                 if wrapper.needs_rollback:
                     # Django would silently roll back the handler's changes, and the event would count as applied.
                     raise RelayError(_MARKED) from wrapper.rollback_exc
                 returned = True
-        except Exception as raised:
-            error = raised
+        except Exception as error:
+            ending.error = error
         if not wrapper.needs_rollback:
-            return Ending(error, committed=False)
+            return
         # Django could not roll back to the savepoint: the transaction has ended, or the connection.
         if wrapper.closed_in_transaction:
-            raise RolledBackError(_ROLLED_BACK) from error
+            raise RolledBackError(_ROLLED_BACK) from ending.error
         if not returned:
             # Undo what the handler wrote after that.
             self.connection.exec_driver_sql("ROLLBACK")
             del wrapper.run_on_commit[callbacks:]
         if not was_committed():
-            raise RolledBackError(_ROLLED_BACK) from error
+            raise RolledBackError(_ROLLED_BACK) from ending.error
         wrapper.set_rollback(False)
-        return Ending(None if returned else error, committed=True)
+        ending.committed = True
+        if returned:
+            ending.error = None

@@ -24,6 +24,10 @@ _EVENT_LOOP_TIMEOUT_SECONDS = 60.0
 """Seconds that a handler's thread waits for the event loop, which may have ended."""
 
 
+class OutageError(Exception):
+    """The database or Redis is unavailable. Nothing was changed, and no entry is at fault."""
+
+
 class _Wait(NamedTuple):
     event_id: uuid.UUID | None
     until: float

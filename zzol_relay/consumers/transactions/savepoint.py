@@ -8,8 +8,9 @@ It is made in SQL, because ``Session.begin_nested()`` would call the application
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import NamedTuple
+import dataclasses
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
@@ -18,7 +19,7 @@ from sqlalchemy.orm import Session
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
 from zzol_relay.base.errors import RelayError
 from zzol_relay.consumers.sql.savepoints import send_to_driver
-from zzol_relay.consumers.timeouts import HandlerTimeoutError
+from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
 
 _ROLLED_BACK = (
     "the transaction was rolled back while the handler ran: by a deadlock, or by the handler itself;"
@@ -26,30 +27,34 @@ _ROLLED_BACK = (
 )
 
 
-class Ending(NamedTuple):
+@dataclasses.dataclass(slots=True)
+class Ending:
     """How a handler ended: the ``error`` that undid its open changes, and whether it has ``committed``."""
 
-    error: Exception | None
-    committed: bool
+    error: Exception | None = None
+    committed: bool = False
 
 
-def run_in_savepoint(
-    session: Session, connection: Connection, handler: Callable[[], None], was_committed: Callable[[], bool]
-) -> Ending:
-    """Run the handler, which also flushes. If this returns, earlier work is still there. Otherwise you must roll back.
-
-    ``connection`` is that of the session. If the transaction has ended, ``was_committed`` must tell whether a row that
-    it wrote earlier exists.
-    """
+@contextmanager
+def savepoint(
+    session: Session, connection: Connection, was_committed: Callable[[], bool], timeout: HandlerTimeout | None
+) -> Iterator[Ending]:
+    """See ``Scope.savepoint``. ``connection`` is that of the session."""
     send_to_driver(connection, "SAVEPOINT zzol_handler")
-    error = None
+    time_limit = nullcontext() if timeout is None else timeout.enforce(connection)
+    ending = Ending()
     try:
-        handler()
-    except HandlerTimeoutError as timeout:
-        # Its closed connection is no outage. The handler was alone in the transaction, so no other work is lost.
-        return Ending(timeout, committed=False)
-    except Exception as raised:
-        error = raised
+        with time_limit:
+            yield ending
+    except Exception as error:
+        ending.error = error
+    # After a timeout, the closed connection is no outage. The handler was alone, so no other work is lost.
+    if not isinstance(ending.error, HandlerTimeoutError):
+        ending.committed = _end(session, connection, ending.error, was_committed)
+
+
+def _end(session: Session, connection: Connection, error: Exception | None, was_committed: Callable[[], bool]) -> bool:
+    """Release the savepoint, or roll back to it. Returns whether the handler has committed the transaction."""
     if connection.invalidated:
         raise ConnectionLostError("the connection to the database was lost while the handler ran") from error
     if connection.closed:
@@ -59,13 +64,13 @@ def run_in_savepoint(
         raise error or RelayError("the handler caught the error of a flush; put that step into begin_nested()")
     survived = _try(connection, "RELEASE SAVEPOINT zzol_handler") if error is None else _undo(session, connection)
     if survived:
-        return Ending(error, committed=False)
+        return False
     if error is not None:
         # Undo what it wrote after the transaction had ended.
         connection.exec_driver_sql("ROLLBACK")
     if not was_committed():
         raise RolledBackError(_ROLLED_BACK) from error
-    return Ending(error, committed=True)
+    return True
 
 
 def _undo(session: Session, connection: Connection) -> bool:

@@ -34,10 +34,9 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import is_last_attempt
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.execution import OutageError
 from zzol_relay.consumers.failures.failure_policy import FailurePolicy
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
-from zzol_relay.consumers.failures.replays import WaitingReplays
+from zzol_relay.consumers.failures.replays import OutageError, WaitingReplays
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
@@ -246,15 +245,14 @@ class WebhookExecution:
 
     def _select(self, batches: list[LaneBatch], steps: _Steps) -> list[_Part]:
         lane_batches = steps.decode(batches)
-        peeked = steps.peek(lane_batches)
+        steps.peek(lane_batches)
         parts = []
         for decoded in lane_batches:
             steps.handlers.events = []
             steps.failure = None
-            progress = peeked.get(decoded.lane)
-            result = steps.follow_plan(decoded, progress, _BLOCKED_RETRY_SECONDS, lambda: False)
+            result = steps.follow_plan(decoded, _BLOCKED_RETRY_SECONDS, lambda: False)
             invalid = None if steps.failure is None else steps.failure[1]
-            parts.append(_Part(result, progress, steps.handlers.events, invalid))
+            parts.append(_Part(result, decoded.progress, steps.handlers.events, invalid))
         return parts
 
     async def _after_invalid(self, batch: LaneBatch, error: Exception) -> LaneResult:

@@ -1,0 +1,188 @@
+"""Opens a consumer's transactions, and hides from the other modules which kind of handler it has.
+
+The code of a transaction is synchronous. It runs on a thread for a ``def`` handler, and in SQLAlchemy's greenlet for an
+``async def`` handler. The pool's limits, the isolation level, routing and the timeout are set up here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
+from typing import Any, TypeVar, TypeVarTuple
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import StatementError
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
+
+from zzol_relay.base.database.connections.errors import is_read_only
+from zzol_relay.base.database.connections.pool_share import PoolShare
+from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_permanently, prepare_pool
+from zzol_relay.base.database.sqlalchemy_versions import await_
+from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.handler_calls import HandlerCalls, keep_thread_alive
+from zzol_relay.consumers.monitoring.handler_checks import ResultCheck
+from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
+from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
+from zzol_relay.consumers.sql.isolation import read_committed
+from zzol_relay.consumers.sql.routing import Routing
+from zzol_relay.consumers.timeouts import HandlerTimeout
+from zzol_relay.consumers.transactions.stores import ConsumerStores
+from zzol_relay.consumers.transactions.transaction import Transaction
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
+
+class TransactionAdapter:
+    """One instance per consumer. It uses the application's ``engine``, within the ``share`` of its pool."""
+
+    def __init__(
+        self, context: ConsumerContext, engine: Engine | AsyncEngine, stores: ConsumerStores, share: PoolShare
+    ) -> None:
+        consumer = context.consumer
+        if consumer.is_async != isinstance(engine, AsyncEngine):
+            needs = "an AsyncEngine" if consumer.is_async else "an Engine"
+            got = "an Engine" if consumer.is_async else "an AsyncEngine"
+            raise ConfigurationError(
+                f"consumer {consumer.name!r}: {consumer.kind_of_handler} handler needs"
+                f" {needs}, and this relay was given {got}; change the handler, or create the relay with {needs}"
+            )
+        self.shares = not consumer.own_transaction
+        """Whether several handlers may run in one transaction."""
+        self._consumer = consumer
+        self._is_async = consumer.is_async
+        self._stores = stores
+        self._database_timeout = context.settings.database_timeout
+        self._bind: Any = read_committed(engine)
+        self._engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
+        self._routing = Routing(consumer.name, stores.inbox.tables, self._engine, self._bind)
+        self._share = share
+        self._results = ResultCheck(consumer)
+        self._threads: ThreadPoolExecutor | None = None
+
+    def start(self, concurrency: int) -> None:
+        prepare_pool(self._engine)
+        if not self._is_async:
+            self._threads = ThreadPoolExecutor(concurrency, f"zzol-relay-consumer-{self._consumer.name}")
+
+    def stop(self) -> None:
+        """End the threads. Transactions that still run are not interrupted."""
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def run(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> Awaitable[T]:
+        """Call a function that opens a transaction."""
+        if self._is_async:
+            return greenlet_spawn(function, *arguments)
+        return asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
+
+    @contextmanager
+    def begin(self, span: HandlerSpan) -> Iterator[Transaction[HandlerCalls]]:
+        """A transaction for handlers. It commits at the end of the block, and an exception rolls it back."""
+        open_scope = self._session_scope if self._consumer.begin is None else self._foreign_scope
+        with open_scope(span) as scope:
+            handlers = HandlerCalls(scope, self._stores.inbox, self._results, span, shares=self.shares)
+            yield Transaction(self._consumer, self._stores, scope.connection, handlers)
+
+    @contextmanager
+    def begin_without_session(self) -> Iterator[Transaction[Any]]:
+        """A transaction that stores a failure. The session's class or listeners may be the cause of that failure."""
+        if self._consumer.begin is not None:
+            with self.begin(HandlerSpan()) as transaction:
+                yield transaction
+            return
+        engine = self._bind.sync_engine if self._is_async else self._bind
+        with self._pool_slot(), keep_thread_alive(), _hiding_parameters(), ExitStack() as stack:
+            with checking_out(self._database_timeout):
+                connection = stack.enter_context(engine.begin())
+            with _leaving_read_only_server(connection):
+                yield Transaction[Any](self._consumer, self._stores, connection, handlers=None)
+
+    @contextmanager
+    def _foreign_scope(self, span: HandlerSpan) -> Iterator[Scope]:
+        """The transaction of another ORM."""
+        assert self._consumer.begin is not None
+        with span, keep_thread_alive(), self._consumer.begin() as scope, _hiding_parameters():
+            limit_permanently(scope.connection.connection.dbapi_connection, self._database_timeout)
+            yield scope
+
+    @contextmanager
+    def _session_scope(self, span: HandlerSpan) -> Iterator[Scope]:
+        consumer = self._consumer
+        timeout = None if consumer.timeout is None else HandlerTimeout(consumer.name, consumer.timeout)
+        with (
+            self._pool_slot(),
+            self._session(timeout) as (session, call_handler),
+            span,
+            keep_thread_alive(),
+            _hiding_parameters(),
+            session.begin() as transaction,
+            _leaving_read_only_server(session),
+        ):
+            with checking_out(self._database_timeout):
+                scope = SessionScope(session, call_handler, self._routing, timeout)
+            yield scope
+            if timeout is not None and scope.flushes_in_commit:
+                timeout.enforce_until_commit(transaction, scope.connection)
+
+    @contextmanager
+    def _session(self, timeout: HandlerTimeout | None) -> Iterator[tuple[Session, Callable[[InboundEvent], object]]]:
+        """A new session, and a function that calls the handler with it."""
+        handler = self._consumer.handler
+        chosen: Any = self._consumer.session_class
+        session_class = handler_session_class(chosen)
+        if not self._is_async:
+            with session_class(self._bind, expire_on_commit=False) as session:
+                yield session, functools.partial(handler, session)
+            return
+        outer = (chosen or AsyncSession)(self._bind, expire_on_commit=False, sync_session_class=session_class)
+        try:
+            with _Awaited(outer):
+                yield outer.sync_session, lambda event: await_(handler(outer, event))
+        finally:
+            if timeout is not None:
+                await_(timeout.release_locks(self._database_timeout))
+
+    def _pool_slot(self) -> AbstractContextManager[None]:
+        return _Awaited(self._share.async_slot()) if self._is_async else self._share.slot()
+
+
+class _Awaited:
+    """``async with`` for code in SQLAlchemy's greenlet."""
+
+    def __init__(self, manager: AbstractAsyncContextManager[object]) -> None:
+        self._manager = manager
+
+    def __enter__(self) -> None:
+        await_(self._manager.__aenter__())
+
+    def __exit__(self, *error: Any) -> None:
+        await_(self._manager.__aexit__(*error))
+
+
+@contextmanager
+def _leaving_read_only_server(holder: Session | Connection) -> Iterator[None]:
+    """Otherwise the application's pool would keep the connection to a server that became read-only."""
+    try:
+        yield
+    except StatementError as error:
+        if is_read_only(error):
+            holder.invalidate()
+        raise
+
+
+@contextmanager
+def _hiding_parameters() -> Iterator[None]:
+    """Hide a failed statement's parameters: the error is logged, and they may come from the payload."""
+    try:
+        yield
+    except StatementError as error:
+        error.hide_parameters = True
+        raise
