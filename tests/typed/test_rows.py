@@ -201,7 +201,7 @@ def test_the_fallback_in_a_list_keeps_each_value_with_its_item():
     data = row(items=[{"name": "b", "price": 1}, {"name": "a", "price": 2}])
     masked = [{"name": "b***", "price": 1}, {"name": "a***", "price": 2}]
     assert sent(create_model("Order", items=list[item]), data) == {"items": masked}
-    assert sent(create_model("Order", items=Annotated[list[item], by_name]), data) == {"items": data.items}
+    assert sent(create_model("Order", items=Annotated[list[item], by_name]), data) == {"items": masked}
 
 
 def test_a_shuffled_list_keeps_its_items():
@@ -210,6 +210,43 @@ def test_a_shuffled_list_keeps_its_items():
     send = sender(create_model("Deck", cards=Annotated[list[int], shuffled]))
     for _ in range(30):
         assert sorted(json.loads(send(row(cards=[1, 2, 3, 4])))["cards"]) == [1, 2, 3, 4]
+
+
+def test_a_shuffled_list_keeps_its_objects():
+    chance = random.Random(1)
+    shuffled = AfterValidator(lambda cards: chance.sample(cards, len(cards)))
+    card = create_model("Card", rank=int, suit=int)
+    send = sender(create_model("Deck", cards=Annotated[list[card], shuffled]))
+    cards = [{"rank": rank, "suit": rank % 2} for rank in range(4)]
+    for _ in range(30):
+        assert sorted(json.loads(send(row(cards=cards)))["cards"], key=repr) == cards
+
+
+@pytest.mark.parametrize("make", [dict, row])
+@pytest.mark.parametrize(
+    "arrange", [lambda items: sorted(items, key=lambda each: -each.price), lambda items: items[1:]]
+)
+def test_the_items_of_a_rearranged_list_stay_masked_and_are_multiplied_once(make, arrange):
+    item = create_model("Item", name=Masked, code=SecretStr, price=Cents)
+    items = Annotated[list[item], AfterValidator(arrange)]
+    data = row(items=[make(name=SECRET, code=SECRET, price=price) for price in (1, 2)])
+    masked = [{"name": "h***", "code": "**********", "price": price} for price in (1, 2)]
+    assert sent(create_model("Order", items=items), data) == {"items": masked}
+    emptied = Annotated[items, PlainSerializer(lambda items: [])]
+    assert sent(create_model("Order", items=emptied), data) == {"items": []}
+
+
+def test_the_validations_grow_no_faster_than_a_dict():
+    calls = []
+
+    def parse(text):
+        calls.append(text)
+        return text.split(",")
+
+    model = create_model("Shown", email=Masked, tags=dict[str, Annotated[list[str], BeforeValidator(parse)]])
+    tags = {str(number): "a,b" for number in range(200)}
+    assert sent(model, row(email=SECRET, tags=tags)) == {"email": "h***", "tags": tags}
+    assert len(calls) < 15 * len(tags)
 
 
 def test_an_excluded_field_causes_no_fallback():
@@ -378,3 +415,13 @@ def test_the_size_is_checked_again(caplog):
     assert "max_payload_bytes" in warnings_with("were left out", caplog)[0]
     assert send(create_model("Shown", a=Masked), row(a="b"), 9) == b'{"a":"b***"}'
     assert warnings_with("still sent", caplog)
+
+
+@pytest.mark.parametrize(("plain", "count"), [({"max_payload_bytes": 2048}, 0), ({}, 100)], indirect=["plain"])
+def test_the_size_limit_is_that_of_the_relay(plain, count, sqlite_engine):
+    plain.declare("room", joined=game_model(list[PublicPlayer]))
+    data = GameRow(id=1, players=[PlayerRow(id=number) for number in range(100)])
+    with Session(sqlite_engine) as session, session.begin():
+        plain.record(session, "room:A", "joined", data)
+    (payload,) = column(sqlite_engine, "SELECT payload FROM zzol_outbox_event")
+    assert len(json.loads(payload).get("players", [])) == count

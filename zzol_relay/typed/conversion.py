@@ -6,6 +6,7 @@ The JSON keeps its keys, their order, and the bytes of each value that the class
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -15,7 +16,7 @@ from msgspec import Raw
 from zzol_relay.base.events.data import decode_data
 from zzol_relay.base.events.pydantic_models import is_model
 from zzol_relay.typed.data_type import UNKNOWN_KEY_ERRORS, DataType
-from zzol_relay.typed.idempotence import Path, reveals, unstable_values
+from zzol_relay.typed.idempotence import Path, has_same_items, reveals, unstable_values
 from zzol_relay.typed.objects import is_object
 from zzol_relay.typed.pruning import Key, Pruning
 from zzol_relay.typed.row_input import RowInput
@@ -85,6 +86,7 @@ class _RowConverter:
         self._adapter = adapter
         self._input = RowInput(shapes)
         self._unstable: dict[Path, Any] = {}
+        self._sources: dict[Path, Node] = {}
         self._has_derived = False
         self.unmasked: set[Key] = set()
         self.without_alias: set[Key] = set()
@@ -95,6 +97,7 @@ class _RowConverter:
         if written == bytes(row.text):
             return model, row.text
         self._unstable = unstable_values(given, self._input.plain(model), self._validate_plain)
+        self._sources = dict(_nodes_in(row)) if list in map(type, self._unstable.values()) else {}
         new = Node(self._shape, model, Raw(written))
         merged = self._merged(new, _Position(row.text, given))
         if self._has_derived and merged != row.text and not self._reads_as(merged, written):
@@ -146,6 +149,9 @@ class _RowConverter:
         return None
 
     def _merged(self, new: Node, old: _Position) -> Raw:
+        if old.path in self._unstable and (items := self._items_in_order_of_row(new, old)):
+            self.unmasked.add(old.field)
+            return joined(items)
         if old.text is not None and self._keeps_bytes(new, old.text, old):
             return old.text
         parts = split(new.text)
@@ -163,11 +169,34 @@ class _RowConverter:
             parts[key] = self._merged(child, old.child(old_parts, key))
         return joined(parts)
 
+    def _items_in_order_of_row(self, new: Node, old: _Position) -> list[Raw] | None:
+        """The fallback for a list of objects. It skips the list's validators, but each item's class still masks it."""
+        # Anything but a list of declared classes raises here, as may the application's validators.
+        with suppress(Exception):
+            alone = [decode_data(self._converter_of(type(each))._written(each)) for each in new.value]
+            # Otherwise a serializer has changed the list, and may have masked it.
+            if alone and alone == decode_data(bytes(new.text)):
+                source = self._sources[old.path]
+                return [self._item(resolved(each)) for _, each in children(source, list(split(source.text)))]
+        return None
+
+    def _item(self, item: Node) -> Raw:
+        if not isinstance(item.shape, Record):
+            raise TypeError("the item has no declared class")
+        converter = self._converter_of(item.shape.cls)
+        _, text = converter.convert(item)
+        self.unmasked |= converter.unmasked
+        return text
+
+    def _converter_of(self, cls: type) -> _RowConverter:
+        record = next(each for each in self._shapes.records if each.cls is cls)
+        return _RowConverter(self._shapes, record, _adapter_of(cls))
+
     def _keeps_bytes(self, new: Node, old_text: Raw, old: _Position) -> bool:
         if new.text == old_text:
             return True
         written = decode_data(bytes(new.text))
-        if isinstance(new.value, set | frozenset) and _has_same_items(written, old.given):
+        if isinstance(new.value, set | frozenset) and has_same_items(written, old.given):
             return True
         is_unchanged = new.shape is None and _is_same(written, old.given)
         if is_unchanged or _is_same(written, decode_data(bytes(old_text))):
@@ -212,6 +241,15 @@ class _RowConverter:
         return is_derived and old.adds_derived
 
 
+def _nodes_in(node: Node, path: Path = ()) -> Iterator[tuple[Path, Node]]:
+    """The declared objects and collections at any depth."""
+    if node.shape is not None and (parts := split(node.text)):
+        node = resolved(node)
+        yield path, node
+        for key, child in children(node, parts):
+            yield from _nodes_in(child, (*path, key))
+
+
 @functools.lru_cache(1024)
 def _adapter_of(cls: Any) -> Any:
     from pydantic import TypeAdapter
@@ -252,10 +290,6 @@ def _is_same(one: Any, other: Any) -> bool:
     if isinstance(one, list):
         return all(map(_is_same, one, other))
     return isinstance(one, bool) == isinstance(other, bool)
-
-
-def _has_same_items(one: Any, other: Any) -> bool:
-    return isinstance(one, list) and isinstance(other, list) and sorted(one, key=repr) == sorted(other, key=repr)
 
 
 def _get(parts: Any, key: str | int, default: Any) -> Any:

@@ -20,6 +20,8 @@ from typing import Any
 Path = tuple[str | int, ...]
 Validate = Callable[[Any], Any]
 """Returns the plain values that the model makes of plain values, or None if it refuses them."""
+_MAX_SEPARATE_KEYS = 50
+"""The keys of a dict may be the fields of a TypedDict. Those of a larger one are treated like the indexes of a list."""
 
 
 class Fields(dict[str, Any]):
@@ -41,7 +43,7 @@ def unstable_values(given: Any, validated: Any, validate: Validate) -> dict[Path
     again = validate_with(changes)
     if again is None:
         accepted = []
-        for paths in _by_field(changes):
+        for paths in _by_field(changes, validated):
             if validate_with(accepted + paths) is not None:
                 accepted += paths
         again = validate_with(accepted)
@@ -57,7 +59,7 @@ def unstable_values(given: Any, validated: Any, validate: Validate) -> dict[Path
         # If a validator has also reordered a list, an item would get the value of another. Then the list is one value.
         mixed = validate_with(stable)
         repeated = validate_with([])
-        deterministic = [path for path in lists if _is_same_at(path, validated, repeated)]
+        deterministic = [path for path in lists if _has_same_items_at(path, validated, repeated)]
         reordered = {path for path in deterministic if not _is_same_at(path, validated, mixed)}
         unstable = reordered | {path for path in unstable if _outermost_list(path) not in reordered}
     return {path: _at(validated, path) for path in unstable}
@@ -74,6 +76,10 @@ def reveals(written: Any, value: Any) -> bool:
         # The plain values of a set are sorted.
         return all(map(reveals, written, value)) or sorted(written, key=repr) == value
     return bool(written == value or _parsed(written) == _parsed(value))
+
+
+def has_same_items(one: Any, other: Any) -> bool:
+    return isinstance(one, list) and isinstance(other, list) and sorted(one, key=repr) == sorted(other, key=repr)
 
 
 def _parsed(value: Any) -> Any:
@@ -99,12 +105,17 @@ def _differences(before: Any, after: Any, path: Path = ()) -> Iterator[Path]:
         yield path
 
 
-def _by_field(paths: list[Path]) -> list[list[Path]]:
+def _by_field(paths: list[Path], values: Any) -> list[list[Path]]:
     """Group the same field of all items of a list, so that a long list takes no more validations than a short one."""
     groups = defaultdict(list)
     for path in paths:
-        groups[tuple(part for part in path if isinstance(part, str))].append(path)
+        field = tuple(part for index, part in enumerate(path) if _has_fields(_at(values, path[:index])))
+        groups[field].append(path)
     return list(groups.values())
+
+
+def _has_fields(value: Any) -> bool:
+    return isinstance(value, Fields) or (isinstance(value, dict) and len(value) <= _MAX_SEPARATE_KEYS)
 
 
 def _outermost_list(path: Path) -> Path:
@@ -123,6 +134,12 @@ def _is_same_at(path: Path, one: Any, other: Any) -> bool:
         return not any(_differences(_at(one, path), _at(other, path), path))
     except (LookupError, TypeError):
         return False
+
+
+def _has_same_items_at(path: Path, one: Any, other: Any) -> bool:
+    with suppress(LookupError, TypeError):
+        return _is_same_at(path, one, other) or has_same_items(_at(one, path), _at(other, path))
+    return False
 
 
 def _at(values: Any, path: Path) -> Any:
