@@ -93,11 +93,11 @@ def message_of(error: BaseException, *data: object) -> str:
 
 
 def _without_query_values(message: str) -> str:
-    # Passwords come first, because a part of one may look like a query.
-    message = mask_url(message)
     # Between quotes, a space does not end a value.
     message = _QUOTED_URL.sub(lambda url: url[0].replace(" ", "+"), message)
-    return _QUERY_VALUE.sub(rf"\1{HIDDEN}", message)
+    # "//a:80/?to=b@c" has either a query or a password. The "@" stays until the password is masked, to hide both.
+    message = _QUERY_VALUE.sub(lambda value: value[1] + ("@" if "@" in value[0] else "") + HIDDEN, message)
+    return _QUERY_VALUE.sub(rf"\1{HIDDEN}", mask_url(message))
 
 
 def _frames_of_handler(code: CodeType, frames: traceback.StackSummary) -> list[traceback.FrameSummary]:
