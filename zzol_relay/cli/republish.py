@@ -36,7 +36,10 @@ def republish(
 ) -> None:
     """Republish lost events that no worker could repair.
 
-    You need it only if status says so. Channels keep their order. Nothing is sent twice, so you can repeat it.
+    You need it only if status says so. The events come behind newer ones of their channels. Consumers skip those that
+    they have handled. Projections, subscriptions and clients of non-durable streams get them again, so a projection
+    can count them twice. It sends only events that Redis lacks, so you can repeat it after a failure.
+
     It counts the missing events first and asks for confirmation. The exit code is 1 if Redis refused some.
     """
     window: dict[str, Any] = {"stream": stream, "include_trimmed": include_trimmed}

@@ -23,7 +23,7 @@ def install(
         list[str] | None,
         typer.Option(metavar="NAME[=SHARDS]", help="Add a stream, by default with one shard. You can repeat this."),
     ] = None,
-    change: Annotated[bool, typer.Option("--change", help="Allow a new shard count for a known stream.")] = False,
+    change: Annotated[bool, typer.Option("--change", help="Allow a new shard count or key_prefix.")] = False,
     sql: Annotated[bool, typer.Option("--sql", help="Print the SQL without connecting to the database.")] = False,
 ) -> None:
     """Create or update the stored procedures. Adds the streams of --stream and of --config.
