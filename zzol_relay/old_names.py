@@ -4,7 +4,7 @@
 You need not read this file to understand the others. It imports nothing of ``compat``.
 
 ``add_arguments`` and ``add_factory`` wrap a current function. So a comment above its
-definition names the adapter, and ``tests/compat/test_marks.py`` checks that. The other calls only add old names.
+definition names the adapter. The other calls only add old names.
 The hub is loaded on its first use, so its classes are adapted ``when_defined``.
 """
 

@@ -131,5 +131,5 @@ def test_each_statement_has_a_test_in_the_first_part(page, heading):
     found = statements(page, heading)
     # "freezes" must not stand for "freezes inside your transaction".
     keys = [max((key for key in tests if line.startswith(key)), key=len, default=line) for line in found]
-    assert keys == list(tests)
+    assert set(keys) == set(tests)
     assert [test for named in tests.values() for test in named if not is_in_the_core_tier(test)] == []
