@@ -11,6 +11,7 @@ import functools
 import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta
 
 from sqlalchemy import Connection, event
 from sqlalchemy.exc import SQLAlchemyError
@@ -21,6 +22,7 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_id
+from zzol_relay.outbox.scheduled.sql.store import ScheduledStore
 from zzol_relay.outbox.sql.waiting_events import WaitingEvents
 from zzol_relay.outbox.sql.writer import OutboxWriter
 
@@ -47,6 +49,7 @@ class OpenTransaction:
     connection: Connection
     outbox: str
     writer: OutboxWriter
+    scheduled: ScheduledStore
     waiting: WaitingEvents
     will_publish: Callable[[], bool]
     on_commit: Callable[[list[OutgoingEvent], bool], None]
@@ -60,6 +63,10 @@ class OpenTransaction:
     _shared_inserts: list[Sequence[OutgoingEvent]] = dataclasses.field(default_factory=list)
     """Groups of events that were written by one INSERT. Until ``check``, only the first of each has its row's id."""
     _last_command: object | None = None
+    """While this is the connection's last command, all of ``events`` still have their rows."""
+    _last_write: object | None = None
+    """While this is the connection's last command, the transaction still holds the locks of ``_locked_channels``."""
+    _locked_channels: Collection[str] = ()
 
     @contextmanager
     def statements(self) -> Iterator[None]:
@@ -85,9 +92,28 @@ class OpenTransaction:
         undisturbed = not self.events or self._nothing_happened()
         write()
         self.events += events
+        self._remember_locks(events)
         # Another task that shares the connection may have sent a ROLLBACK between the INSERTs of two events.
         may_be_interleaved = self.connection.dialect.is_async and len(self.events) > 1
-        self._last_command = last_command(self.connection) if undisturbed and not may_be_interleaved else None
+        self._last_command = self._last_write if undisturbed and not may_be_interleaved else None
+
+    def schedule(self, row: OutgoingEvent, at: datetime | timedelta) -> None:
+        """Write a scheduled event. Its channel stays locked until the commit, like that of any other event."""
+        undisturbed = self._nothing_happened()
+        if row.event.ordered and not self._holds_lock(row.event.channel):
+            self.scheduled.lock_channel(self.connection, row.event.channel)
+        self.scheduled.add(self.connection, row, at)
+        self._remember_locks([row])
+        may_be_interleaved = self.connection.dialect.is_async
+        self._last_command = self._last_write if undisturbed and not may_be_interleaved else None
+
+    def _remember_locks(self, written: Sequence[OutgoingEvent]) -> None:
+        self._locked_channels = {row.event.channel for row in written}
+        self._last_write = last_command(self.connection)
+
+    def _holds_lock(self, channel: str) -> bool:
+        """Whether our last write has locked the channel. Any command since then may have rolled that back."""
+        return channel in self._locked_channels and self._is_last(self._last_write)
 
     def add_at_commit(self, row: OutgoingEvent) -> None:
         """Leave it to ``finish`` to write this event to the outbox."""
@@ -143,7 +169,10 @@ class OpenTransaction:
         return [row for row in self.events if last[row.event_id] is row and row_ids.get(row.event_id) == row.id]
 
     def _nothing_happened(self) -> bool:
-        return self._last_command is not None and last_command(self.connection) is self._last_command
+        return self._is_last(self._last_command)
+
+    def _is_last(self, command: object | None) -> bool:
+        return command is not None and last_command(self.connection) is command
 
     def leave(self, *, committed: bool, own: Collection[uuid.UUID] = ()) -> None:
         """A Session or a block has ended. ``own`` are the ids of the events that this Session has recorded."""

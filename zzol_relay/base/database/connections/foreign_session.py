@@ -6,7 +6,7 @@ import functools
 import inspect
 from typing import Any
 
-from sqlalchemy import Connection, CursorResult, Engine
+from sqlalchemy import Connection, Engine
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.tables import Tables
@@ -28,17 +28,6 @@ def on_latest(connection: Connection) -> str:
         known = connection.exec_driver_sql("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'").all()
         info[_KEY] = "SET STATEMENT innodb_snapshot_isolation = OFF FOR " if known else ""
     return str(info[_KEY])
-
-
-def execute_on_latest(connection: Connection, statement: Any) -> CursorResult[Any]:
-    """Run an INSERT or UPDATE that has all its values. See ``on_latest``."""
-    prefix = on_latest(connection)
-    if not prefix:
-        return connection.execute(statement)
-    compiled = statement.compile(connection)
-    values = compiled.params
-    ordered = values if compiled.positiontup is None else tuple(values[name] for name in compiled.positiontup)
-    return connection.exec_driver_sql(prefix + str(compiled), ordered)
 
 
 def in_autocommit(connection: Connection) -> bool:

@@ -8,19 +8,18 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import orjson
-from sqlalchemy import Connection, Row, case, func, literal, select, update
+from sqlalchemy import ColumnElement, Connection, DateTime, Row, Table, bindparam, case, func, literal, select, update
 from sqlalchemy.dialects import mysql, sqlite
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.connections.foreign_session import execute_on_latest
+from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
-from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
+from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_id
-
-_SAME_NAME = ("schema_version", "correlation_id", "causation_id", "traceparent")
+from zzol_relay.outbox.sql.prepared import Prepared
 
 
 class ScheduledStore:
@@ -33,41 +32,46 @@ class ScheduledStore:
         self._db = database
         tables = tables or database.tables
         t = self._t = tables.scheduled
-        self._channels = tables.channel
         # Through the index of ``ended_at``, the server would lock all waiting events, and let nobody schedule one.
         by_event = f"FORCE INDEX (uq_{t.name}_event_id)"
         end = update(t).with_hint(by_event, dialect_name="mysql").with_hint(by_event, dialect_name="mariadb")
         self._end = end.where(t.c.ended_at.is_(None)).values(due_at=None, ended_at=utc_now())
+        self._cancel = Prepared(self._end.where(t.c.event_id == bindparam("cancelled")))
+        self._lock_channel = _upsert_channel(tables.channel, is_sqlite=database.is_sqlite)
+        self._insert_after = _insert_due(t, utc_after(bindparam("at")))
+        self._insert_at = _insert_due(t, bindparam("at", type_=DateTime()))
+
+    def lock_channel(self, connection: Connection, channel: str) -> None:
+        """Lock the channel until the commit, and create its row if it has none.
+
+        ``DueEvents`` needs a row that it can try to lock. An insert there might have to wait.
+        """
+        self._lock_channel.execute(connection, {"channel": channel}, on_latest(connection))
 
     def add(self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta) -> None:
-        """Schedule a completed event. Raises ``InvalidEventError`` if its id was scheduled before."""
+        """Schedule a completed event. If it is ordered, the transaction must hold the lock of its channel.
+
+        Raises ``InvalidEventError`` if its id was scheduled before.
+        """
         event = row.event
         assert event.occurred_at is not None
-        if event.ordered:
-            # The channel needs a row that ``DueEvents`` can try to lock. An insert there might have to wait.
-            new = {"channel": event.channel, "last_sequence": 0}
-            if self._db.is_sqlite:
-                connection.execute(sqlite.insert(self._channels).on_conflict_do_nothing(), new)
-            else:
-                unchanged = {"last_sequence": self._channels.c.last_sequence}
-                execute_on_latest(
-                    connection, mysql.insert(self._channels).values(new).on_duplicate_key_update(unchanged)
-                )
-        due = from_now(at.total_seconds()) if isinstance(at, timedelta) else literal(_utc(at))
-        insert = self._t.insert().values(
-            event_id=row.event_id.bytes,
-            stream_key=row.stream_key,
-            channel=event.channel,
-            event_type=event.type,
-            payload=row.data,
-            occurred_at=_utc(event.occurred_at),
-            created_at=utc_now(),
-            # The wake query does not look far into the past.
-            due_at=case((due > utc_now(), due), else_=utc_now()),
-            **{name: getattr(event, name) for name in _SAME_NAME},
-        )
+        values = {
+            "event_id": row.event_id.bytes,
+            "stream_key": row.stream_key,
+            "channel": event.channel,
+            "event_type": event.type,
+            "schema_version": event.schema_version,
+            "payload": row.data,
+            "correlation_id": event.correlation_id,
+            "causation_id": event.causation_id,
+            "traceparent": event.traceparent,
+            "occurred_at": _utc(event.occurred_at),
+        }
         try:
-            connection.execute(insert)
+            if isinstance(at, timedelta):
+                self._insert_after.execute(connection, {**values, "at": round(at.total_seconds() * 1e6)})
+            else:
+                self._insert_at.execute(connection, {**values, "at": _utc(at)})
         except StatementError as error:
             # The application will log this error, and the payload is among the parameters.
             error.hide_parameters = True
@@ -77,7 +81,7 @@ class ScheduledStore:
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> bool:
         """Cancel an event. Returns False if it is not scheduled."""
-        return execute_on_latest(connection, self._end.where(self._t.c.event_id == event_id.bytes)).rowcount == 1
+        return self._cancel.execute(connection, {"cancelled": event_id.bytes}, on_latest(connection)).rowcount == 1
 
     def cancel_as(self, actor: str, event_id: uuid.UUID) -> bool:
         """Like ``cancel``, for an operator, with an entry in the audit."""
@@ -102,6 +106,19 @@ class ScheduledStore:
                 chosen = chosen.where((c.channel == search) | (c.event_type == (search if search.isascii() else "")))
         chosen = chosen.where(c.due_at.is_not(None)).order_by(c.due_at, c.id).offset(offset).limit(limit)
         return self._db.run("scheduled", lambda connection: connection.execute(chosen).all())
+
+
+def _upsert_channel(channels: Table, *, is_sqlite: bool) -> Prepared:
+    if is_sqlite:
+        return Prepared(sqlite.insert(channels).values(last_sequence=0).on_conflict_do_nothing())
+    insert = mysql.insert(channels).values(last_sequence=0)
+    return Prepared(insert.on_duplicate_key_update(last_sequence=channels.c.last_sequence))
+
+
+def _insert_due(scheduled: Table, due: ColumnElement[Any]) -> Prepared:
+    # The wake query does not look far into the past.
+    now_or_later = case((due > utc_now(), due), else_=utc_now())
+    return Prepared(scheduled.insert().values(created_at=utc_now(), due_at=now_or_later))
 
 
 def _utc(moment: datetime) -> datetime:
