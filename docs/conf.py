@@ -11,12 +11,7 @@ project_copyright = "zzol_relay contributors, MIT license"
 release = zzol_relay.__version__
 
 extensions = ["myst_parser"]
-# Installed messages and runbooks name pages at the top level. Those only forward, so the site's search leaves them out.
-_PAGES = Path(__file__).parent.glob("*.md")
-exclude_patterns = [
-    "**/node_modules",
-    *(page.name for page in _PAGES if page.read_text("utf-8").startswith("# Moved\n")),
-]
+exclude_patterns = ["**/node_modules"]
 # For code with "…" in it, and Redis commands. Sphinx 8 misspells the name.
 suppress_warnings = ["misc.highlighting_failure", "misc.higlighting_failure"]
 myst_heading_anchors = 4

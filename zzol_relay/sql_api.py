@@ -177,7 +177,7 @@ def _faults(procedures: Procedures, known: str, streams: list[Stream]) -> list[F
 
 
 def _as_check(verdict: Literal["warn", "fail"], faults: list[Fault]) -> Check:
-    install = "run 'zzol-relay sql-api install' as the owner of the procedures; see docs/migrations.md"
+    install = "run 'zzol-relay sql-api install' as the owner of the procedures; see docs/running/migrations.md"
     steps = faults[0].steps or install
     return Check("procedures", verdict, "; ".join(each.found for each in faults), steps)
 

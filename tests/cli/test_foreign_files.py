@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.cli import run_cli
 
-CENTRIFUGO = ("is a configuration of Centrifugo", "docs/centrifugo.md")
+CENTRIFUGO = ("is a configuration of Centrifugo", "docs/clients/centrifugo.md")
 VARIABLES = ("is a file of environment variables", "--env-file", "dotenv -f FILE run")
 FILES = {
     "centrifugo-6.json": ('{\n"client": {"token": {"hmac_secret_key": "hunter2"}},\n"http_api": {}}', CENTRIFUGO),
@@ -14,7 +14,7 @@ FILES = {
     "channel.toml": ('[[channel.namespaces]]\nname = "room"', CENTRIFUGO),
     "centrifugo-5.toml": ('port = 8000\napi_key = "hunter2"\nallowed_origins = []\nadmin = true', CENTRIFUGO),
     "centrifugo.yaml": ("---\nclient:\n  token:\n    hmac_secret_key: hunter2\n", CENTRIFUGO),
-    "centrifugo.env": ("CENTRIFUGO_HTTP_API_KEY=hunter2\n", (*VARIABLES, "docs/centrifugo.md")),
+    "centrifugo.env": ("CENTRIFUGO_HTTP_API_KEY=hunter2\n", (*VARIABLES, "docs/clients/centrifugo.md")),
     ".env": ("# keys\nZZOL_API_KEY=hunter2\n\nZZOL_PORT=8000\n", VARIABLES),
     "quoted.env": ('ZZOL_CLEANUP_AT="04:00"\nZZOL_API_KEY="hunter2"\n', VARIABLES),
     "exports": ("#!/bin/sh\nexport DATABASE_URL=mysql://app:hunter2@db/game\n", VARIABLES),

@@ -51,7 +51,7 @@ def test_every_link_leads_somewhere():
 
 
 def test_every_page_that_is_named_exists():
-    """In messages, comments, alerts and the files of a deployment."""
+    """In messages, comments, alerts and the files of a deployment. A row of docs/moved.md is not enough."""
     sources = files(".py", ".js", ".html", ".toml", ".yml", ".json", ".conf", ".cfg", ".sql", ".md")
     named = [(file, address) for file in sources for address in ADDRESS.finditer(file.read_text(encoding="utf-8"))]
     broken = [
@@ -70,9 +70,17 @@ def messages(module: Path) -> list[str]:
     return [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
 
 
-def test_what_an_installed_release_names_still_exists(tmp_path):
-    """Teams keep the alerts, runbooks and files that ``init`` of release 1.3 has written, and read its errors."""
-    if not check_out("67d8c99", tmp_path):
+def can_be_found(path: str, heading: str | None) -> bool:
+    """At its address, or through a row of docs/moved.md."""
+    rows = re.findall(r"(?m)^\| `(\S+)` \| .*]\(([^)#]+)", prose(ROOT / "docs/moved.md"))
+    moved = {f"docs/{old}": f"docs/{new}" for old, new in rows}
+    return f"{path}#{heading}" in moved or exists(ROOT / moved.get(path, path), heading)
+
+
+@pytest.mark.parametrize("commit", ["67d8c99", "de7ad2b"], ids=["1.3", "1.4"])
+def test_what_an_installed_release_names_still_exists(commit, tmp_path):
+    """Teams keep the alerts, runbooks and files that ``init`` of a release has written, and read its errors."""
+    if not check_out(commit, tmp_path):
         pytest.skip("this clone does not have the release")
     shipped = [tmp_path / "docs/alerts.yml", *tmp_path.glob("docs/deploy/*"), *tmp_path.glob("zzol_relay/**/*.js")]
     texts = [file.read_text(encoding="utf-8") for file in shipped]
@@ -81,4 +89,4 @@ def test_what_an_installed_release_names_still_exists(tmp_path):
     runbooks = prose(tmp_path / "docs/operations.md")
     named |= {(f"docs/{link['path']}", link["heading"]) for link in LINK.finditer(runbooks) if link["path"]}
     assert len(named) > 60
-    assert {(path, heading) for path, heading in named if not exists(ROOT / path, heading)} == set()
+    assert {(path, heading) for path, heading in named if not can_be_found(path, heading)} == set()

@@ -239,7 +239,7 @@ def settings(
 ) -> None:
     """Show the current settings and where each one comes from. Passwords are masked."""
     if markdown:
-        _warn("settings --markdown", "Read docs/settings.md.")
+        _warn("settings --markdown", "Read docs/reference/settings.md.")
         print(settings_table(), end="")
     else:
         settings_today(context, json)

@@ -199,7 +199,7 @@ def _unchecked_in_redis(sample: Sample) -> Iterator[Finding]:
         if error is not None:
             yield Finding(
                 f"unchecked:{name}", "warning", f"Not checked: {subject} ({error.rstrip('.')}).",
-                "Try again. If this stays, compare this user's privileges with docs/grants.md.",
+                "Try again. If this stays, compare this user's privileges with docs/reference/grants.md.",
             )  # fmt: skip
 
 
@@ -816,7 +816,7 @@ def _skipped_versions(sample: Sample) -> Iterator[Finding]:
             " passed, then send recorded events again:"
             f" 'zzol-relay republish --since {since:%Y-%m-%dT%H:%M:%S} --include-trimmed'. Direct events cannot be"
             " sent again. This warning ends a day after the last skipped event, also if you have sent them again."
-            " See docs/change-an-event.md.",
+            " See docs/guides/change-an-event.md.",
             link="#streams",
         )  # fmt: skip
 
@@ -909,7 +909,7 @@ def _projections(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 f"projection:{name}", "critical",
                 f"Saved states that the projection {name} cannot read: {worst.set_aside}. {example}",
                 "Their channels ignore all events. Change the type of the state so that they fit, or repair or delete"
-                " them in Redis, as docs/projections.md shows.",
+                " them in Redis, as docs/guides/projections.md shows.",
             )  # fmt: skip
         else:
             yield Finding(

@@ -150,8 +150,8 @@ def _different_per_user(running: Sequence[_Process], effective_settings: Effecti
                 f"setting:{key}",
                 f"Hubs disagree about per_user of the stream {stream}: {_by_value(key, by_field)}.",
                 "A hub with another name or none may send private data to all members. Give it the rule, and restart"
-                " it. To rename the field, see docs/private-data.md. If you have removed the rule on purpose, run"
-                f" 'zzol-relay forget-per-user {stream}'.",
+                " it. To rename the field, see docs/clients/private-data.md. If you have removed the rule on purpose,"
+                f" run 'zzol-relay forget-per-user {stream}'.",
             )
 
 

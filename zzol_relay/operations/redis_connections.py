@@ -21,7 +21,7 @@ def connection_advice(running: Sequence[Instance]) -> str:
     return (
         f"{advice} The running processes need up to about {total:,} connections, {of_consumers:,} of them for"
         " consumers. Add 1 for each shard of each hub, your other clients, and room for a rolling deploy."
-        " See docs/connections.md."
+        " See docs/running/connections.md."
     )
 
 

@@ -270,6 +270,6 @@ def _check_per_user(per_user: Mapping[str, str], effective_settings: EffectiveSe
         if others:
             _log.error(
                 "this hub lacks the deployment's rule per_user, and may send private data to all members; give it the"
-                " rule, or see docs/private-data.md to rename the field",
+                " rule, or see docs/clients/private-data.md to rename the field",
                 extra={"stream": stream, "per_user": field, "deployment": ", ".join(sorted(others))},
             )

@@ -214,7 +214,7 @@ def _schema(facts: DatabaseFacts) -> list[Check]:
 
 def _privileges(facts: DatabaseFacts) -> Check:
     if facts.denied:
-        fix = "grant what docs/grants.md lists for this role, or choose another one with --role"
+        fix = "grant what docs/reference/grants.md lists for this role, or choose another one with --role"
         return Check("privileges", "fail", f"denied: {', '.join(facts.denied)}", fix)
     if facts.schema_fault is not None:
         return Check("privileges", "warn", "not checked, because tables are missing", "migrate, then check again")
@@ -287,7 +287,7 @@ def _timeouts(facts: DatabaseFacts) -> Check:
         wanted += " and SET wait_timeout = 60"
     lasts = "until wait_timeout" if seconds is None else f"for {seconds} s"
     found = f"by default, your commits wait for a silent server, and a vanished application keeps its locks {lasts}"
-    fix = f"give your application's connections {wanted}, which this check cannot see; see docs/connections.md"
+    fix = f"give your application's connections {wanted}, which this check cannot see; see docs/running/connections.md"
     return Check("timeouts", "ok", found, fix)
 
 
@@ -332,7 +332,7 @@ def _persistence(facts: RedisFacts) -> Check:
 
 def _commands(facts: RedisFacts) -> Check:
     if facts.denied:
-        fix = "allow these commands for keys that start with key_prefix; docs/grants.md has the ACL of each role"
+        fix = "allow these commands for keys that start with key_prefix; docs/reference/grants.md has each role's ACL"
         return Check("redis commands", "fail", f"denied: {', '.join(facts.denied)}", fix)
     if facts.refused:
         found = f"writes are refused: {facts.refused}"

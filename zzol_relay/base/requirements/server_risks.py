@@ -69,5 +69,5 @@ def _connections(facts: RiskFacts) -> Iterator[Risk]:
     # Connection_errors_max_connections would not do: MariaDB does not count those that it refuses at the login.
     if 0 < facts.max_connections <= facts.peak_connections:
         found = f"since its start, the server has reached max_connections = {facts.max_connections}"
-        fix = "raise it, or use smaller pools, because the server refuses further connections; see docs/connections.md"
+        fix = "raise it, or use smaller pools: the server refuses further connections; see docs/running/connections.md"
         yield Risk("connections", found, fix)

@@ -49,7 +49,7 @@ def check(settings: Settings, keys: Sequence[str]) -> Check:
     found = f"Redis has shards of 676a3a6 that nothing reads: {_some(keys)}"
     fix = (
         "run 'zzol-relay --redis-url URL migrate --old-entries', which makes dead letters of the entries that consumers"
-        ' have not handled, and replay those; see "If you have dropped the old tables" in docs/upgrading-early.md'
+        ' have not handled, and replay those; see "Entries without their tables" in zzol_relay/compat/README.md'
     )
     try:
         with open_redis(settings) as redis:

@@ -189,7 +189,8 @@ class _Conversion:
             if types and name.stream not in types:
                 self.tell(
                     f"stream {name.stream} has the aggregate types {_names(types)}. If a hub serves it, name the type"
-                    f" of its rooms there, such as {OLD_ROOMS}={name.stream}={min(types)} (see docs/upgrading-early.md)"
+                    f" of its rooms there, such as {OLD_ROOMS}={name.stream}={min(types)}"
+                    " (see zzol_relay/compat/UPGRADING.md)"
                 )
 
     def _counter(self, what: str, unit: str) -> Callable[[int, int], None]:

@@ -47,7 +47,7 @@ class RoomNames:
                 self._reported.add(kind)
                 _log.error(
                     "attach clients do not get the events of this aggregate type; if it is the type of your rooms, set"
-                    " the variable and restart (see docs/upgrading-early.md)",
+                    " the variable and restart (see zzol_relay/compat/UPGRADING.md)",
                     extra={"aggregate_type": kind, "variable": f"{OLD_ROOMS}={self._stream}={kind}"},
                 )
 

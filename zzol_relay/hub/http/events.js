@@ -1,4 +1,4 @@
-// zzol_relay: keeps a page's events exact through restarts, errors of proxies, Back and Forward. See docs/http.md.
+// zzol_relay: keeps a page's events exact through restarts, errors of proxies, Back and Forward. See docs/clients/http.md.
 (() => {
   "use strict";
   // A page that htmx has swapped in may load this again.

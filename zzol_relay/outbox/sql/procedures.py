@@ -274,7 +274,7 @@ class Procedures:
         of_caller = grant_statements("EXECUTE", database_name, public, CALLER_IN_MANUAL)
         return (
             f"let an administrator run these statements, with the names of your users. For the owner: {of_owner} For"
-            f" each backend, those that it calls: {of_caller} See 'Back up and restore' in docs/migrations.md"
+            f" each backend, those that it calls: {of_caller} See 'Back up and restore' in docs/running/failovers.md"
         )
 
     def _database_name(self) -> str:
@@ -298,7 +298,7 @@ class Procedures:
     def _repair(self, procedure: _Installed | None) -> str:
         return (
             f"they run as their owner{f' {procedure.definer}' if procedure else ''}. Create that user if it is gone,"
-            " and grant it what docs/grants.md lists, and also EXECUTE and ALTER ROUTINE on the database. Or"
+            " and grant it what docs/reference/grants.md lists, and also EXECUTE and ALTER ROUTINE on the database. Or"
             f" {self._reinstall_steps}"
         )
 

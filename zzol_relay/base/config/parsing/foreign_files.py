@@ -22,7 +22,7 @@ _TOML_NAME = re.compile(r"\[*([\w-]+)(?: *=|[.\]])")
 _JSON_NAME = re.compile(r'"([\w-]+)"\s*:')
 
 _BEGIN = "'zzol-relay init' writes a relay.toml to begin with"
-_TRANSLATE = "docs/centrifugo.md gives our name for each setting of Centrifugo"
+_TRANSLATE = "docs/clients/centrifugo.md gives our name for each setting of Centrifugo"
 _LOAD = (
     "--config takes TOML. Load the variables with python-dotenv's 'dotenv -f FILE run -- zzol-relay ...', with docker's"
     " --env-file or with systemd's EnvironmentFile. The relay reads those that begin with ZZOL_, and a relay.toml can"
