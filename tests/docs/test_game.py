@@ -13,6 +13,7 @@ from playwright.async_api import expect
 
 from tests.support.outbox import column
 from tests.support.pages import Page
+from tests.support.processes import ROOT
 from tests.support.project import Project
 from tests.support.waiting import wait_until
 from tests.support.web import answers
@@ -70,7 +71,7 @@ def go_on_to_the_second_page(project, servers):
     project.go_on_to(page)
     page.write_programs(project.folder)
     (project.folder / "pytest.ini").write_text(block(page, "ini"))
-    (project.folder / "static/page.ts").write_text(block(page, "ts"))
+    (project.folder / "static/page.ts").write_text((ROOT / "docs/examples/guides/page.ts").read_text())
     index = project.folder / "static/index.html"
     (compiled,) = re.findall(r"`(<script .*?)`", page.text)
     before, inline, _ = index.read_text().partition('<script type="module">')

@@ -13,7 +13,6 @@ from tests.support.cli import run_cli
 from tests.support.consumers import group_is_done
 from tests.support.databases import TABLES
 from tests.support.losses import wait_until_seen
-from tests.support.outbox import STREAMS, record
 from tests.support.pages import Page
 from tests.support.undone import add_undone
 from tests.support.waiting import wait_until
@@ -125,14 +124,3 @@ def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, ma
     visitor = visit(relay)
     visitor.log_in()
     assert [visitor.get(path).status for path in (f"/consumer-dead-letters/{letter.id}", "/undone/1")] == [200, 200]
-
-
-def test_the_output_on_the_pages_has_the_columns_of_the_commands(sqlite_engine, make_relay, cli_env):
-    record(make_relay(sqlite_engine, STREAMS, start=False, mode="polling"), sqlite_engine, "ABCD")
-    pages = Page("reference/cli.md").text + Page("operations.md").text
-    shown = re.findall(r"```console\n\$ zzol-relay ([^\n]+)\n[^`]*?^(┃[^\n]+)", pages, re.S | re.M)
-    assert len(shown) == 4
-    for command, header in shown:
-        drawn = run_cli(*command.split(), FORCE_COLOR="1", TTY_COMPATIBLE="1", COLUMNS="400", **cli_env).out
-        printed = re.search("┃.+", re.sub(r"\x1b\[[0-9;]*m", "", drawn))[0]
-        assert printed.split() == header.split(), command

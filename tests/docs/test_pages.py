@@ -77,10 +77,6 @@ async def test_events(page, engine, relay, redis_client, capsys):
     }
     await events.run()
     assert "NaN and infinities are not JSON" in capsys.readouterr().out
-    upcast = events.names["upcast"]
-    old = Entry("1-0", [b"schemaversion", b"1", b"data", b'{"host":"ann"}'])
-    new = Entry("2-0", [b"schemaversion", b"2", b"data", b'{"players":["ann"]}'])
-    assert upcast(old) == upcast(new) == {"players": ["ann"]}
 
 
 async def test_state_machine(page, capsys):

@@ -4,15 +4,17 @@ import asyncio
 import json
 
 import pytest
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from websockets.asyncio.server import serve
 
-from tests.support.hub import TOKENS, Peer
+from tests.support.hub import Peer
 from tests.support.outbox import column
 from tests.support.waiting import until
+from zzol_relay.hub import Tokens
 
 pytestmark = pytest.mark.docs
 
+KEY = "only-for-these-tests-at-least-32-bytes"
+TOKENS = Tokens({"game": KEY})
 CHANNEL = "village:A"
 ROLES = {"ann": "wolf", "bob": "wolf", "eve": "villager"}
 # One token for the whole game: nothing takes it from a player who dies.
@@ -51,11 +53,11 @@ async def whisper(peer, text):
 @pytest.fixture
 async def village(page, engine, relay_tables, redis_server, monkeypatch):
     monkeypatch.setenv("ZZOL_REDIS_URL", redis_server.url)
-    async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
-    sessions = async_sessionmaker(async_engine)
+    monkeypatch.setenv("DATABASE_URL", engine.url.set(drivername="mysql+asyncmy").render_as_string(hide_password=False))
+    monkeypatch.setenv("GAME_KEY", KEY)
     wolves = page("clients/private-data.md")
-    wolves.names |= {"engine": async_engine, "sessions": sessions, "tokens": TOKENS}
-    await wolves.run()
+    exec(wolves.programs["wolves.py"], wolves.names)
+    async_engine, sessions = wolves.names["engine"], wolves.names["sessions"]
     wolves.names["Base"].metadata.create_all(engine)
     async with sessions.begin() as session:
         session.add_all(wolves.names["Villager"](village="A", player=name, role=role) for name, role in ROLES.items())

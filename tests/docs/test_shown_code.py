@@ -15,11 +15,10 @@ pytestmark = pytest.mark.docs
 DOCS = ROOT / "docs"
 SHOWN = re.compile(r"^<!-- (All|Part) of (\S+) -->\n```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
 BLOCKS = {
-    "tutorials/any-language.md": 4,
+    "tutorials/any-language.md": 2,
     "tutorials/cards.md": 8,
     "examples/chat/README.md": 5,
-    "tutorials/node-game.md": 6,
-    "reference/read-streams.md": 1,
+    "tutorials/node-game.md": 4,
 }
 
 

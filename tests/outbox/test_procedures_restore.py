@@ -20,7 +20,7 @@ pytestmark = pytest.mark.extended
 
 PAGE = (ROOT / "docs" / "running/failovers.md").read_text(encoding="utf-8").partition("## Back up and restore")[2]
 DUMP_OPTIONS = re.findall(r"mysqldump (.*) game > game.sql", PAGE)[0].split()
-GRANTS = re.findall(r"^GRANT .*;", PAGE.partition("\n## ")[0], re.M)
+GRANTS = re.findall(r"^GRANT .*;", (ROOT / "docs/deploy/grants-after-restore.sql").read_text(), re.M)
 USERS = ("migrate", "procedures", "app", "operator", "caller")
 DROP_USERS = [f"DROP USER IF EXISTS 'zzol_{user}'@'%'" for user in USERS]
 PASSWORD = "Only-4-tests"

@@ -12,9 +12,10 @@ PAGE = (ROOT / "docs" / "reference/grants.md").read_text(encoding="utf-8")
 
 
 def sql_statements(user: str, *, additions: bool = False) -> list[str]:
-    """The SQL statements of the page for a user, one per line. ``additions`` are only for some deployments."""
+    """The SQL statements for a user, from the page and its files. ``additions`` are only for some deployments."""
     blocks = re.findall(r"```sql\n(.*?)```", PAGE, re.S)
-    blocks = [re.sub("--.*", "", block) for block in blocks if additions or not block.startswith("-- In addition")]
+    blocks += [(ROOT / "docs" / file).read_text(encoding="utf-8") for file in re.findall(r"deploy/[\w-]+\.sql", PAGE)]
+    blocks = [re.sub("--.*", "", block) for block in blocks if additions or "-- In addition" not in block]
     lines = [" ".join(each.split()) for block in blocks for each in block.split(";")]
     return [line for line in lines if f"'zzol_{user}'@" in line]
 

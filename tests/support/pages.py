@@ -11,12 +11,20 @@ from tests.support.processes import ROOT
 
 _BLOCK = re.compile(r"^```(?P<language>python|sh)\n(?P<code>.*?)^```", re.MULTILINE | re.DOTALL)
 _FILE = re.compile(r"# ([\w./]+\.py)\n")
+_LINKED_PROGRAM = re.compile(r"]\((\.\./examples/guides/([\w.]+\.py))\)")
+
+
+def _with_servers(code: str, servers: Mapping[str, str] | None) -> str:
+    for example, real in (servers or {}).items():
+        code = code.replace(example, real)
+    return code
 
 
 class Page:
     """A page of ``docs/``. ``servers`` replaces the addresses in its code by those of the test's servers.
 
-    A block that begins with ``# name.py`` is a program. Other blocks of Python are snippets.
+    A block that begins with ``# name.py`` is a program, and so is each file of ``docs/examples/guides`` that the page
+    links to. Other blocks of Python are snippets.
     """
 
     def __init__(self, name: str, servers: Mapping[str, str] | None = None) -> None:
@@ -27,10 +35,10 @@ class Page:
         self.names: dict[str, Any] = {}
         """What the snippets can use, and what they have defined."""
         self._snippets: list[tuple[int, str]] = []
+        for link, program in _LINKED_PROGRAM.findall(self.text):
+            self.programs[program] = _with_servers((self.path.parent / link).read_text(encoding="utf-8"), servers)
         for block in _BLOCK.finditer(self.text):
-            code = block["code"]
-            for example, real in (servers or {}).items():
-                code = code.replace(example, real)
+            code = _with_servers(block["code"], servers)
             file = _FILE.match(code)
             if block["language"] == "sh":
                 self.commands.append(code)

@@ -6,6 +6,7 @@ commands.md is made as a whole. The other pages are written by hand, except for 
 import ast
 import inspect
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from pathlib import Path
@@ -26,6 +27,9 @@ FOLDER = ROOT / "docs" / "reference"
 
 _BLOCK = re.compile(r"(?ms)(^<!-- Made by tests/support/reference_pages\.py: ([\w ]+) -->\n).*?(^<!-- End -->)")
 
+_Row = tuple[str, str, str]
+"""The name of a parameter, its default and its meaning."""
+
 _COMMANDS = """# Commands and options
 
 <!-- Made by python -m tests.support.reference_pages. Change the help texts in zzol_relay/cli, and run it again. -->
@@ -41,7 +45,14 @@ These options stand before the command, as in `zzol-relay --config relay.toml st
 
 {options}
 `--install-completion` installs tab completion for your shell, and `--show-completion` prints its script.
-"""
+
+## Shared options
+
+These options stand after the command. Each command below names those that it has.
+
+{shared}"""
+
+_MIN_COMMANDS_OF_A_SHARED_OPTION = 4
 
 _GUIDES = {
     "init": "[Start a deployment](cli.md#start-a-deployment)",
@@ -61,7 +72,7 @@ _GUIDES = {
     "pause": "[Pause and resume](cli.md#pause-and-resume)",
     "republish": "[Republish after data loss in Redis](cli.md#republish-after-data-loss-in-redis)",
     "dismiss-loss": "[The runbook RedisLostData](../operations.md#redislostdata)",
-    "undone": "[Undone events](cli.md#undone-events)",
+    "undone": "[The runbook UndoneEvents](../operations.md#undoneevents), and [Undone events](cli.md#undone-events)",
     "database-restored": "[Failovers and restores](../running/failovers.md#tell-the-relay-of-a-restore)",
     "reshard": "[Resharding](../running/scaling.md#resharding)",
     "cleanup": "[The daily cleanup](../running/retention.md#the-daily-cleanup)",
@@ -138,15 +149,26 @@ def filled_in(path: Path, tables: dict[str, str]) -> str:
 def commands() -> str:
     """The text of commands.md, in the order of ``zzol-relay --help``."""
     program: Any = typer.main.get_command(app)
-    parts = [_COMMANDS.format(options=_parameter_table("", program))]
+    counts = Counter(_all_rows("", program))
+    shared = sorted(row for row, count in counts.items() if count >= _MIN_COMMANDS_OF_A_SHARED_OPTION)
+    header = ("Option", "Default", "Meaning")
+    parts = [_COMMANDS.format(options=_table(header, _rows("", program)), shared=_table(header, shared))]
     for title, names in _SECTIONS.items():
         parts.append(f"## {title}\n")
         for name in names:
-            parts += _command(name, program.commands[name])
+            parts += _command(name, program.commands[name], shared)
     return "\n".join(parts)
 
 
-def _command(path: str, command: Any) -> Iterator[str]:
+def _all_rows(path: str, command: Any) -> Iterator[_Row]:
+    if command.hidden:
+        return
+    yield from _rows(path, command)
+    for name, below in getattr(command, "commands", {}).items():
+        yield from _all_rows(f"{path} {name}".strip(), below)
+
+
+def _command(path: str, command: Any, shared: list[_Row]) -> Iterator[str]:
     if command.hidden:
         return
     below = getattr(command, "commands", {})
@@ -159,10 +181,13 @@ def _command(path: str, command: Any) -> Iterator[str]:
     yield from (f"{_markdown(paragraph)}\n" for paragraph in inspect.cleandoc(command.help).split("\n\n"))
     if path in _GUIDES:
         yield f"More: {_GUIDES[path]}.\n"
-    if parameters:
-        yield _parameter_table(path, command)
+    rows = _rows(path, command)
+    if own := [row for row in rows if row not in shared]:
+        yield _table(("Argument or option", "Default", "Meaning"), own)
+    if flags := [re.findall(r"--[\w-]+", row[0])[0] for row in rows if row in shared]:
+        yield f"[Shared options](#shared-options): `{'`, `'.join(flags)}`.\n"
     for name in sorted(below):
-        yield from _command(f"{path} {name}", below[name])
+        yield from _command(f"{path} {name}", below[name], shared)
 
 
 def _parameters(command: Any) -> Iterator[tuple[Any, Any, Any]]:
@@ -190,11 +215,15 @@ def _argument(parameter: Any, info: Any) -> str:
     return (info.metavar or parameter.name.upper()).strip("[]") + ("..." if parameter.nargs == -1 else "")
 
 
-def _parameter_table(path: str, command: Any) -> str:
+def _rows(path: str, command: Any) -> list[_Row]:
+    if command.callback is None:
+        return []
     signature = inspect.signature(inspect.unwrap(command.callback))
     settings = {field.name: field.default for field in msgspec.structs.fields(Settings)}
     rows = []
     for parameter, kind, info in _parameters(command):
+        if path.endswith(" discard") and parameter.name == "wait":
+            continue  # A discard shares its function with another command, and refuses this option.
         assert info.help, f"{parameter.name} of zzol-relay {path} has no help text"
         meaning, _, described_default = info.help.partition(" Default: ")
         default = signature.parameters[parameter.name].default
@@ -207,7 +236,7 @@ def _parameter_table(path: str, command: Any) -> str:
             name = ", ".join(f"`{flag}{value}`" for flag in (*parameter.opts, *parameter.secondary_opts))
         shown_default = _markdown(described_default.removesuffix(".")) or _default(default)
         rows.append((name, shown_default, _markdown(meaning) + _bounds(info) + _variable(path, parameter.name, info)))
-    return _table(("Argument or option" if path else "Option", "Default", "Meaning"), rows)
+    return rows
 
 
 def _value(kind: Any) -> str:

@@ -20,14 +20,6 @@ _PAGE = """# Settings
 
 <!-- Made by tests/support/settings_page.py. Change that file, or the docstrings of Settings and Limits. -->
 
-## The ten settings that most teams need
-
-Pass a setting by name, as in `Relay(engine, streams, max_attempts=5)`, or set its variable, such as
-`ZZOL_MAX_ATTEMPTS`. You can leave all other settings at their defaults until you have a reason to change one.
-
-{common}
-Each stream also has [a few settings of its own](#streams). If a stream has consumers, it needs `groups=True`.
-
 ## Where a setting comes from
 
 A setting comes from the first of these that has it:
@@ -105,21 +97,6 @@ Give these to `relay.hub(..., limits=Limits(...))`, or write them under `[limits
 
 {api}"""
 
-_COMMON = {
-    "database_url": "you run the command `zzol-relay`. A `Relay` gets your engine as its first argument instead.",
-    "redis_url": "Redis runs on another machine, or needs a password or TLS.",
-    "key_prefix": "several deployments share one Redis. Each needs its own prefix, or they mix their events.",
-    "token_key": "clients connect to `zzol-relay serve`. The server checks their tokens with this key.",
-    "api_key": "your backend calls the [HTTP API](http-api.md) of `zzol-relay serve`.",
-    "dashboard_password": "you run the [dashboard](../running/dashboard.md).",
-    "retention": "the database should keep published events for a longer or a shorter time.",
-    "cleanup_at": "your users are busy at that hour. The daily cleanup begins then, in `cleanup_timezone`.",
-    "max_attempts": "an event should get more or fewer attempts before it becomes a dead letter.",
-    "consumer_concurrency": "a [consumer](../guides/consumers.md) falls behind. It handles this many channels"
-    " at the same time.",
-}
-"""The settings that the page begins with, and when to set each."""
-
 _TOPICS = {
     "database_url": "Servers and names",
     "mode": "Events",
@@ -148,21 +125,11 @@ def markdown() -> str:
     """The text of docs/reference/settings.md."""
     hub = _docstrings(Limits)
     return _PAGE.format(
-        common=_common_settings(),
         settings=_settings(),
         reshard="../running/scaling.md#resharding",
         hub=_limits(dataclasses.fields(Limits), hub),
         api=_limits([each for each in dataclasses.fields(ServerLimits) if each.name not in hub], _API_LIMITS),
     )
-
-
-def _common_settings() -> str:
-    kinds = get_type_hints(Settings, include_extras=True)
-    defaults = {field.name: field.default for field in msgspec.structs.fields(Settings)}
-    text = _header("Setting", "Default", "Set it if")
-    for name, reason in _COMMON.items():
-        text += _row(f"`{name}`", _default(defaults[name], _unit(kinds[name])), reason)
-    return text
 
 
 def _settings() -> str:
