@@ -4,12 +4,13 @@ import os
 import random
 import secrets
 from datetime import timedelta
+from uuid import uuid4
 
 from db import Game, Lobby, relay, sessions
 from messages import Move, Table, TimeUp
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from zzol_relay import InboundEvent
+from zzol_relay import Event, InboundEvent
 from zzol_relay.hub import RefusedError
 
 TURN = timedelta(seconds=int(os.environ.get("GAME_TURN_SECONDS", "60")))
@@ -64,13 +65,14 @@ async def save(session: AsyncSession, game: Game, table: Table) -> None:
     """Store the table, send it to its channel, and start the timer of the next turn."""
     channel = f"table:{game.id}"
     game.table = table.model_dump()
+    # Each call of the relay flushes the session. Change the row first, so that it is written once.
+    old_timer = game.timer
+    game.timer = uuid4() if table.to_play is not None else None
+    if old_timer is not None:
+        await relay.acancel(session, old_timer)
     if game.timer is not None:
-        await relay.acancel(session, game.timer)
-        game.timer = None
-    if table.to_play is not None:
         time_up = TimeUp(game=game.id, turn=len(table.moves))
-        timer = await relay.arecord(session, channel, "time_up", time_up, at=TURN)
-        game.timer = timer.event_id
+        await relay.arecord(session, Event(channel, "time_up", time_up, event_id=game.timer), at=TURN)
     await relay.arecord(session, channel, "changed", table)
 
 
