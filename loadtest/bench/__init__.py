@@ -5,6 +5,7 @@ from __future__ import annotations
 from loadtest.bench import (
     calls,
     capacity,
+    cards,
     cleanup,
     commit,
     consume,
@@ -43,6 +44,7 @@ _MODULES = (
     fanout,
     taps,
     calls,
+    cards,
     game,
     shards,
     slow,

@@ -17,6 +17,11 @@ pytestmark = pytest.mark.load
 
 CHECK_A_PROMISE = ("repair", "taps", "whole_way")
 RATIOS = {
+    "cards": [
+        (f"relay.{step}.{figure}_to_floor", f"relay.{step}.{figure}{unit}", f"floor.{step}.{figure}{unit}")
+        for step in ("move", "join")
+        for figure, unit in (("cpu", "_ms"), ("statements", ""), ("p50", "_ms"))
+    ],
     "consume": [
         (f"{kind}_{load}.delay_to_floor", f"{kind}_{load}.delay_ms", f"{kind}_{load}.floor_delay_ms")
         for kind in ("def", "async", "django")
