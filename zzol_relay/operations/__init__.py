@@ -13,4 +13,12 @@
 8. ``sql`` and ``redis``: the queries that only operators need.
 
 This layer is above the features, and may import them. A change of a stream's shards is the feature ``reshard``.
+
+Reads are limited, so that they stay cheap in an incident. Counts of outbox rows and undone events stop at 100,001. An
+``unchecked:`` warning appears beyond 20,000 retries, 1,000 waiting events, 1,000 processes, or 200 blocking dead
+letters if over 200 events are unpublished. The dashboard can take 30 seconds to notice a new shard or a broken
+procedure.
+
+Causes and previews cover 5,000 events. In a list of over 25,000, an action takes only the counted ones, unless the
+operator counts all. A cause splits when a deployment moves its line, and has no line after ``inbox_retention``.
 """

@@ -45,7 +45,7 @@ for each attempt. A ``ReshardError`` cancels the change. Until the timeout, a ``
 attempt, and a ``_NotYetError`` waits in the pause. Do not put a new condition into ``Resharding.run``: a change that
 was interrupted must always be able to finish. Dead letters stop no change: ``Drafts._unsent`` leaves out the channels
 that they block, and ``test_reshard_live.py`` requires it.
-``docs/running/scaling.md`` lists what the command waits for, and the privileges that it needs beyond those of an
+``docs/running/scaling.md`` lists the privileges that the command needs beyond those of an
 operator in ``docs/reference/grants.md``. The tests are ``tests/reshard/test_reshard*.py``.
 ``tests/app/test_deployment_view.py`` also changes shards, once with dead letters in the outbox.
 
@@ -64,4 +64,10 @@ the drafts meanwhile, it installs the shards without them: the groups are back, 
    processes learn the number.
 6. ``consumers/consumers.py``, ``subscriptions/shard.py`` and ``projections/shard.py``: how readers follow.
 7. ``cli/reshard.py``: the command.
+
+**Limits.** The command times out if a group, a projection or a process has not caught up, if a loss or a large backlog
+is open, or at 90% of ``maxmemory``. Delete the keys of a projection's unused version. After a process has used an
+outdated number, readers are told of a loss, except perhaps while a cluster's node of the first shard is down. With a
+copy of Redis from before the change, running projections save their states again. If none runs, moved channels get
+their states from the remaining events, and an error is logged.
 """

@@ -4,7 +4,7 @@ The database names the Redis that is *current*. A process on another one records
 repairs nothing. It takes over when all live processes use its Redis, or when its Redis has a worker and the current
 one has had none for 30 seconds. The loss check then fills its Redis as if that had lost data, so a move back is a move
 like any other. The 30 seconds count from when a worker last polled, wrote a heartbeat or deregistered, so an outage of
-the current Redis does not use them up.
+the current Redis does not use them up. A killed process counts as live for 30 seconds.
 
 A Redis that becomes current again may still have the sequences of undone events. So the database stores the time of the
 move, and the repair does not take a sequence as proof that this Redis has had an event from before it.
