@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from sqlalchemy import event, text
 from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.sql.compiler import SQLCompiler
 
@@ -14,7 +15,7 @@ from tests.support.outbox import STREAMS, column, execute
 from zzol_relay import Event, InvalidEventError
 from zzol_relay.outbox.recorder import RecordingListener
 
-pytestmark = [ON_MARIADB_11_TOO, ON_MYSQLDB_TOO]
+pytestmark = ON_MARIADB_11_TOO
 
 LATER = timedelta(hours=1)
 CHANNELS = "SELECT channel FROM zzol_outbox_channel ORDER BY channel"
@@ -36,6 +37,7 @@ def assert_locked(engine: Any, channel: str) -> None:
         execute(engine, "SELECT * FROM zzol_outbox_channel WHERE channel = :name FOR UPDATE NOWAIT", name=channel)
 
 
+@ON_MYSQLDB_TOO
 def test_timers_compile_their_statements_once(relay, engine, monkeypatch):
     def schedule_and_cancel() -> None:
         with Session(engine.execution_options(compiled_cache=None)) as session, session.begin():
@@ -49,6 +51,7 @@ def test_timers_compile_their_statements_once(relay, engine, monkeypatch):
 
 
 @pytest.mark.parametrize("first_at", [None, LATER])
+@ON_MYSQLDB_TOO
 def test_a_timer_of_a_locked_channel_takes_one_statement(relay, engine, first_at):
     with Session(engine) as session, session.begin():
         relay.record(session, "room:A", "t", at=first_at)
@@ -60,6 +63,7 @@ def test_a_timer_of_a_locked_channel_takes_one_statement(relay, engine, first_at
 
 
 @pytest.mark.parametrize("first_at", [None, LATER])
+@ON_MYSQLDB_TOO
 def test_a_timer_locks_again_after_the_lock_was_released(relay, engine, first_at):
     with Session(engine) as session, session.begin():
         driver = session.connection().connection
@@ -78,6 +82,7 @@ def test_a_timer_locks_again_after_the_lock_was_released(relay, engine, first_at
     assert column(engine, CHANNELS) == list(releases)
 
 
+@ON_MYSQLDB_TOO
 def test_neither_another_channel_nor_a_refused_event_counts_as_the_lock(relay, engine):
     with Session(engine) as session, session.begin():
         used = relay.record(session, "room:A", "t").event_id
@@ -88,6 +93,7 @@ def test_neither_another_channel_nor_a_refused_event_counts_as_the_lock(relay, e
     assert column(engine, CHANNELS) == ["room:A", "room:B", "room:C"]
 
 
+@ON_MYSQLDB_TOO
 def test_a_timer_does_not_hide_that_an_event_was_rolled_back(relay, engine):
     committed: list[Event] = []
     listener = RecordingListener(recorded=lambda events: None, committed=lambda events, outer: committed.extend(events))
@@ -99,3 +105,19 @@ def test_a_timer_does_not_hide_that_an_event_was_rolled_back(relay, engine):
             savepoint.rollback()
         relay.record(session, "room:A", "t", at=LATER)
     assert committed == [kept]
+
+
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+async def test_an_async_timer_locks_again_only_after_another_command(relay, engine, driver):
+    asynchronous = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
+    async with AsyncSession(asynchronous) as session, session.begin():
+        statements = await session.run_sync(statements_of)
+        await session.execute(text("SAVEPOINT own"))
+        await relay.arecord(session, "room:A", "t")
+        await relay.arecord(session, "room:A", "t", at=LATER)
+        await session.execute(text("ROLLBACK TO SAVEPOINT own"))
+        timer = await relay.arecord(session, "room:A", "t", at=datetime.now(UTC) + LATER)
+        assert await relay.acancel(session, timer.event_id)
+    await asynchronous.dispose()
+    assert sum("zzol_outbox_channel" in statement for statement in statements) == 2
+    assert column(engine, CHANNELS) == ["room:A"]

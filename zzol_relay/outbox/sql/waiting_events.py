@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Mapping, Sequence
-from datetime import UTC
 
 from sqlalchemy import Connection, bindparam, delete, select
 from sqlalchemy.exc import IntegrityError, StatementError
@@ -23,6 +22,7 @@ from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
+from zzol_relay.outbox.scheduled.sql.store import scheduled_values
 
 _MAX_IDS = 1000
 """Row ids in one ``IN (...)``. With very many, MySQL would read the whole table."""
@@ -49,22 +49,8 @@ class WaitingEvents:
 
     def add(self, connection: Connection, row: OutgoingEvent) -> int:
         """Stage a completed event. Returns the id of its row."""
-        event = row.event
-        assert event.occurred_at is not None
-        values = {
-            "event_id": row.event_id.bytes,
-            "stream_key": row.stream_key,
-            "channel": event.channel,
-            "event_type": event.type,
-            "schema_version": event.schema_version,
-            "payload": row.data,
-            "correlation_id": event.correlation_id,
-            "causation_id": event.causation_id,
-            "traceparent": event.traceparent,
-            "occurred_at": event.occurred_at.astimezone(UTC).replace(tzinfo=None),
-        }
         try:
-            return int(connection.execute(self._insert, values).lastrowid)
+            return int(connection.execute(self._insert, scheduled_values(row)).lastrowid)
         except StatementError as error:
             # The application will log this error, and the payload is among the parameters.
             error.hide_parameters = True

@@ -9,7 +9,7 @@ from typing import Any
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, DateTime, Row, Table, bindparam, case, func, literal, select, update
-from sqlalchemy.dialects import mysql, sqlite
+from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.database.connections.connection import Database
@@ -53,20 +53,7 @@ class ScheduledStore:
 
         Raises ``InvalidEventError`` if its id was scheduled before.
         """
-        event = row.event
-        assert event.occurred_at is not None
-        values = {
-            "event_id": row.event_id.bytes,
-            "stream_key": row.stream_key,
-            "channel": event.channel,
-            "event_type": event.type,
-            "schema_version": event.schema_version,
-            "payload": row.data,
-            "correlation_id": event.correlation_id,
-            "causation_id": event.causation_id,
-            "traceparent": event.traceparent,
-            "occurred_at": _utc(event.occurred_at),
-        }
+        values = scheduled_values(row)
         try:
             if isinstance(at, timedelta):
                 self._insert_after.execute(connection, {**values, "at": round(at.total_seconds() * 1e6)})
@@ -108,8 +95,28 @@ class ScheduledStore:
         return self._db.run("scheduled", lambda connection: connection.execute(chosen).all())
 
 
+def scheduled_values(row: OutgoingEvent) -> dict[str, Any]:
+    """The columns of ``outbox_scheduled`` that hold a completed event."""
+    event = row.event
+    assert event.occurred_at is not None
+    return {
+        "event_id": row.event_id.bytes,
+        "stream_key": row.stream_key,
+        "channel": event.channel,
+        "event_type": event.type,
+        "schema_version": event.schema_version,
+        "payload": row.data,
+        "correlation_id": event.correlation_id,
+        "causation_id": event.causation_id,
+        "traceparent": event.traceparent,
+        "occurred_at": _utc(event.occurred_at),
+    }
+
+
 def _upsert_channel(channels: Table, *, is_sqlite: bool) -> Prepared:
     if is_sqlite:
+        from sqlalchemy.dialects import sqlite  # "import zzol_relay" need not load it
+
         return Prepared(sqlite.insert(channels).values(last_sequence=0).on_conflict_do_nothing())
     insert = mysql.insert(channels).values(last_sequence=0)
     return Prepared(insert.on_duplicate_key_update(last_sequence=channels.c.last_sequence))
