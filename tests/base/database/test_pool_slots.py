@@ -32,7 +32,8 @@ def die_after_the_next_use(small, engine):
 
 
 async def test_snapshots_go_on(small, engine, make_relay):
-    relay = make_relay(small, [Stream(name="room")], start=False)
+    # Without another level, nothing would have to be set back.
+    relay = make_relay(small.execution_options(isolation_level="READ COMMITTED"), [Stream(name="room")], start=False)
     die_after_the_next_use(small, engine)
     for number in (1, 2):
         snapshot = await relay.snapshot("room:A", lambda session, n=number: session.scalar(text(f"SELECT {n}")))
