@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.databases import ON_ONE_DATABASE
@@ -75,6 +75,39 @@ async def test_tables_and_sequence_are_read_at_one_moment(kind, engine, database
     relay = make_relay({"engine": engine, "async engine": asynchronous, "url": database_url}[kind], start=False)
     assert await relay.snapshot("room:A", read) == Snapshot([1], sequence=1)
     await asynchronous.dispose()
+
+
+@pytest.mark.usefixtures("_scores")
+@pytest.mark.parametrize(
+    ("arguments", "level_afterwards", "commits"),
+    [
+        ({}, "REPEATABLE READ", 1),
+        ({"isolation_level": "READ COMMITTED"}, "READ COMMITTED", 2),
+        ({"connect_args": {"autocommit": True}}, "REPEATABLE READ", 2),
+    ],
+    ids=["default", "other level", "autocommit"],
+)
+async def test_the_level_is_set_back_only_if_the_engine_has_another(
+    arguments, level_afterwards, commits, engine, producer, make_relay, request
+):
+    def read(session):
+        score(producer, engine, 1)
+        return read_scores(session)
+
+    own = create_engine(engine.url, pool_size=1, max_overflow=0, **arguments)
+    request.addfinalizer(own.dispose)
+    with own.connect() as connection:
+        # As after a failover to a server with another default.
+        connection.exec_driver_sql("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        before = int(connection.exec_driver_sql("SHOW STATUS LIKE 'Com_commit'").one()[1])
+
+    assert await make_relay(own, start=False).snapshot("room:A", read) == Snapshot([], sequence=0)
+
+    with own.connect() as connection:
+        # SQLAlchemy commits after each change of the level.
+        assert int(connection.exec_driver_sql("SHOW STATUS LIKE 'Com_commit'").one()[1]) - before == commits
+        assert connection.get_isolation_level() == level_afterwards
+        assert connection.connection.get_autocommit() == ("connect_args" in arguments)
 
 
 async def test_an_event_that_is_in_the_snapshot_but_not_yet_in_the_stream_does_not_come_again(

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
 
 import orjson
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, bindparam, select
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
@@ -91,6 +91,10 @@ class ChannelLog:
         self._tables = database.tables
         self._settings = settings
         self._declare = declare
+        c = self._tables.channel.c
+        is_requested = c.channel.in_(bindparam("channels", expanding=True))
+        self._select_sequences = select(c.channel, c.last_sequence).where(is_requested)
+        self._select_pauses = select(self._tables.pause)
 
     def read(self, work: Callable[[Connection], T]) -> tuple[T, dict[str, str]]:
         """What ``work`` returns, and the epoch of each durable stream after it. Raises the database's errors."""
@@ -208,11 +212,10 @@ class ChannelLog:
         return results
 
     def _pauses(self, connection: Connection) -> list[Pause]:
-        return [Pause(*row) for row in connection.execute(select(self._tables.pause))]
+        return [Pause(*row) for row in connection.execute(self._select_pauses)]
 
     def _last_sequences(self, connection: Connection, channels: Sequence[str]) -> dict[str, int]:
-        c = self._tables.channel.c
-        rows = connection.execute(select(c.channel, c.last_sequence).where(c.channel.in_(channels)))
+        rows = connection.execute(self._select_sequences, {"channels": channels})
         return {row.channel: row.last_sequence for row in rows}
 
     def _newest(self, connection: Connection, requested: Sequence[tuple[str, str]]) -> list[int]:

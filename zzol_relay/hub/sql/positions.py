@@ -6,10 +6,11 @@ comparable only within one.
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 from weakref import WeakSet
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, Executable, bindparam, select
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
@@ -18,6 +19,7 @@ from zzol_relay.base.database.connections.errors import is_missing_table
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.base.database.connections.routing import Bind, is_routed
 from zzol_relay.base.database.sqlalchemy_versions import session_binds
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.log import get_logger
@@ -49,11 +51,9 @@ def read_position(database: Database, target: Session | scoped_session[Session] 
     if connection.dialect.name == "sqlite":
         # Its driver begins no transaction for reads. A savepoint does.
         connection.exec_driver_sql("SAVEPOINT zzol_position")
-    tables = qualified_tables(database, connection)
-    last = select(tables.channel.c.last_sequence).where(tables.channel.c.channel == channel).scalar_subquery()
-    both = select(last, tables.layout.c.durable_epoch).where(tables.layout.c.name == stream)
+    statement = _select_position(qualified_tables(database, connection))
     try:
-        offset, epoch = connection.execute(both).first() or (0, None)
+        offset, epoch = connection.execute(statement, {"channel": channel, "stream": stream}).first() or (0, None)
     except DBAPIError as error:
         if is_missing_table(error):
             raise database.not_migrated() from error
@@ -64,6 +64,13 @@ def read_position(database: Database, target: Session | scoped_session[Session] 
             f" Stream(name={stream!r}, durable=True), or use relay.snapshot()"
         )
     return Position(offset or 0, epoch)
+
+
+@functools.lru_cache(maxsize=8)
+def _select_position(tables: Tables) -> Executable:
+    last = select(tables.channel.c.last_sequence).where(tables.channel.c.channel == bindparam("channel"))
+    both = select(last.scalar_subquery(), tables.layout.c.durable_epoch)
+    return both.where(tables.layout.c.name == bindparam("stream"))
 
 
 def _connection_of(database: Database, target: Session | Connection) -> Connection:

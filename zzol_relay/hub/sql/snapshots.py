@@ -5,13 +5,14 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, Executable, bindparam, select
 from sqlalchemy.orm import Session
 
-from zzol_relay.base.database.connections.foreign_session import switch_level
+from zzol_relay.base.database.connections.foreign_session import ensure_level
 from zzol_relay.base.database.tables import Tables
 
 
@@ -31,16 +32,28 @@ def read_at_one_moment(
         # Its driver begins no transaction for reads. A savepoint does.
         connection.begin_nested()
     else:
-        switch_level(connection, "REPEATABLE READ")
+        ensure_level(connection, "REPEATABLE READ")
     recorded = last_recorded(connection, tables, channel)
     handled = None
     if consumer is not None:
-        c = tables.checkpoint.c
-        handled = connection.scalar(select(c.last_sequence).where(c.consumer == consumer, c.channel == channel))
+        handled = connection.scalar(_select_handled(tables), {"consumer": consumer, "channel": channel})
     with Session(connection) as session:
         return Reading(read(session), recorded, handled or 0)
 
 
 def last_recorded(connection: Connection, tables: Tables, channel: str) -> int:
     """The last sequence of the channel, or 0."""
-    return connection.scalar(select(tables.channel.c.last_sequence).where(tables.channel.c.channel == channel)) or 0
+    return connection.scalar(_select_recorded(tables), {"channel": channel}) or 0
+
+
+# Each join runs these, and building a statement takes longer than running it.
+@functools.lru_cache(maxsize=8)
+def _select_recorded(tables: Tables) -> Executable:
+    c = tables.channel.c
+    return select(c.last_sequence).where(c.channel == bindparam("channel"))
+
+
+@functools.lru_cache(maxsize=8)
+def _select_handled(tables: Tables) -> Executable:
+    c = tables.checkpoint.c
+    return select(c.last_sequence).where(c.consumer == bindparam("consumer"), c.channel == bindparam("channel"))

@@ -7,6 +7,7 @@ import inspect
 from typing import Any
 
 from sqlalchemy import Connection, Engine
+from sqlalchemy.engine.interfaces import IsolationLevel
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.tables import Tables
@@ -53,6 +54,21 @@ def switch_level(connection: Connection, level: str) -> None:
         # The pool calls the last of these first, so this comes after SQLAlchemy's own.
         pooled._connection_record.finalize_callback.append(lambda driver: driver.autocommit(True))
     connection.execution_options(isolation_level=level)
+
+
+def ensure_level(connection: Connection, level: IsolationLevel) -> None:
+    """Like ``switch_level``, but saves the two round trips that would set the level back to the same one.
+
+    It always sets the level: the application may have changed it in SQL, and a failover can change the default.
+    """
+    dialect = connection.dialect
+    reset_level = getattr(dialect, "_on_connect_isolation_level", None) or dialect.default_isolation_level
+    has_option = "isolation_level" in connection.get_execution_options()
+    if reset_level != level or has_option or in_autocommit(connection) or connection.in_transaction():
+        switch_level(connection, level)
+        return
+    driver: Any = connection.connection.dbapi_connection
+    dialect.set_isolation_level(driver, level)
 
 
 def _connects_in_autocommit(engine: Engine) -> bool:
