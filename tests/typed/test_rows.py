@@ -38,6 +38,7 @@ from zzol_relay.typed.declarations import EventTypes
 
 Masked = Annotated[str, AfterValidator(lambda text: text[0] + "***")]
 Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
+Starred = Annotated[str, PlainSerializer(lambda text: text[0] + "***")]
 SALTS = itertools.count()
 
 
@@ -234,6 +235,46 @@ def test_the_items_of_a_rearranged_list_stay_masked_and_are_multiplied_once(make
     assert sent(create_model("Order", items=items), data) == {"items": masked}
     emptied = Annotated[items, PlainSerializer(lambda items: [])]
     assert sent(create_model("Order", items=emptied), data) == {"items": []}
+
+
+@pytest.mark.parametrize("mask", [Masked, Starred])
+@pytest.mark.parametrize("price", [int, Cents])
+def test_the_items_of_a_reversed_list_stay_masked(mask, price):
+    items = Annotated[list[create_model("Item", name=mask, price=price)], AfterValidator(lambda items: items[::-1])]
+    rows = [row(name=f"{number}{SECRET}", price=number) for number in range(3)]
+    masked = [{"name": f"{number}***", "price": number} for number in range(3)]
+    model = create_model("Order", items=items, nested=list[items])
+    assert sent(model, row(items=rows, nested=[rows])) == {"items": masked, "nested": [masked]}
+
+
+def test_the_items_of_a_filtered_dict_stay_masked():
+    item = create_model("Item", name=Masked, price=Cents)
+    model = create_model("Order", items=Annotated[dict[str, item], AfterValidator(lambda items: {"a": items["a"]})])
+    assert SECRET not in sender(model)(row(items={key: row(name=SECRET, price=1) for key in "ab"}))
+
+
+def test_a_serializer_that_raises_unmasks_only_its_field(caplog):
+    last_part = PlainSerializer(lambda text: text.split("-")[1])
+    item = create_model("Item", card=Annotated[str, last_part], a=SecretStr, b=Starred, c=Annotated[Masked, last_part])
+    rows = [row(card=card, a=SECRET, b=SECRET, c=SECRET) for card in ("12", "1-2")]
+    masked = [{"card": card, "a": "**********", "b": "h***", "c": "h***"} for card in ("12", "2")]
+    assert sent(item, rows[0]) == masked[0]
+    assert "field=Item.card" in warnings_with("unmasked", caplog)[0]
+    assert sent(create_model("Order", items=list[item]), row(items=rows)) == {"items": masked}
+    assert not warnings_with("in clear", caplog)
+
+
+def test_a_serializer_that_masks_a_row_causes_no_warning(caplog):
+    class Member(Table):
+        email: Starred = sqlmodel.Field(primary_key=True)
+
+    class MemberRow(Member, table=True):
+        pass
+
+    assert sent(create_model("Shown", to=list[Starred] | None), row(to=[SECRET])) == {"to": ["h***"]}
+    for make in (row, MemberRow):
+        assert sent(Member, make(email=SECRET)) == {"email": "h***"}
+    assert not warnings(caplog)
 
 
 def test_the_validations_grow_no_faster_than_a_dict():

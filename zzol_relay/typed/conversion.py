@@ -6,7 +6,7 @@ The JSON keeps its keys, their order, and the bytes of each value that the class
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -17,7 +17,7 @@ from zzol_relay.base.events.data import decode_data
 from zzol_relay.base.events.pydantic_models import is_model
 from zzol_relay.typed.data_type import UNKNOWN_KEY_ERRORS, DataType
 from zzol_relay.typed.idempotence import Path, has_same_items, reveals, unstable_values
-from zzol_relay.typed.objects import is_object
+from zzol_relay.typed.objects import COLLECTIONS, is_object, is_root_model, nearest_base
 from zzol_relay.typed.pruning import Key, Pruning
 from zzol_relay.typed.row_input import RowInput
 from zzol_relay.typed.rows import Node, children, joined, replace_rows, resolved, split
@@ -35,8 +35,8 @@ class Conversion:
         self.unmasked: set[Key] = set()
         """The fields that keep the row's value, because their validator is not idempotent."""
         self.without_alias: set[Key] = set()
-        self.failed: dict[str, str] = {}
-        """The classes that could not be built or written, each with the type of the exception."""
+        self.failed: dict[Key, str] = {}
+        """The fields that could not be built or written, each with the type of the exception."""
         self.model: Any = None
         """The built model, if the data itself is a row."""
 
@@ -54,10 +54,11 @@ class Conversion:
             model, text = converter.convert(row)
         except Exception as error:
             # The application's validators and serializers may raise anything, and their messages may quote values.
-            self.failed[record.cls.__name__] = type(error).__name__
+            self.failed[record.cls.__name__, "*"] = type(error).__name__
             return row.text
         if row.value is self._data:
             self.model = model
+        self.failed |= converter.failed
         self.unmasked |= converter.unmasked
         self.without_alias |= converter.without_alias
         return text
@@ -68,13 +69,17 @@ class _Position(NamedTuple):
 
     text: Raw | None
     given: Any
+    fallback: Raw | None
+    """The row's JSON, in which each nested object is masked by its own class."""
     path: Path = ()
     field: Key = ("", "")
     adds_derived: bool = False
     """Whether to add the fields that the row lacks, and that a validator has set."""
 
-    def child(self, parts: Any, key: str | int) -> _Position:
-        return self._replace(text=_get(parts, key, None), given=_get(self.given, key, _MISSING), path=(*self.path, key))
+    def child(self, parts: Any, fallbacks: Any, key: str | int) -> _Position:
+        text = _get(parts, key, None)
+        given = _get(self.given, key, _MISSING)
+        return self._replace(text=text, given=given, fallback=_get(fallbacks, key, None), path=(*self.path, key))
 
 
 class _RowConverter:
@@ -86,8 +91,10 @@ class _RowConverter:
         self._adapter = adapter
         self._input = RowInput(shapes)
         self._unstable: dict[Path, Any] = {}
-        self._sources: dict[Path, Node] = {}
+        self._built_alone: dict[Path, list[Any]] = {}
+        """By the path of their parent, the plain values that nested objects get from their own class, or None."""
         self._has_derived = False
+        self.failed: dict[Key, str] = {}
         self.unmasked: set[Key] = set()
         self.without_alias: set[Key] = set()
 
@@ -97,12 +104,12 @@ class _RowConverter:
         if written == bytes(row.text):
             return model, row.text
         self._unstable = unstable_values(given, self._input.plain(model), self._validate_plain)
-        self._sources = dict(_nodes_in(row)) if list in map(type, self._unstable.values()) else {}
+        old = _Position(row.text, given, self._fallback(row) if self._unstable else None)
         new = Node(self._shape, model, Raw(written))
-        merged = self._merged(new, _Position(row.text, given))
+        merged = self._merged(new, old)
         if self._has_derived and merged != row.text and not self._reads_as(merged, written):
             # A validator has derived a field from a value that is masked now, such as the number of cards.
-            with_derived = self._merged(new, _Position(row.text, given, adds_derived=True))
+            with_derived = self._merged(new, old._replace(adds_derived=True))
             if self._reads_as(with_derived, written):
                 return model, with_derived
         return model, merged
@@ -114,9 +121,37 @@ class _RowConverter:
         try:
             written = dump(mode="json", warnings=False)
         except Exception:
-            # A computed field may need what the row lacks. That must not unmask the other fields.
-            written = dump(mode="json", warnings=False, exclude_computed_fields=True)
+            try:
+                # A computed field may need what the row lacks. That must not unmask the other fields.
+                written = dump(mode="json", warnings=False, exclude_computed_fields=True)
+            except Exception as error:
+                written = self._written_by_field(model)
+                self.failed = self.failed or {(type(model).__name__, "*"): type(error).__name__}
         return Pruning(self._shapes).of(model, msgspec.json.encode(written), self._shape)
+
+    def _written_by_field(self, value: Any) -> Any:
+        """Write each field alone. One whose serializer raises gets its validated value."""
+        if is_root_model(value):
+            return self._written_by_field(value.root)
+        if isinstance(value, Mapping):
+            return {self._input.plain(key): self._written_by_field(each) for key, each in value.items()}
+        if isinstance(value, COLLECTIONS):
+            return list(map(self._written_by_field, value))
+        if not (record := nearest_base(self._shapes.records, value)):
+            return _adapter_of(Any).dump_python(value, mode="json", fallback=str)
+        dump = functools.partial(_adapter_of(record.cls).dump_python, value, mode="json", warnings=False)
+        with suppress(Exception):
+            return dump()
+        keys = {slot.name: slot.written_as for slot in record.slots.values() if slot.written_as not in record.computed}
+        written: dict[str, Any] = {}
+        for name in [*keys, *(getattr(value, "model_extra", None) or ())]:
+            try:
+                written |= dump(include={name})
+            except Exception as error:
+                if name in keys and name not in record.excluded:
+                    written[keys[name]] = self._written_by_field(getattr(value, name))
+                    self.failed[record.cls.__name__, name] = type(error).__name__
+        return written
 
     def _reads_as(self, text: Raw, written: bytes) -> bool:
         with suppress(Exception):
@@ -149,11 +184,15 @@ class _RowConverter:
         return None
 
     def _merged(self, new: Node, old: _Position) -> Raw:
-        if old.path in self._unstable and (items := self._items_in_order_of_row(new, old)):
+        if old.fallback is not None and self._needs_order_of_row(new, old.path):
             self.unmasked.add(old.field)
-            return joined(items)
+            return old.fallback
         if old.text is not None and self._keeps_bytes(new, old.text, old):
             return old.text
+        is_unstable = old.path in self._unstable and reveals(decode_data(bytes(new.text)), self._unstable[old.path])
+        if is_unstable and old.fallback is not None:
+            self.unmasked.add(old.field)
+            return old.fallback
         parts = split(new.text)
         if parts is None:
             return new.text
@@ -165,28 +204,41 @@ class _RowConverter:
         new = resolved(new._replace(value=None) if is_serialized else new)
         if isinstance(new.shape, Record) and isinstance(parts, dict):
             return self._merged_fields(new.shape, new, old, old_parts)
+        fallbacks = old.fallback and split(old.fallback)
         for key, child in children(new, parts):
-            parts[key] = self._merged(child, old.child(old_parts, key))
+            parts[key] = self._merged(child, old.child(old_parts, fallbacks, key))
         return joined(parts)
 
-    def _items_in_order_of_row(self, new: Node, old: _Position) -> list[Raw] | None:
-        """The fallback for a list of objects. It skips the list's validators, but each item's class still masks it."""
-        # Anything but a list of declared classes raises here, as may the application's validators.
+    def _needs_order_of_row(self, new: Node, path: Path) -> bool:
+        """Whether a validator has rearranged a list of objects, so that no single value in it can fall back."""
+        # Anything but a list of declared classes raises here.
         with suppress(Exception):
-            alone = [decode_data(self._converter_of(type(each))._written(each)) for each in new.value]
-            # Otherwise a serializer has changed the list, and may have masked it.
-            if alone and alone == decode_data(bytes(new.text)):
-                source = self._sources[old.path]
-                return [self._item(resolved(each)) for _, each in children(source, list(split(source.text)))]
-        return None
+            before = self._built_alone[path]
+            after = self._input.plain(new.value)
+            is_reordered = before != after and has_same_items(before, after)
+            if path in self._unstable or (is_reordered and any(each[: len(path)] == path for each in self._unstable)):
+                alone = [decode_data(self._converter_of(type(each))._written(each)) for each in new.value]
+                # Otherwise a serializer has changed the list, and may have masked it.
+                return bool(alone) and None not in before and alone == decode_data(bytes(new.text))
+        return False
 
-    def _item(self, item: Node) -> Raw:
-        if not isinstance(item.shape, Record):
-            raise TypeError("the item has no declared class")
-        converter = self._converter_of(item.shape.cls)
-        _, text = converter.convert(item)
-        self.unmasked |= converter.unmasked
-        return text
+    def _fallback(self, node: Node, path: Path = ()) -> Raw:
+        siblings = self._built_alone.setdefault(path[:-1], [])
+        siblings.append(None)
+        if node.shape is None or (parts := split(node.text)) is None:
+            return node.text
+        node = resolved(node)
+        if path and isinstance(node.shape, Record):
+            # The application's validators may raise anything.
+            with suppress(Exception):
+                converter = self._converter_of(node.shape.cls)
+                model, text = converter.convert(node)
+                siblings[-1] = self._input.plain(model)
+                self._built_alone |= {path + inner: each for inner, each in converter._built_alone.items()}
+                return text
+        for key, child in children(node, parts):
+            parts[key] = self._fallback(child, (*path, key))
+        return joined(parts)
 
     def _converter_of(self, cls: type) -> _RowConverter:
         record = next(each for each in self._shapes.records if each.cls is cls)
@@ -199,16 +251,12 @@ class _RowConverter:
         if isinstance(new.value, set | frozenset) and has_same_items(written, old.given):
             return True
         is_unchanged = new.shape is None and _is_same(written, old.given)
-        if is_unchanged or _is_same(written, decode_data(bytes(old_text))):
-            return True
-        if old.path in self._unstable and reveals(written, self._unstable[old.path]):
-            self.unmasked.add(old.field)
-            return True
-        return False
+        return is_unchanged or _is_same(written, decode_data(bytes(old_text)))
 
     def _merged_fields(self, record: Record, new: Node, old: _Position, old_parts: dict[str, Raw]) -> Raw:
         row_keys = self._input.keys.get(record.cls, {})
         keys_here = {record.slots[key].name: key for key in old_parts if key in record.slots}
+        fallbacks = old.fallback and split(old.fallback)
         merged = {}
         for written_as, child in children(new, split(new.text)):
             slot = record.slots.get(written_as)
@@ -220,7 +268,7 @@ class _RowConverter:
             field = (record.cls.__name__, name if slot else "*")
             if key != written_as:
                 self.without_alias.add(field)
-            merged[key] = self._merged(child, old.child(old_parts, key)._replace(field=field))
+            merged[key] = self._merged(child, old.child(old_parts, fallbacks, key)._replace(field=field))
         if record.extra != "allow" and not record.has_serializer:
             # Pruning has left these keys, because a validator needs them.
             merged = {key: text for key, text in old_parts.items() if key not in record.slots} | merged
@@ -239,15 +287,6 @@ class _RowConverter:
         is_derived = is_model(holder) and key not in record.computed
         self._has_derived |= is_derived
         return is_derived and old.adds_derived
-
-
-def _nodes_in(node: Node, path: Path = ()) -> Iterator[tuple[Path, Node]]:
-    """The declared objects and collections at any depth."""
-    if node.shape is not None and (parts := split(node.text)):
-        node = resolved(node)
-        yield path, node
-        for key, child in children(node, parts):
-            yield from _nodes_in(child, (*path, key))
 
 
 @functools.lru_cache(1024)

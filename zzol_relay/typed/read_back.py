@@ -14,7 +14,7 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from zzol_relay.base.events.pydantic_models import is_model
-from zzol_relay.typed.objects import SCALARS, is_object
+from zzol_relay.typed.objects import SCALARS, is_mapped, is_object
 from zzol_relay.typed.pruning import values_like
 from zzol_relay.typed.shapes import Shapes, is_base_model
 
@@ -48,6 +48,19 @@ def changes_in(recorded: Any, read: Any, shapes: Shapes) -> Iterator[Change]:
     return _changes(recorded, read, shapes, ancestor_ids=set())
 
 
+def changes_without_masks(built: Any, read: Any, shapes: Shapes) -> Iterator[Change]:
+    """The changes in a model that was built from a row. Its serializers are meant to change values."""
+    masked = {
+        (record.cls.__name__, slot.name)
+        for record in shapes.records
+        for slot in record.slots.values()
+        if slot.has_serializer or record.has_serializer
+    }
+    for change in changes_in(built, read, shapes):
+        if change.fix != _FOR_OTHERS or (change.model, change.field) not in masked:
+            yield change
+
+
 def _changes(recorded: Any, read: Any, shapes: Shapes, ancestor_ids: set[int]) -> Iterator[Change]:
     """Compare recursively. ``ancestor_ids`` ends cycles: a validator may have linked a child to its parent."""
     if id(recorded) in ancestor_ids:
@@ -75,6 +88,7 @@ def is_same_model(recorded: Any, read: Any) -> bool:
 def _in_fields(recorded: Any, read: Any, shapes: Shapes, ancestor_ids: set[int]) -> Iterator[Change]:
     # The values of a row or a dict are meant to be converted, such as its text into an Enum.
     is_converted = not isinstance(recorded, type(read)) and type(recorded) not in shapes.classes
+    is_converted = is_converted or is_mapped(recorded)
     for name in _written_fields(read if is_converted else recorded, type(read)):
         before = _value_of(recorded, name)
         after = _value_of(read, name)

@@ -17,7 +17,7 @@ UNMASKED = (
     " validate the event again. Make the validator keep its own result, or mask the field with a field_serializer"
 )
 NOT_CONVERTED = (
-    "a row is sent unmasked, because its declared model has raised an exception. To see it, call"
+    "a field of a row may be sent unmasked, because its declared model has raised an exception. To see it, call"
     " Model.model_validate(row, from_attributes=True).model_dump_json()"
 )
 WITHOUT_ALIAS = (

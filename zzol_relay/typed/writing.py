@@ -22,7 +22,7 @@ from zzol_relay.typed.conversion import Conversion
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.objects import UNKNOWN, is_plain, keys_of_objects, matches_in
 from zzol_relay.typed.pruning import Doubling, Key, Pruning, is_declared_dict
-from zzol_relay.typed.read_back import changes_in, is_same_model
+from zzol_relay.typed.read_back import changes_in, changes_without_masks, is_same_model
 from zzol_relay.typed.relationships import Relationships, UnsendableError
 from zzol_relay.typed.rows import has_rows
 
@@ -146,14 +146,15 @@ class TypeWriter:
         result, conversion = converted or self._convert(data, text, self._data_type.read(text))
         self._warn_of_fields(row_warnings.UNMASKED, conversion.unmasked)
         self._warn_of_fields(row_warnings.WITHOUT_ALIAS, conversion.without_alias)
-        for model, reason in conversion.failed.items():
-            self._warn_of_fields(row_warnings.NOT_CONVERTED, [(model, "*")], reason=reason)
+        for field, reason in conversion.failed.items():
+            self._warn_of_fields(row_warnings.NOT_CONVERTED, [field], reason=reason)
         whole = [(self._data_type.name, "*")]
         if len(result.text) > max_bytes:
             self._warn_of_fields(row_warnings.TOO_LARGE, whole)
         if result.read is _UNREADABLE:
             self._warn_of_fields(row_warnings.UNREADABLE, whole)
-        self._warn_of_changes(text, result.read, data, result.built)
+        if not conversion.failed:
+            self._warn_of_changes(text, result.read, data, result.built)
         return result.text
 
     def _convert_with(
@@ -171,7 +172,7 @@ class TypeWriter:
         if len(result.text) > max_bytes:
             raise PayloadTooLargeError(len(result.text), max_bytes)
         if conversion.failed:
-            raise UnsendableError(f"a validator or a serializer of {', '.join(conversion.failed)} has raised")
+            raise UnsendableError(f"a validator or a serializer of {_listed(conversion.failed)} has raised")
         if unmasked := conversion.unmasked & (related.followed | related.columns):
             raise UnsendableError(f"the validator of {_listed(sorted(unmasked))} must keep its own result as it is")
         if self._try_read(result.text) is _UNREADABLE and self._try_read(text) is not _UNREADABLE:
@@ -378,7 +379,7 @@ class TypeWriter:
                 return
         changes = changes_in(data, read, self._shapes)
         if built is not None:
-            changes = itertools.chain(changes_in(built, read, self._shapes), changes)
+            changes = itertools.chain(changes_without_masks(built, read, self._shapes), changes)
         for change in changes:
             if self._is_first((change.model, change.field)):
                 _log.warning(
