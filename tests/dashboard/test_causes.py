@@ -80,6 +80,8 @@ def test_the_largest_cause_comes_first_and_is_moved_alone(engine, admin, path, a
     assert "12 HTTPError: 404 for …" in words(preview)
     assert f"1 {same}" in words(preview)
     assert "KeyError" not in preview.text
+    assert "HTTPError at a.py:1" in words(preview)
+    assert ("only its database changes apply once" in preview.text) == (path == LIST)
     confirm(admin, path, preview)
     retried = "SELECT id FROM zzol_relay_failure WHERE next_at < last_at + INTERVAL 60 SECOND ORDER BY id"
     assert column(engine, REPLAYED if path == LIST else retried) == ids

@@ -228,6 +228,12 @@ class ListPages:
         now = await self._site.fetch(self.letters.store.now)
         scan_limit = None if choice.selected or form.get("count") == "all" else self._count_limit(choice.query)
         counted, errors = await self._site.fetch(self._covered, choice, scan_limit)
+        causes = []
+        if "cause" in choice.query.given and not choice.selected:
+            summary = await self._site.fetch(
+                self.letters.store.causes, choice.query.filter(), offset=0, limit=1, scan_limit=_MAX_GROUPED_ROWS
+            )
+            causes = summary.causes
         spared = choice.spared
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
             count_spared = self._site.parts.retries.store.count_spared
@@ -249,7 +255,7 @@ class ListPages:
             fields += [("id", id) for id in choice.ids]
         return self._site.render(
             request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice,
-            messages=fold(errors), checked=len(errors),
+            messages=fold(errors), checked=len(errors), causes=causes,
             counted=counted, spared=spared, fields=fields, scan_limit=scan_limit,
             worker=has_worker, redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
