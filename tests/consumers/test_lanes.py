@@ -14,13 +14,18 @@ PAGE = 20
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_in_any_order_of_steps(seed):
+@pytest.mark.parametrize("ignored_share", [0, 0.8])
+def test_in_any_order_of_steps(ignored_share, seed, monkeypatch):
     """The channel ``stuck`` never goes on. The answers of Redis arrive late."""
     chance = random.Random(seed)
     capacity = chance.choice([4, 10, 30])
-    lanes = Lanes(capacity=capacity, depth=max(1, capacity // 3), batch=3, workers=2)
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.deferred_lanes.DEFER_SECONDS", 600)
+    lanes = Lanes(
+        capacity=capacity, depth=max(1, capacity // 3), batch=3, workers=2, ignores=lambda entry: entry.id in ignored
+    )
     names = ["stuck"] * 6 + ["busy"] * 3 + list("abcde")
     stream = {f"{number // 3 + 1}-{number % 3}": chance.choice(names) for number in range(900)}
+    ignored = {id_ for id_ in stream if chance.random() < ignored_share}
     unread, pending, handled, running, answers = list(stream)[::-1], {}, [], [], []
 
     def read():
@@ -33,6 +38,15 @@ def test_in_any_order_of_steps(seed):
         if len(running) < 2 and (batch := lanes.take(joining=chance.random() < 0.2)):
             assert all(one.entry is not None for one in batch.entries)
             running.append(batch)
+
+    def take_batch():
+        if chance.random() < 0.2:
+            lanes.flush_deferred()
+        if len(running) < 2:
+            batches = lanes.take_batch(1, max_entries=1)
+            assert len(batches) < 2 or all(one.id in ignored for batch in batches for one in batch.entries)
+            running.extend(batches[:2])
+            lanes.put_back(batches[2:])
 
     def finish():
         if running:
@@ -61,7 +75,7 @@ def test_in_any_order_of_steps(seed):
 
     expected = [id_ for id_, name in stream.items() if name != "stuck"]
     for _ in range(100_000):
-        chance.choice([read, take, finish, refill, retry])()
+        chance.choice([read, take, take_batch, finish, refill, retry])()
         assert lanes.buffer._loaded <= 2 * capacity
         assert len(lanes.buffer._held) <= 21 * capacity
         if len(handled) == len(expected):

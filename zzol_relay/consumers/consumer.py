@@ -17,6 +17,7 @@ from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.sessions import Scope, SessionClass
 from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
 
@@ -135,6 +136,10 @@ class Consumer:
     def handles(self, type_: str) -> bool:
         """Whether the consumer wants this type, in any version."""
         return self.types is None or type_ in self.types
+
+    def ignores(self, entry: Entry | None) -> bool:
+        """Whether the entry's type alone shows that it only advances a checkpoint."""
+        return entry is not None and self.unknown != "leave" and not self.handles(entry.type)
 
     def knows(self, event: InboundEvent) -> bool:
         """Whether the consumer declared the event's type and schema version."""

@@ -133,6 +133,11 @@ class Consumers(Part):
         for runner in list(self._running.values()):
             await runner.end_waits()
 
+    def flush_ignored(self) -> None:
+        """For tests: acknowledge ignored events now. Thread-safe."""
+        for runner in list(self._running.values()):
+            runner.flush_ignored()
+
     def held(self) -> dict[str, HeldChannels]:
         found = {runner.name: runner.held() for runner in list(self._running.values())}
         return {name: held for name, held in found.items() if held is not None}
@@ -299,6 +304,8 @@ class Consumers(Part):
             # The last attempt is made alone, so that one event's crash does not make dead letters of other events.
             suspect_deliveries=2 if settings.max_attempts <= 2 else 3,
             workers=settings.consumer_concurrency,
+            # A webhook takes its lanes one by one, until its request is full.
+            ignores=(lambda entry: False) if consumer.webhook else consumer.ignores,
         )
         store = GroupStore(self._database, consumer.stream.name)
         # After a change of shards, ``consumer`` no longer says that it has begun at the end.

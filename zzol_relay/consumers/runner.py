@@ -154,6 +154,10 @@ class ConsumerRunner:
         if self._loop is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(end(), self._loop))
 
+    def flush_ignored(self) -> None:
+        if self._loop is not None and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._lanes.flush_deferred)
+
     def held(self) -> HeldChannels | None:
         """The channels that have waited for another transaction for some time. Thread-safe."""
         return self._held.report()

@@ -93,6 +93,7 @@ class _Progress:
         """
         deadline = time.monotonic() + timeout
         while True:
+            process_of(self._relay).consumers.flush_ignored()
             work = await self._work_left()
             before = self._positions
             self._positions = None if work else [await group.last_read() for group in self.groups]

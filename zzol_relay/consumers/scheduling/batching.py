@@ -5,7 +5,7 @@ The batching policy:
 1. A transaction handles one batch: the events that already wait, from up to 16 channels.
 2. The channels of a batch wait for each other, so a batch has only one under light load, and while handlers are slow
    or need their own commit.
-3. A consumer waits for more events only if it has ``linger``.
+3. A consumer waits for more events only if it has ``linger``, or ignores them all: see ``deferred_lanes``.
 
 A batch costs three statements, however many channels it has.
 """

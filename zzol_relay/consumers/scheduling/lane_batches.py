@@ -86,6 +86,15 @@ class LaneResult:
         self.handled.append(received)
         self.counts[outcome] += 1
 
+    def after(self, earlier: LaneResult) -> LaneResult:
+        """This result, with the entries that an earlier commit has finished in the same lane."""
+        return dataclasses.replace(
+            self,
+            handled=earlier.handled + self.handled,
+            waiting=earlier.waiting + self.waiting,
+            counts=earlier.counts + self.counts,
+        )
+
     def refund_rest(self, taken: LaneBatch) -> None:
         """Set ``refunded`` if the lane has to wait. ``batch`` may be only the entry of ``taken`` that has failed."""
         if self.retry_in or self.is_stuck:

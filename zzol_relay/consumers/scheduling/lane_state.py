@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
+import time
 from collections import deque
 
 from zzol_relay.base.events.entry_ids import entry_order
@@ -26,9 +28,14 @@ class QueuedEntry:
 
     received: Received
     loaded: bool = False
+    was_taken: bool = False
     waiting_since: float | None = None
     has_returned: bool = False
     """Its handler has raised an error in this process, so it is not a crash suspect."""
+
+    @property
+    def is_new(self) -> bool:
+        return not self.was_taken and not self.received.needs_counting
 
 
 @dataclasses.dataclass(slots=True)
@@ -54,6 +61,12 @@ class Lane:
     limit: int | None = None
     failed_slowly: bool = False
     seconds: float = 0.0
+
+    def take(self, count: int) -> None:
+        self.taken = count
+        self.taken_at = time.monotonic()
+        for item in itertools.islice(self.items, count):
+            item.was_taken = True
 
     def learn_from(self, result: LaneResult, now: float, *, was_retry: bool) -> None:
         """Set the limits of the lane's next batch from this result."""

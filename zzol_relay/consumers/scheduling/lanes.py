@@ -8,7 +8,7 @@ Retries never get all workers: see ``retry_slots``. A retry without a free slot 
 ``take``, ``take_batch``, ``begin`` and ``next_in`` may be called on any thread, the other methods on the event loop
 only.
 
-A lane is *parked* while it waits for a retry slot.
+A lane is *parked* while it waits for a retry slot, and *deferred* while it has only new entries that no handler gets.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ import asyncio
 import dataclasses
 import heapq
 import itertools
+import math
 import threading
 import time
 import zlib
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.events.event import MAX_CHANNEL
+from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.scheduling.deferred_lanes import DeferredLanes
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.scheduling.lane_buffer import LaneBuffer
 from zzol_relay.consumers.scheduling.lane_state import EntryKey, Lane, QueuedEntry, key_of
@@ -70,7 +73,7 @@ class Lanes:
     They hold up to ``capacity`` entries, and ``depth`` for each lane. ``batch`` is how many entries of a lane are taken
     at once. An entry waits ``gap_timeout`` seconds for earlier ones. An entry that was delivered ``suspect_deliveries``
     times may have crashed its process, so it is taken alone. ``workers`` is how many batches are handled at the same
-    time.
+    time. ``ignores`` tells the entries that no handler gets.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class Lanes:
         gap_timeout: float = 10.0,
         suspect_deliveries: int = 3,
         workers: int = 4,
+        ignores: Callable[[Entry | None], bool] = lambda entry: False,
     ) -> None:
         self.ready = asyncio.Event()
         """Set when a lane can be taken, or ``next_in`` has changed."""
@@ -96,6 +100,10 @@ class Lanes:
         # Lanes whose delay has ended, until they are taken.
         self._retrying: set[str] = set()
         self._retry_slots: RetrySlots[Lane] = RetrySlots(workers)
+        self._ignores = ignores
+        # Together, deferred lanes use no more of the buffer than one lane may.
+        self._deferred = DeferredLanes(min(depth, _FULL_BATCH_ENTRIES))
+        self._took_deferred = False
         self._order = itertools.count()
         self.buffer = LaneBuffer(
             self._lanes, self._retrying, self._lock, on_refill=self._after_change, capacity=capacity, depth=depth
@@ -158,7 +166,7 @@ class Lanes:
         """Take the next entries of the lane that has been ready for longest. Return them with ``release_batch``.
 
         ``joining``: they join a transaction that has begun. Lanes that are slow or may fail are left out then.
-        ``max_entries``: the caller needs at most this many.
+        ``max_entries``: the caller needs at most this many, after the ignored ones at the front.
         """
         with self._lock:
             if self._closed:
@@ -186,8 +194,7 @@ class Lanes:
                     if retry and not self._retry_slots.take(lane.name, retry):
                         self._park(lane, retry)
                         continue
-                    lane.taken = len(batch.entries)
-                    lane.taken_at = time.monotonic()
+                    lane.take(len(batch.entries))
                     return batch
                 return None
             finally:
@@ -195,6 +202,8 @@ class Lanes:
 
     def take_batch(self, size: int, *, max_entries: int) -> list[LaneBatch]:
         """Take up to ``size`` lanes for one transaction. Call ``begin`` as each starts, and ``put_back`` the rest."""
+        if deferred := self._take_deferred():
+            return deferred
         first = self.take(max_entries=max_entries)
         if first is None:
             return []
@@ -260,6 +269,11 @@ class Lanes:
             heapq.heapify(self._delayed)
         self.ready.set()
 
+    def flush_deferred(self) -> None:
+        with self._lock:
+            self._deferred.make_due()
+        self.ready.set()
+
     def end_long_waits(self) -> None:
         """Let entries continue that have waited ``gap_timeout`` seconds for earlier ones."""
         with self._lock:
@@ -275,9 +289,36 @@ class Lanes:
                 return None
             if self._queue:
                 return 0.0
-            if not self._delayed or len(self._retrying) >= _MAX_QUEUED_RETRIES:
-                return None
-            return max(0.0, self._delayed[0][0] - time.monotonic())
+            due_at = self._deferred.due_at
+            if self._delayed and len(self._retrying) < _MAX_QUEUED_RETRIES:
+                due_at = min(due_at, self._delayed[0][0])
+            return None if due_at == math.inf else max(0.0, due_at - time.monotonic())
+
+    def _take_deferred(self) -> list[LaneBatch]:
+        """A batch of deferred lanes, if they are due. They alternate with other lanes, so that neither starve."""
+        with self._lock:
+            is_due = self._deferred.due_at <= time.monotonic()
+            self._took_deferred = is_due and not self._took_deferred and not self._closed
+            if not self._took_deferred:
+                return []
+            batches = []
+            for name in self._deferred.take():
+                lane = self._lanes[name]
+                batch = self._next_lane_batch(lane, None)
+                lane.take(len(batch.entries))
+                lane.is_ahead = True
+                batches.append(batch)
+            return batches
+
+    def _may_defer(self, lane: Lane) -> bool:
+        is_scheduled = lane.taken or lane.queued or lane.delayed or lane.name in self._retrying
+        has_failed = lane.alone or lane.limit or lane.failed_slowly
+        if is_scheduled or has_failed or lane.waiting or lane.skipped or not 0 < len(lane.items) < self._batch:
+            return False
+        return all(self._is_ignored(item) and item.is_new for item in lane.items)
+
+    def _is_ignored(self, item: QueuedEntry) -> bool:
+        return item.loaded and self._ignores(item.received.entry)
 
     def _next_lane_batch(self, lane: Lane, wanted: int | None) -> LaneBatch:
         def fits(item: QueuedEntry) -> bool:
@@ -288,8 +329,9 @@ class Lanes:
         items = [lane.items[0]] if alone else list(itertools.takewhile(fits, itertools.islice(lane.items, max_entries)))
         waited = frozenset(item.received.id for item in items if self._has_waited(item))
         # Entries whose gap timeout has expired are sorted within their batch, so they must stay together.
-        if not waited:
-            items = items[:wanted]
+        if not waited and wanted is not None:
+            ignored = list(itertools.takewhile(self._is_ignored, items))
+            items = items[: len(ignored) + wanted]
         return LaneBatch(
             lane=lane.name,
             entries=tuple(item.received for item in items),
@@ -369,7 +411,14 @@ class Lanes:
                 self._after_change(lane)
 
     def _after_change(self, lane: Lane, *, goes_first: bool = False) -> None:
-        """After any change of a lane: queue it, request the entries that it needs, or remove it."""
+        """After any change of a lane: defer it, queue it, request the entries that it needs, or remove it."""
+        if self._may_defer(lane):
+            due_at = self._deferred.due_at
+            self._deferred.add(lane)
+            if self._deferred.due_at < due_at:
+                self.ready.set()
+            return
+        self._deferred.discard(lane.name)
         if not lane.items and lane.name in self._retrying:
             self._retrying.remove(lane.name)
             self.ready.set()

@@ -1,0 +1,60 @@
+"""Collects the lanes that have only ignored events, so that one transaction advances all their checkpoints.
+
+No handler runs in that transaction. So it locks no row of the application, and cannot deadlock with it.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+
+from zzol_relay.consumers.scheduling.lane_state import Lane
+
+DEFER_SECONDS = 0.8
+"""With its transaction, an ignored event is acknowledged within a second."""
+_MAX_LANES = 64
+
+
+class DeferredLanes:
+    """They are due after ``DEFER_SECONDS``, or once they fill a batch of ``max_entries``. Not thread-safe."""
+
+    def __init__(self, max_entries: int) -> None:
+        self._max_entries = max_entries
+        self._sizes: dict[str, int] = {}
+        self._entries = 0
+        self._deadline = math.inf
+
+    @property
+    def due_at(self) -> float:
+        """A monotonic time, or infinity."""
+        is_full = self._entries >= self._max_entries or len(self._sizes) >= _MAX_LANES
+        return 0.0 if is_full else self._deadline
+
+    def add(self, lane: Lane) -> None:
+        """Add a lane, or update its size."""
+        self._entries += len(lane.items) - self._sizes.get(lane.name, 0)
+        self._sizes[lane.name] = len(lane.items)
+        self._deadline = min(self._deadline, time.monotonic() + DEFER_SECONDS)
+
+    def discard(self, name: str) -> None:
+        self._entries -= self._sizes.pop(name, 0)
+        if not self._sizes:
+            self._deadline = math.inf
+
+    def make_due(self) -> None:
+        if self._sizes:
+            self._deadline = 0.0
+
+    def take(self) -> list[str]:
+        """Remove the lanes of one batch, the oldest first. Those that do not fit into it are due at once."""
+        names: list[str] = []
+        entries = 0
+        for name, size in self._sizes.items():
+            if len(names) == _MAX_LANES or entries >= self._max_entries:
+                break
+            names.append(name)
+            entries += size
+        for name in names:
+            self.discard(name)
+        self.make_due()
+        return names
