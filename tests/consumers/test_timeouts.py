@@ -204,6 +204,24 @@ async def test_the_kill_uses_the_pool_if_the_server_refuses_a_login(async_engine
             await hung.execute(text("SELECT 1"))
 
 
+@pytest.mark.parametrize("async_engine", ["asyncmy", "aiomysql"], indirect=True)
+@pytest.mark.parametrize("value", [b"\xf7\xff", "\N{GAME DIE}"], ids=["bytes", "emoji"])
+async def test_the_kill_works_whatever_the_running_statements_contain(engine, async_engine, value):
+    name = engine.url.database
+    async with async_engine.connect() as hung:
+        await hung.execute(text("SELECT GET_LOCK(:name, 0)"), {"name": name})
+        with engine.connect() as request:
+            waits = text("SELECT :value = '', GET_LOCK(CONCAT(:name, 'began'), 0), GET_LOCK(:name, 30)")
+            waiting = in_executor(lambda: request.execute(waits, {"name": name, "value": value}).one())
+            await until(lambda: column(engine, f"SELECT IS_USED_LOCK('{name}began')") != [None])
+            try:
+                await greenlet_spawn(kill_session, await hung.run_sync(identify_session))
+                assert (await waiting)[-1] == 1
+            finally:
+                await hung.invalidate()
+                await waiting
+
+
 def in_executor(call):
     return asyncio.get_running_loop().run_in_executor(None, call)
 

@@ -21,9 +21,11 @@ from zzol_relay.base.database.sqlalchemy_versions import await_
 
 _INFO_KEY = "zzol_relay.server_session"
 _UNKNOWN_THREAD = 1094
+_CANNOT_CONVERT = 3854
 _POLL_SECONDS = 0.02
-_OWN_ADDRESS = text("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID = :id AND ID = CONNECTION_ID()")
-_ADDRESS = text("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID = :id AND ID <> CONNECTION_ID()")
+_OWN_ID = text("SELECT CONNECTION_ID()")
+_ADDRESS = text("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID = :id")
+_SET_CHARSET = text("SET character_set_results = :name")
 _UPTIME = text("SHOW GLOBAL STATUS LIKE 'Uptime'")
 
 
@@ -40,7 +42,7 @@ class ServerSession:
 def identify_session(connection: Connection) -> ServerSession | None:
     """Identify the connection's session on the server.
 
-    Costs one query per pooled connection. Returns None behind a proxy that has its own connection ids.
+    Costs two queries per pooled connection. Returns None behind a proxy that has its own connection ids.
     """
     if _INFO_KEY not in connection.info:
         connection.info[_INFO_KEY] = _read_session(connection)
@@ -76,7 +78,7 @@ def _read_session(connection: Connection) -> ServerSession | None:
     driver: Any = connection.connection.driver_connection
     id_ = driver.thread_id()
     try:
-        address = connection.scalar(_OWN_ADDRESS, {"id": id_})
+        address = _address_of(connection, id_) if connection.scalar(_OWN_ID) == id_ else None
     except DBAPIError as error:
         if is_outage(error):
             raise
@@ -86,7 +88,25 @@ def _read_session(connection: Connection) -> ServerSession | None:
 
 
 def _exists(connection: Connection, session: ServerSession) -> bool:
-    return bool(connection.scalar(_ADDRESS, {"id": session.id}) == session.address)
+    return _address_of(connection, session.id) == session.address and connection.scalar(_OWN_ID) != session.id
+
+
+def _address_of(connection: Connection, id_: int) -> str | None:
+    try:
+        return connection.scalars(_ADDRESS, {"id": id_}).first()
+    except DBAPIError as error:
+        if error_code(error) != _CANNOT_CONVERT:
+            raise
+    # MySQL cannot fill that table while any running statement contains bytes or an emoji. SHOW works, but the driver
+    # can decode such a statement only if the server converts it.
+    charset = connection.scalar(text("SELECT @@character_set_results"))
+    connection.execute(_SET_CHARSET, {"name": "ascii"})
+    try:
+        addresses = {row.Id: row.Host for row in connection.execute(text("SHOW PROCESSLIST"))}
+    finally:
+        if not connection.invalidated:
+            connection.execute(_SET_CHARSET, {"name": charset})
+    return addresses.get(id_)
 
 
 def _has_restarted(connection: Connection, session: ServerSession) -> bool:
