@@ -35,6 +35,10 @@ class Scope(Protocol):
 
     def call_handler(self, event: InboundEvent, /) -> object: ...
 
+    def keeps_isolation_level(self) -> bool:
+        """Whether no code of the application can have replaced READ COMMITTED."""
+        ...
+
     def flush(self) -> None:
         """Flush the ORM's pending changes."""
         ...
@@ -74,6 +78,9 @@ class SessionScope:
         vars(self.connection).update(commit=session.commit, rollback=session.rollback)
         self._sharing = Sharing(session, self.connection)
         self.flushes_in_commit = False
+
+    def keeps_isolation_level(self) -> bool:
+        return self._sharing.has_plain_begin()
 
     def flush(self) -> None:
         # Such a listener expects the changes in session.new and session.dirty. The commit follows, and flushes.

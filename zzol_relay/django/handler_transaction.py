@@ -117,6 +117,9 @@ class _Scope:
         self.connection = borrowed(wrapper)
         self.call_handler = handler
 
+    def keeps_isolation_level(self) -> bool:
+        return True
+
     def flush(self) -> None:
         """Do nothing, because Django buffers no writes."""
 

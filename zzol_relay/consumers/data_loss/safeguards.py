@@ -12,6 +12,7 @@ from sqlalchemy import Connection
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.data_loss.bookmark import Bookmark
@@ -64,6 +65,10 @@ class Safeguards:
     def screen(self, connection: Connection, entries: Sequence[Received]) -> Screened:
         """Find the entries that must not be applied, or not yet."""
         return self._undone.screen(connection, entries)
+
+    def passes_if(self, connection: Connection, received: Received, sequence: int) -> Sql:
+        """A condition in SQL under which ``screen`` would not find this entry, unless its shard ``must_resume``."""
+        return self._undone.passes_if(connection, received, sequence)
 
     def is_before_start(self, connection: Connection, received: Received) -> bool:
         """Whether a repair has brought back an event from before the start of a consumer with ``start="end"``."""

@@ -89,7 +89,8 @@ class TransactionAdapter:
         open_scope = self._session_scope if self._consumer.begin is None else self._foreign_scope
         with open_scope(span) as scope:
             handlers = HandlerCalls(scope, self._stores.inbox, self._results, span, shares=self.shares)
-            yield Transaction(self._consumer, self._stores, scope.connection, handlers)
+            has_fast_path = self._engine.dialect.name != "sqlite" and scope.keeps_isolation_level()
+            yield Transaction(self._consumer, self._stores, scope.connection, handlers, has_fast_path=has_fast_path)
 
     @contextmanager
     def begin_without_session(self) -> Iterator[Transaction[Any]]:

@@ -92,6 +92,11 @@ class Sharing:
         """Whether a commit would save nothing of a handler that has failed, and notify none of its listeners."""
         return self._connection_state() == self._first_connection_state and not self._is_listened_to()
 
+    def has_plain_begin(self) -> bool:
+        """Whether no class or listener of the application has taken part in the begin of the transaction."""
+        of_connection = self._connection.dispatch
+        return self._is_possible and not _has_foreign([of_connection.engine_connect, of_connection.begin])
+
     def listens_before_commit(self) -> bool:
         return _has_foreign([self._session.dispatch.before_commit])
 

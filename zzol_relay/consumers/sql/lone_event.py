@@ -1,0 +1,71 @@
+"""The fast path for a transaction with one event: one statement in place of the three that check, lock and read.
+
+It locks and marks the checkpoint only if the event is the next one of its channel, the inbox does not have it, and no
+data was lost. It returns no rows, and decides nothing else: in every other case, the three statements follow.
+
+- It does not advance the checkpoint, because a handler may commit and then fail.
+- It joins the inbox to the checkpoint. That makes it a locking read, which comes after the checkpoint's lock and sees
+  the latest commit. A subquery reads a snapshot, and could miss a dead letter that was committed just before the lock.
+- It needs READ COMMITTED. At a higher level, the subqueries of an INSERT would lock rows of the outbox.
+"""
+
+from __future__ import annotations
+
+import uuid
+from datetime import datetime
+
+from sqlalchemy import Connection, Table
+
+from zzol_relay.base.database.connections.one_trip import Sql
+from zzol_relay.base.database.tables import Tables
+
+_MAX_CLOCK_ERROR_SECONDS = 0.1
+_INSERTED = 1
+_UPDATED = 2
+"""The row counts of an upsert."""
+
+
+def lock_if_next(
+    connection: Connection,
+    tables: Tables,
+    *,
+    consumer: str,
+    lane: str,
+    sequence: int,
+    event_id: uuid.UUID,
+    mark: datetime,
+    condition: Sql,
+) -> bool:
+    """``mark`` is our estimate of the database's time. False also if that is off, or ``condition`` is false."""
+    checkpoint = name_on(connection, tables.checkpoint)
+    inbox = name_on(connection, tables.inbox)
+    at = mark.isoformat(" ")
+    if sequence == 1:
+        # There is no checkpoint to join. If another process has created it meanwhile, the row count shows that.
+        is_next = Sql(
+            "WHERE held.consumer = %s AND held.channel = %s HAVING COUNT(*) = 0"  # noqa: S608
+            f" AND NOT EXISTS (SELECT 1 FROM {inbox} WHERE consumer = %s AND event_id = %s)",
+            (consumer, lane, consumer, event_id.bytes),
+        )
+    else:
+        is_next = Sql(
+            f"LEFT JOIN {inbox} AS done ON done.consumer = held.consumer AND done.event_id = %s"
+            " WHERE held.consumer = %s AND held.channel = %s AND held.last_sequence = %s AND done.event_id IS NULL",
+            (event_id.bytes, consumer, lane, sequence - 1),
+        )
+    statement = (
+        f"INSERT INTO {checkpoint} (consumer, channel, last_sequence, updated_at)"  # noqa: S608
+        f" SELECT %s, %s, 0, %s FROM {checkpoint} AS held {is_next.text}"
+        f" AND TIMESTAMPDIFF(MICROSECOND, %s, UTC_TIMESTAMP(6)) BETWEEN 0 AND %s AND {condition.text}"
+        " FOR UPDATE NOWAIT ON DUPLICATE KEY UPDATE updated_at = %s"
+    )
+    values = (consumer, lane, at, *is_next.values, at, round(_MAX_CLOCK_ERROR_SECONDS * 1e6), *condition.values, at)
+    return connection.exec_driver_sql(statement, values).rowcount == (_INSERTED if sequence == 1 else _UPDATED)
+
+
+def name_on(connection: Connection, table: Table) -> str:
+    """The name of a table for a statement in text. The application's engine may translate its schema."""
+    preparer = connection.dialect.identifier_preparer
+    name = preparer.format_table(table, use_schema=False)
+    schema = connection.schema_for_object(table)
+    return f"{preparer.quote_schema(schema)}.{name}" if schema else name
