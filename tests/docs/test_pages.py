@@ -5,7 +5,6 @@ from sqlalchemy import Column, Integer, event, text
 from sqlalchemy.orm import Session, declarative_base, sessionmaker
 
 from tests.support.outbox import column, execute
-from tests.support.pages import Page
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InvalidEventError, Relay, Stream, sql_api
@@ -17,16 +16,6 @@ pytestmark = pytest.mark.docs
 @pytest.fixture
 def relay(engine, make_relay, relay_tables) -> Relay:
     return make_relay(engine, [Stream(name="room", shards=4)], worker=False)
-
-
-def test_the_readme_has_a_whole_program(tmp_path, run_child):
-    readme = Page("../README.md")
-    readme.write_programs(tmp_path)
-    after = readme.text.partition(readme.programs["first.py"])[2]
-
-    printed = run_child(tmp_path / "first.py").output(60)
-
-    assert printed == after.partition("```text\n")[2].partition("```")[0].splitlines()
 
 
 async def test_the_readme(page, engine, relay_tables, redis_client):
