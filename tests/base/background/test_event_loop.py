@@ -1,0 +1,56 @@
+"""Under gevent, background loops and the application's own loop share one native thread."""
+
+PROGRAM = """
+from zzol_relay.base.background.event_loop import new_event_loop
+from gevent import monkey; monkey.patch_all()
+import asyncio, random, sys, threading, time, greenlet
+
+random.seed(1)
+switches = []
+profiler = lambda event, greenlets: switches.append(event)
+greenlet.settrace(profiler)
+state = lambda: (asyncio.get_running_loop(), asyncio.current_task(), sys.get_asyncgen_hooks())
+
+async def work(steps):
+    own = state()
+    for _ in range(steps):
+        await asyncio.sleep(random.choice([0, 0.001]))
+        assert state() == own
+        switches.clear()
+        time.sleep(random.choice([0, 0.001]))  # Other greenlets run in the middle of this task.
+        assert state() == own
+        assert switches
+
+async def start():
+    for thread in threads:
+        thread.start()
+
+loops = [new_event_loop(), new_event_loop()]
+threads = [threading.Thread(target=loop.run_forever, daemon=True) for loop in loops]
+asyncio.run(start())
+futures = [asyncio.run_coroutine_threadsafe(work(100), loop) for loop in loops]
+for _ in range(30):
+    asyncio.run(work(3))
+for future in futures:
+    future.result(20)
+
+# A profiler may replace the trace function without calling the previous one.
+loops.append(new_event_loop())
+threads.append(threading.Thread(target=loops[-1].run_forever, daemon=True))
+threads[-1].start()
+time.sleep(0.001)
+greenlet.settrace(profiler)
+future = asyncio.run_coroutine_threadsafe(work(10), loops[-1])
+asyncio.run(work(10))
+future.result(20)
+
+for loop, thread in zip(loops, threads):
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+print(greenlet.gettrace() is profiler, *sys.get_asyncgen_hooks())
+"""
+
+
+def test_each_loop_keeps_its_own_state_across_greenlet_switches(run_child):
+    assert run_child(PROGRAM).output() == ["True None None"]
