@@ -1,10 +1,4 @@
-"""Deletes old rows, once a day.
-
-Terms:
-
-- undone: in Redis, although the database has lost its commit.
-- pace: the cleanup's measured duty cycle.
-"""
+"""Deletes old rows, once a day."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Reads the deployment's effective settings from its database, for ``zzol-relay settings``.
 
-An effective value is the one that applies when processes are configured differently. A stream's ``keep`` extends its
-retention in the database. A stream is durable (clients recover from the outbox) if the database has an epoch, a
-generation id, for it.
+An effective value is the one that applies when processes are configured differently. A stream is durable (clients
+recover from the outbox) if the database has an epoch, a generation id, for it.
 """
 
 from __future__ import annotations

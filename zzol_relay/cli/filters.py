@@ -1,7 +1,4 @@
-"""The options that select and show dead letters, retries and undone events.
-
-An undone event is an orphan: it was sent, and then a failover or restore lost its commit.
-"""
+"""The options that select and show dead letters, retries and undone events."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""``zzol-relay find``.
-
-Recorded events go through the outbox, and direct events straight to Redis. An undone event is an orphan: it was sent,
-and then a failover or restore lost its commit.
-"""
+"""``zzol-relay find``."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""``zzol-relay retries``: list the events that have failed and will be tried again, retry them now, or discard them.
-
-A discard by filter spares (skips) the retries that wait for a newer release, or for an outage to end.
-"""
+"""``zzol-relay retries``: list the events that have failed and will be tried again, retry them now, or discard them."""
 
 from __future__ import annotations
 

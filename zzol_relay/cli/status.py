@@ -1,7 +1,4 @@
-"""``zzol-relay status``.
-
-A finding is a diagnosed problem, with advice. A silent process is one whose heartbeat is stale.
-"""
+"""``zzol-relay status``."""
 
 from __future__ import annotations
 

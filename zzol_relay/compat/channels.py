@@ -12,8 +12,6 @@ stream   aggregate_type aggregate_id channel
 A type and an id together can be longer than a key may be. Then pairs of ASCII characters at the end become one
 character each, of a part of Unicode that is not assigned and that 676a3a6 refused in an id. If that is not enough (a
 long id with little ASCII), the key ends with a hash, and the id cannot be read back in full.
-
-676a3a6 is the commit of the version before release 0.1.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The commands and options of 676a3a6. ``zzol-relay`` runs this ``app`` if its command line has one of them.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""The commands and options of 676a3a6. ``zzol-relay`` runs this ``app`` if its command line has one of them."""
 
 from __future__ import annotations
 

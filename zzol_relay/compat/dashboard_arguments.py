@@ -1,7 +1,4 @@
-"""Old spellings of ``zzol_relay.dashboard``.
-
-An adapter's argument ``today`` is the current implementation that it wraps.
-"""
+"""Old spellings of ``zzol_relay.dashboard``."""
 
 from __future__ import annotations
 

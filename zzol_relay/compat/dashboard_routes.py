@@ -1,7 +1,4 @@
-"""The dashboard's ``/inbox``, which is ``/consumer-dead-letters`` today.
-
-An adapter's argument ``today`` is the current implementation that it wraps.
-"""
+"""The dashboard's ``/inbox``, which is ``/consumer-dead-letters`` today."""
 
 from __future__ import annotations
 

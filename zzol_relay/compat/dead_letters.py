@@ -1,7 +1,4 @@
-"""The old methods of ``relay.dead_letters``, and ``relay.inbox_dead_letters``.
-
-An adapter's argument ``today`` is the current implementation that it wraps.
-"""
+"""The old methods of ``relay.dead_letters``, and ``relay.inbox_dead_letters``."""
 
 from __future__ import annotations
 

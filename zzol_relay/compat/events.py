@@ -1,7 +1,4 @@
-"""Events with a stream and an aggregate in place of a channel, and the old arguments of the calls that take events.
-
-An adapter's argument ``today`` is the current implementation that it wraps.
-"""
+"""Events with a stream and an aggregate in place of a channel, and the old arguments of the calls that take events."""
 
 from __future__ import annotations
 

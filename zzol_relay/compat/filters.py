@@ -1,7 +1,4 @@
-"""``DeadLetterFilter`` with a stream and an aggregate in place of a channel.
-
-An adapter's argument ``today`` is the current implementation that it wraps.
-"""
+"""``DeadLetterFilter`` with a stream and an aggregate in place of a channel."""
 
 from __future__ import annotations
 

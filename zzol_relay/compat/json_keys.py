@@ -1,7 +1,4 @@
-"""Keys of the JSON that the commands of 676a3a6 printed. Today's commands print them too.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""Keys of the JSON that the commands of 676a3a6 printed. Today's commands print them too."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The metrics of 676a3a6 and 0.1, which ``ZZOL_OLD_METRICS=true`` adds to a scrape, and ``Watched``.
-
-676a3a6 is the commit of the version before release 0.1. An adapter's argument ``today`` is the current implementation
-that it wraps.
-"""
+"""The metrics of 676a3a6 and 0.1, which ``ZZOL_OLD_METRICS=true`` adds to a scrape, and ``Watched``."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The settings of 676a3a6, as arguments, variables and attributes.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""The settings of 676a3a6, as arguments, variables and attributes."""
 
 from __future__ import annotations
 

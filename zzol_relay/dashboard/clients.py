@@ -1,7 +1,4 @@
-"""The pages of the hubs' clients: all servers and rooms, and one room.
-
-A hub is one process's WebSocket gateway. A room is a channel, and its members are the subscribed clients.
-"""
+"""The pages of the hubs' clients: all servers and rooms, and one room."""
 
 from __future__ import annotations
 

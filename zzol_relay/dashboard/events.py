@@ -1,8 +1,4 @@
-"""The pages of single events, the search, and the audit.
-
-Recorded events go through the outbox, and direct events straight to Redis. An undone event is an orphan: it was sent,
-and then a failover or restore lost its commit.
-"""
+"""The pages of single events, the search, and the audit."""
 
 from __future__ import annotations
 

@@ -2,8 +2,7 @@
 
 A preview shows their number and their errors. A background job then acts on them, and its page shows each outcome.
 
-``letters`` are the rows of any of these lists. A discard by filter spares (skips) the retries that wait for a newer
-release, or for an outage to end.
+``letters`` are the rows of any of these lists.
 """
 
 from __future__ import annotations

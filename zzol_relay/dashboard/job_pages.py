@@ -1,7 +1,4 @@
-"""Shows the progress of a job, and what became of each dead letter.
-
-A job is a bulk action on failed events. To move a row is to replay, retry or discard it.
-"""
+"""Shows the progress of a job, and what became of each dead letter."""
 
 from __future__ import annotations
 

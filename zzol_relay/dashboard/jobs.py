@@ -1,6 +1,6 @@
 """Background jobs of the dashboard. One runs at a time, on its own thread.
 
-A job is a bulk action on failed events. To move a row is to replay, retry or discard it.
+A job is a bulk action on failed events.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The overview page with its live updates, and the page about lost events.
-
-A ``Sample`` is a status snapshot of the deployment. A finding is a diagnosed problem, with advice.
-"""
+"""The overview page with its live updates, and the page about lost events."""
 
 from __future__ import annotations
 

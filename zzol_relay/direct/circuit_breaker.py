@@ -2,10 +2,6 @@
 
 The outbox has a circuit breaker of its own. That one runs in threads and also reads the database, whose failure must
 not stop direct events.
-
-Terms:
-
-- direct event: an event that goes straight to Redis, without an outbox row.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Whether the event loop is so busy that inputs should be batched.
-
-Terms:
-
-- input: a message that a WebSocket client publishes.
-"""
+"""Whether the event loop is so busy that inputs should be batched."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""``with_hub``: an ASGI application that serves the hub beside Django's own.
-
-The hub is the relay's WebSocket gateway.
-"""
+"""``with_hub``: an ASGI application that serves the hub beside Django's own."""
 
 from __future__ import annotations
 

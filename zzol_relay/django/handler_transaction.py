@@ -1,6 +1,6 @@
 """The transaction of a consumer: Django's ``atomic()``, with the inbox on the same connection.
 
-The inbox is the consumer's deduplication state. It commits atomically with the handler's changes.
+The inbox commits atomically with the handler's changes.
 """
 
 from __future__ import annotations

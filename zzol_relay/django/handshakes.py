@@ -1,7 +1,4 @@
-"""A WebSocket or an HTTP transport's request, checked with Django's settings.
-
-The hub is the relay's WebSocket gateway.
-"""
+"""A WebSocket or an HTTP transport's request, checked with Django's settings."""
 
 from __future__ import annotations
 

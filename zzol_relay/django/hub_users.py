@@ -1,7 +1,4 @@
-"""The users of a hub's clients, and the callbacks that get them. Whatever uses the ORM runs on threads.
-
-The hub is the relay's WebSocket gateway.
-"""
+"""The users of a hub's clients, and the callbacks that get them. Whatever uses the ORM runs on threads."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Notifies hubs when a login has ended. No error here may break the logout or the ``save()`` that has caused it.
-
-The hub is the relay's WebSocket gateway.
-"""
+"""Notifies hubs when a login has ended. No error here may break the logout or the ``save()`` that has caused it."""
 
 from __future__ import annotations
 

@@ -1,8 +1,6 @@
 """A connected client, and its membership in a channel. Your callbacks get these.
 
-A *room* is a channel with its subscribers (*members*) on this server. A *grant* is the verified claims of a token. A
-*directive* is a control command to all hubs, such as a kick. "Latest only" messages are conflated: a lagging client
-gets only the newest of each *kind* (conflation key).
+"Latest only" messages are conflated: a lagging client gets only the newest of each *kind* (conflation key).
 """
 
 from __future__ import annotations

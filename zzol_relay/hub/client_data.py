@@ -1,7 +1,6 @@
 """The data that a client sends with a command, as the callbacks get it.
 
-An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``. Its *model* is the type that the
-application has declared to validate it.
+An input's *model* is the type that the application has declared to validate it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """What the hub does for each command of a client. Each method has the name of its command.
 
-A *room* is a channel with its subscribers (*members*) on this server. An *input* is a client's command that has
-effects: ``publish``, ``rpc`` or ``send``. A *grant* is the verified claims of a token. To *forward* a publication is to
-write it straight to Redis, without a callback. The *backend* is the application's HTTP server, which may authorize
-commands.
+To *forward* a publication is to write it straight to Redis, without a callback.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Passes what clients publish on to their channels, without a task, a timer or a future for each.
-
-An *input* is one such publication. A *member* is a client in a channel.
-"""
+"""Passes what clients publish on to their channels, without a task, a timer or a future for each."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """A hub's periodic tasks: ping clients, end what has expired, and record which rooms are quiet.
 
-A *room* is a channel with its subscribers (*members*) on this server. It is *quiet* while its shard advances without
-entries for it.
+A room is *quiet* while its shard advances without entries for it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Limits for clients and rooms. All of them are on by default.
 
-A *room* is a channel with its subscribers (*members*) on this server. An *input* is a client's command that has
-effects: ``publish``, ``rpc`` or ``send``. A *strike* is a command above the rate limit.
+A *strike* is a command above the rate limit.
 """
 
 from __future__ import annotations

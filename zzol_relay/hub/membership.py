@@ -4,9 +4,7 @@ There is no gap between recovered and live events, because the last step has no 
 joins the room before the event loop can read the next entries. Events that arrive while the client waits for that step
 are collected.
 
-A *room* is a channel with its subscribers (*members*) on this server. A *directive* is a control command to all hubs,
-such as a kick. ``Unconfirmed`` has those that a client may have missed. The *backend* is the application's HTTP server,
-which may authorize subscriptions.
+``Unconfirmed`` has the directives that a client may have missed.
 """
 
 from __future__ import annotations

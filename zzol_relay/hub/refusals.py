@@ -9,8 +9,6 @@ are three kinds of replies:
   and its application must find out what has happened.
 
 Code that cannot tell whether a client may enter raises ``try_again()``. It never guesses a ``TokenError``.
-
-An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Schedules the hub's work on the event loop: at the end of the current iteration, or spread over several iterations,
 so that a big room does not starve the others.
-
-A *room* is a channel with its subscribers (*members*) on this server.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Commands run concurrently, so that a slow one blocks neither the others nor a pong. Only the commands for one channel
 wait for each other. Forwarded publications need not: the connection to Redis keeps their order.
 
-An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``. A *forwarded* publication goes
-straight to Redis, without a callback or a task. A *member* is the client's subscription to one channel.
+A *forwarded* publication goes straight to Redis, without a callback or a task.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Makes snapshots for the hub from the application's tables. See ``Relay.snapshot``.
 
 A snapshot is a channel's state with the position from which a client follows its events. In a ``Reading``, ``recorded``
-is the channel's last sequence in the outbox, and ``handled`` the last that the consumer has processed. A *repair*
-republishes outbox events that Redis has lost.
+is the channel's last sequence in the outbox, and ``handled`` the last that the consumer has processed.
 """
 
 from __future__ import annotations

@@ -16,6 +16,13 @@ that the user describes in a file. The runner imports no scenario.
 A scenario subclasses ``runner.Scenario`` and ``player_group.PlayerGroup``. Each has its own verifier and its own
 report: a tap (a small client message) is numbered, but the events of a game can only be compared with those of the
 other players and with the outbox.
+
+Terms:
+
+- private deployment: a temporary local one that the load test starts. A *private game* is the user's application in it.
+- backend: a service of the user that does not embed this library.
+- turn: one call of the test script's ``play``. It is *broken* by a server error, a timeout or a lost connection.
+- ``patience``: the player timeout.
 """
 
 from typing import TYPE_CHECKING

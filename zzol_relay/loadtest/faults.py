@@ -1,8 +1,4 @@
-"""Breaks private servers at the planned times. It takes the servers themselves, so it cannot reach any others.
-
-Private servers are the temporary local ones that the load test has started. A backend is a service of the user that
-does not embed this library.
-"""
+"""Breaks private servers at the planned times. It takes the servers themselves, so it cannot reach any others."""
 
 from __future__ import annotations
 

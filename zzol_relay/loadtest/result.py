@@ -1,6 +1,5 @@
 """The result of a load test, and what it means.
 
-A tap is a small numbered client message. Recorded events go through the outbox, and direct events straight to Redis.
 ``verdict`` has the verification counts, and flaws are those that fail the run. A missing delivery is no flaw if it is
 "announced" (the player was told to reload) or "live_only" (a direct event that the stream does not recover). A
 "stranded" player never reconnected.

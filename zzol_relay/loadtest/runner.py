@@ -2,8 +2,7 @@
 
 What the players do, and what they are verified against, comes from a ``Scenario``.
 
-A verdict is one process's count of lost, duplicated and reordered deliveries. A private deployment is a temporary local
-one that the load test starts.
+A verdict is one process's count of lost, duplicated and reordered deliveries.
 """
 
 from __future__ import annotations

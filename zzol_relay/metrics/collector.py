@@ -1,7 +1,6 @@
 """``Metrics`` observes a relay and exposes its metrics to Prometheus.
 
-A deaf reader is one that Redis has not responded to within ``subscription_timeout``. An undone event was sent, and then
-a failover lost its commit.
+A deaf reader is one that Redis has not responded to within ``subscription_timeout``.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Monitoring and operator tools. The command line and the dashboard are both built on this package.
 
+A ``Sample`` is a status snapshot of the deployment, and a *finding* is a diagnosed problem, with advice. A process is
+*silent* if its heartbeat is stale. To *move* a row is to replay, retry or discard it.
+
 1. ``operator``: makes the tools, such as ``relay.retries``.
 2. The tools: ``retries``, ``dead_letters``, ``undone``, ``pauses``, ``republish``, ``clients``, and ``find`` with its
    ``event_history``. ``job_results`` counts the outcomes of a bulk replay, retry or discard.

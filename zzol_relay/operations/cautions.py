@@ -1,7 +1,6 @@
 """The lines of ``zzol-relay check`` about a deployment that delivers today, but is not ready for a fault.
 
-Each line is a ``Caution``: a warning about a risk. A ``Sample`` is a status snapshot of the deployment. A stream's
-``keep`` extends its retention in the database. A silent process is one whose heartbeat is stale.
+Each line is a ``Caution``: a warning about a risk.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The lines of ``zzol-relay check`` that say why events wait, or go to the wrong place.
 
-A ``Sample`` is a status snapshot of the deployment. A finding is a diagnosed problem, with advice. An unattended
-consumer is one that no process runs.
+An unattended consumer is one that no process runs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Lets an operator see the WebSocket clients of all hubs, disconnect one, and send a test message.
-
-A hub is one process's WebSocket gateway. A room is a channel, and its members are the subscribed clients.
-"""
+"""Lets an operator see the WebSocket clients of all hubs, disconnect one, and send a test message."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Which settings the processes of a deployment must agree on, and what a heartbeat says about them.
-
-To name a setting is to set it explicitly. A stream's ``keep`` extends its retention in the database.
-"""
+"""Which settings the processes of a deployment must agree on, and what a heartbeat says about them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The operator's API for dead letters: list, show, replay, discard.
-
-To move a row is to replay, retry or discard it.
-"""
+"""The operator's API for dead letters: list, show, replay, discard."""
 
 from __future__ import annotations
 

@@ -2,11 +2,8 @@
 
 The dashboard, ``zzol-relay status`` and ``relay.diagnose()`` all show these findings. Nothing here does any I/O.
 
-A ``Sample`` is a status snapshot of the deployment. A silent process is one whose heartbeat is stale. A stream's
-``keep`` extends its retention in the database. An undone event is an orphan: it was sent, and then a failover or
-restore lost its commit. ``redis_standing`` is the role of a process's Redis during a migration: current, next or
-retired. A layout is a stream's shard count, ``group.behind`` is consumer lag in seconds, and a held channel waits for a
-database lock.
+``redis_standing`` is the role of a process's Redis during a migration: current, next or retired. ``group.behind`` is
+consumer lag in seconds, and a held channel waits for a database lock.
 """
 
 from __future__ import annotations

@@ -2,9 +2,8 @@
 
 ``compared_settings.py`` says which settings must agree. ``diagnose`` reports all of this as warnings.
 
-A ``Sample`` is a status snapshot of the deployment. A process names a setting if it sets it explicitly. Of several
-named values, the safest one is effective, such as the longest retention. ``per_user`` is the payload field that holds
-each user's private data.
+A process names a setting if it sets it explicitly. Of several named values, the safest one is effective, such as the
+longest retention. ``per_user`` is the payload field that holds each user's private data.
 """
 
 from __future__ import annotations

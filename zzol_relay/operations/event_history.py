@@ -1,8 +1,4 @@
-"""The history of an event, and its rendering as a timeline. Nothing here does any I/O.
-
-Recorded events go through the outbox, and direct events straight to Redis. An undone event is an orphan: it was sent,
-and then a failover or restore lost its commit. A parked row is left out of polling while its channel is blocked.
-"""
+"""The history of an event, and its rendering as a timeline. Nothing here does any I/O."""
 
 from __future__ import annotations
 

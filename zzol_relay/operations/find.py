@@ -1,8 +1,4 @@
-"""Finds events in the outbox and in the streams, and reconstructs their history.
-
-Recorded events go through the outbox, and direct events straight to Redis. An undone event is an orphan: it was sent,
-and then a failover or restore lost its commit. Settled rows are published or discarded.
-"""
+"""Finds events in the outbox and in the streams, and reconstructs their history."""
 
 from __future__ import annotations
 

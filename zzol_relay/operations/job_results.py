@@ -2,8 +2,6 @@
 
 Each batch of such a job has an audit entry with the job's tag and the ids of its events. So any process can count the
 result, also after a restart.
-
-To move a row is to replay, retry or discard it.
 """
 
 from __future__ import annotations

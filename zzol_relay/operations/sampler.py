@@ -1,8 +1,7 @@
 """Samples the state of a whole deployment from the database, Redis and the heartbeats, each with a timeout.
 
-Settled rows are published or discarded. ``keeps`` are the streams' own retentions in the database. Neighbours are other
-deployments that use the same streams, and foreign shards belong to another database. An unattended consumer has lag,
-but no process.
+``keeps`` are the streams' own retentions in the database. Neighbours are other deployments that use the same streams,
+and foreign shards belong to another database.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Rates and latencies of a whole deployment, computed from the counters in its processes' heartbeats.
 
-An event's age is its publish latency. A silent process is one whose heartbeat is stale.
+An event's age is its publish latency.
 """
 
 from __future__ import annotations

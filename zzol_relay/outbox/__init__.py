@@ -59,4 +59,10 @@ while the tables are newer than the last event of ``zzol_record``, also after ``
 MariaDB's files. Without such an event, it cannot tell.
 
 **Parked rows** stay PENDING, with a ``due_at`` of 1 January 2024. A large burst delays other events until it is parked.
+
+Terms:
+
+- settle: mark a sent event's row as PUBLISHED. A row is *settled* once it is published or discarded.
+- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
+- parked: given a fixed ``due_at`` in the past, so that claims can skip the row while it must wait.
 """

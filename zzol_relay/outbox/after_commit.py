@@ -8,13 +8,7 @@ marks the rows of many commits as published in one UPDATE, as often as ``mark_th
 The thread that commits also publishes, because a hand-over to another thread costs more than the call.
 ``mode="polling"`` leaves all events to the poller.
 
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
-- NEXT: a send mode. Redis accepts the event only if its predecessor was the last one published in the channel.
-- HEAD: a send mode. The database shows that no earlier event waits, so Redis only checks that no later one was sent.
-- undecided: one round trip gave no final result, so the dispatcher retries the event.
+An event is *undecided* if one round trip gave no final result, so the dispatcher retries it.
 """
 
 from __future__ import annotations

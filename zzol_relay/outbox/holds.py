@@ -2,10 +2,6 @@
 
 The commit, the wake query and the poller all check here. Pauses are *shared*: every process knows them, so all three
 respect them. Only the poller knows broken shards and blocked channels. A commit need not: Redis refuses such an event.
-
-Terms:
-
-- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
 """
 
 from __future__ import annotations

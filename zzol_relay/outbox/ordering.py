@@ -3,10 +3,6 @@
 An event may be sent when the event before it in its channel (``prev_sequence``) is published, discarded, deleted, or,
 with the policy ``skip``, a dead letter. Having claimed an event proves nothing, because another poller may have
 claimed its predecessor.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
 """
 
 from __future__ import annotations

@@ -4,10 +4,6 @@ It only saves time. If it fails, the regular poll finds the same rows.
 
 The polling interval adapts: it is short while such events flow, and grows when idle. It is a fiftieth of the time since
 the last event: 1.5 ms for the first 75 ms, 10 ms after half a second, and ``wake_interval`` from 1.25 s on.
-
-Terms:
-
-- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ the same result. A *snapshot* in Redis has the states of a shard at one entry. I
 entries that are trimmed. A process *holds* a shard while it uses one of its channels, or while it has the shard's
 lease. So at least one process fires the shard's timers and saves its states.
 
-An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data. A *repair* republishes outbox
-events that Redis has lost. A *basis* ranks the processes' states after such a loss: the highest is the most complete.
+A *basis* ranks the processes' states after Redis has lost data: the highest is the most complete.
 
 **The states of a shard in one process**, as ``Shard`` keeps them::
 

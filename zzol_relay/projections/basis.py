@@ -8,7 +8,7 @@ between the two has the same position, and has not loaded the better states yet.
 the earlier loss still decides.
 
 A *position* is a Redis entry id. A basis is a flat tuple of such (milliseconds, counter) pairs, compared
-lexicographically. An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data.
+lexicographically.
 """
 
 from __future__ import annotations

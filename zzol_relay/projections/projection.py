@@ -1,7 +1,6 @@
 """``Projection``: an in-memory materialized view of a stream, with one state per channel.
 
-A process *holds* a shard while it has its states in memory. A saved state that cannot be decoded is *set aside*
-(quarantined). An *outcome* is the second value that the application's ``apply`` returns, beside the new state.
+An *outcome* is the second value that the application's ``apply`` returns, beside the new state.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The states of one shard, and how entries change them. No I/O.
-
-An *outcome* is the application's result for an entry, beside the new state. *Recorded* events are those from the
-outbox. A *repair* republishes outbox events that Redis has lost.
-"""
+"""The states of one shard, and how entries change them. No I/O."""
 
 from __future__ import annotations
 

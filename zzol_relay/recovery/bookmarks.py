@@ -1,9 +1,4 @@
-"""Recovery's access to the consumers' committed offsets. Consumers are a higher layer, so the process injects it.
-
-Terms:
-
-- bookmark: a consumer group's committed offset, stored in the database.
-"""
+"""Recovery's access to the consumers' committed offsets. Consumers are a higher layer, so the process injects it."""
 
 from __future__ import annotations
 

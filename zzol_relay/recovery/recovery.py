@@ -1,13 +1,4 @@
-"""``Recovery``: detects that Redis or the database has lost data. It plugs into the outbox as its ``Safeguards``.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- undone: in Redis, although the database has lost its commit.
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- bookmark: a consumer group's committed offset, stored in the database.
-"""
+"""``Recovery``: detects that Redis or the database has lost data. It plugs into the outbox as its ``Safeguards``."""
 
 from __future__ import annotations
 

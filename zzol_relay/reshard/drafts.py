@@ -2,12 +2,6 @@
 
 It copies the entries while the stream runs. Then it pauses the stream, fences the old shards, waits until all readers
 have come to their end, and copies the last entries and the states of projections.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-- seal: exempt the entries that move from the check for lost events.
 """
 
 from __future__ import annotations

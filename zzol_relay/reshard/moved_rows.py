@@ -2,11 +2,6 @@
 
 Until it has ended, the loss check leaves all moved entries alone (``given_up_until``). Afterwards it repairs them like
 any others. You can repeat it.
-
-Terms:
-
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-- seal: exempt the entries that move from the check for lost events.
 """
 
 from __future__ import annotations

@@ -3,11 +3,6 @@
 ``drafts`` pauses the stream and prepares the new shards. Until the first of them is installed, a failure
 cancels the change. From then on it only goes forward: the other shards, the number in the database, and the end of
 the pause. The pause and the shards show how far it has come, so the next call finishes what a killed one has begun.
-
-Terms:
-
-- partner: another database that deliberately publishes to the same Redis.
-- draft: a staging key that holds a new shard's contents until it replaces the shard.
 """
 
 from __future__ import annotations

@@ -1,12 +1,4 @@
-"""What a change of a stream's number of shards reads and writes in the database.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-- seal: exempt the entries that move from the check for lost events.
-"""
+"""What a change of a stream's number of shards reads and writes in the database."""
 
 from __future__ import annotations
 

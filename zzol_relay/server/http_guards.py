@@ -10,7 +10,7 @@ Private names of uvicorn that this file relies on:
 
 ``tests/server/test_http.py`` and ``test_library_limits.py`` cover them. ``check_uvicorn`` checks a newer version.
 
-A request's *head* is its request line and headers. uvicorn's ``cycle`` is one request with its response.
+uvicorn's ``cycle`` is one request with its response.
 """
 
 from __future__ import annotations

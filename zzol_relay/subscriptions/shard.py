@@ -16,10 +16,6 @@ An example, with entry ids as plain numbers. We have read up to 50, and a check 
 
 Trimming is found by counting, because ids have gaps. We have ``counted`` 700 entries. Redis reports that 1,000 were
 ever added and 200 are left. So the oldest 800 are trimmed, and we have missed 100.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """Subscriptions: every process that subscribes to a stream gets each of its new entries.
 
 Runs on asyncio. A shard is read once for all its subscriptions, and only while one of them wants it.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
 """
 
 from __future__ import annotations

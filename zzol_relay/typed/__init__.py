@@ -1,5 +1,7 @@
 """Declared events: each type of event has a Pydantic model, from the commit to the browser.
 
+A *row* is an ORM object. A *record* is the shape of a class with fields, and its *slots* are those fields by JSON key.
+
 1. ``declarations``: ``EventTypes`` knows the types of each stream, and the inputs of the hubs.
 2. ``data_type`` reads JSON as a model, and formats the errors. ``model_rules`` refuses models that would lose data.
 3. ``writing`` checks an event's data. ``pruning`` removes the keys that are not in the type's ``shapes``, and

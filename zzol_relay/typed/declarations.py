@@ -1,7 +1,7 @@
 """``EventTypes``: a relay's in-process schema registry, and validation against it.
 
-A declaration maps each event type of a stream to a Pydantic model. An input is a message that a client publishes to the
-hub (the WebSocket gateway). A hub with a ``Forward`` publishes inputs as events, without a callback.
+A declaration maps each event type of a stream to a Pydantic model. A hub with a ``Forward`` publishes inputs as events,
+without a callback.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Pydantic copies an object into the error for each field that the object lacks, and makes an error for each unknown key.
 An input with 150 levels that all lack a field would be copied 150 times. This check copies nothing, and runs no code of
 the application. It refuses only what Pydantic is sure to refuse, and passes all that it cannot evaluate.
-
-An input is a message that a client publishes to the hub (the WebSocket gateway).
 """
 
 from __future__ import annotations

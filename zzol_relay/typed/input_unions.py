@@ -4,7 +4,7 @@ Pydantic tries each member of a union to its end. If two members contain the uni
 the work: 300 bytes can then stop a hub for minutes. So a member is chosen by its tag where that gives the same result,
 and a recursive union remembers what it has refused. What still doubles after that is stopped.
 
-An input is a message that a client publishes to the hub (the WebSocket gateway). A tag is a discriminator field.
+A tag is a discriminator field.
 """
 
 from __future__ import annotations

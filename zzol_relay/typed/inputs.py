@@ -1,7 +1,4 @@
-"""``InputReader``: reads what a client has sent as a model. It runs on the hub's event loop, and trusts nothing.
-
-An input is a message that a client publishes to the hub (the WebSocket gateway).
-"""
+"""``InputReader``: reads what a client has sent as a model. It runs on the hub's event loop, and trusts nothing."""
 
 from __future__ import annotations
 

@@ -2,9 +2,6 @@
 
 This finds fields that would leak: if ``User`` is declared and the data has a subclass with a ``password``, that key is
 undeclared. To *write* is to serialize to JSON.
-
-A shape (see ``shapes``) is the JSON structure of a declared type. A record is the shape of a class with fields, and its
-slots are those fields by JSON key. A row is an ORM object.
 """
 
 from __future__ import annotations

@@ -5,9 +5,6 @@ The result depends on the Python type of the data. With ``User(name)`` declared:
     a row or a subclass with name and pin       {"name":"ann"}
     the dict {"name": "ann", "pin": 1}          {"name":"ann","pin":1}, unless User has extra="forbid"
     the dict {"friend": row}, for friend: User  {"friend":{"name":"ann"}}
-
-A shape (see ``shapes``) is the JSON structure of a declared type. A record is the shape of a class with fields, and its
-slots are those fields by JSON key. A row is an ORM object.
 """
 
 from __future__ import annotations

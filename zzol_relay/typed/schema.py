@@ -1,8 +1,4 @@
-"""The declarations of a relay as one JSON Schema, from which other tools make types.
-
-A declaration maps each event type of a stream to a Pydantic model. An input is a message that a client publishes to the
-hub (the WebSocket gateway).
-"""
+"""The declarations of a relay as one JSON Schema, from which other tools make types."""
 
 from __future__ import annotations
 

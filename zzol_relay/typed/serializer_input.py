@@ -1,7 +1,7 @@
 """``SerializerInput``: the objects that a serializer of the application could write, and their undeclared keys.
 
-A record describes the fields of a declared class. Undeclared keys are those that an object has beyond them, for example
-from a subclass. They may hold secrets, so ``pruning`` removes them from the event's JSON.
+Undeclared keys are those that an object has beyond its declared fields, for example from a subclass. They may hold
+secrets, so ``pruning`` removes them from the event's JSON.
 """
 
 from __future__ import annotations

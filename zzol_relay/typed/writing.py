@@ -1,8 +1,7 @@
 """``TypeWriter``: checks the data of one declared type, converts its rows, and removes the keys that were not declared.
 
 Removing them is called pruning. It keeps the extra fields of a subclass or an ORM row from leaking to clients. Here, to
-write is to serialize to JSON, and to read is to validate JSON as a consumer would. A record describes the fields of a
-declared class.
+write is to serialize to JSON, and to read is to validate JSON as a consumer would.
 """
 
 from __future__ import annotations

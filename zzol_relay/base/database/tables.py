@@ -1,7 +1,4 @@
-"""The relay's tables. The migrations in ``migrations/relay`` create the same ones; a test compares them.
-
-An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
-"""
+"""The relay's tables. The migrations in ``migrations/relay`` create the same ones; a test compares them."""
 
 from __future__ import annotations
 

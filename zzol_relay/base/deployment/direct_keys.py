@@ -1,7 +1,4 @@
-"""Chooses the shards of direct events, also in a process that cannot query the database.
-
-A *direct* event goes straight to Redis, and bypasses the outbox.
-"""
+"""Chooses the shards of direct events, also in a process that cannot query the database."""
 
 from __future__ import annotations
 

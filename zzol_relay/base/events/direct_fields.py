@@ -1,8 +1,6 @@
 """The fields that only the entries of direct events have: the sender, free tags, and the mark of binary data.
 
 Other programs may write anything into an entry, so reading them never raises.
-
-A *direct* event goes straight to Redis, and bypasses the outbox.
 """
 
 from __future__ import annotations

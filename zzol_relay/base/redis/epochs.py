@@ -1,6 +1,6 @@
 """A shard's *epoch* is a generation id that changes whenever Redis may have lost entries of it.
 
-Publishers and readers watch it.
+It also changes in a reshard and after a lossy failover. Readers watch it, and for publishers it is a fencing token.
 """
 
 from __future__ import annotations

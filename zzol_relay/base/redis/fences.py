@@ -1,7 +1,4 @@
-"""Begins a new epoch in a shard on purpose: before its entries move, or because this Redis replaces another.
-
-A shard's *epoch* is a generation id that changes whenever Redis may have lost entries of it.
-"""
+"""Begins a new epoch in a shard on purpose: before its entries move, or because this Redis replaces another."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 Every key of a shard begins with the name of its stream, which has a part in braces. So all of them are on the same node
 of a cluster, and one ACL pattern covers them.
-
-A shard's *epoch* is a generation id that changes whenever Redis may have lost entries of it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Keeps the ``Pace`` in the ``progress`` of the cleanup's lease, beside the cutoffs of the sweeps.
-
-Terms:
-
-- pace: the cleanup's measured duty cycle.
-"""
+"""Keeps the ``Pace`` in the ``progress`` of the cleanup's lease, beside the cutoffs of the sweeps."""
 
 from __future__ import annotations
 

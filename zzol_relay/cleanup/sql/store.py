@@ -1,12 +1,4 @@
-"""Deletes old rows.
-
-Terms:
-
-- undone: in Redis, although the database has lost its commit.
-- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-- keep: a durable stream's retention in the database.
-"""
+"""Deletes old rows."""
 
 from __future__ import annotations
 

@@ -3,10 +3,6 @@
 All streams share one index by time. Say that ``chat`` keeps its rows for a year, and the others for a day. A sweep from
 the oldest row to yesterday would read a year of chat to delete nothing. So each sweep saves its cutoff times for the
 next one, which reads only what has passed a cutoff since: the day before yesterday, and all that is older than a year.
-
-Terms:
-
-- keep: a durable stream's retention in the database.
 """
 
 from __future__ import annotations

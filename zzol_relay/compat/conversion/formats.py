@@ -1,7 +1,4 @@
-"""Converts the keys, entries and entry ids of 676a3a6. Pure functions.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""Converts the keys, entries and entry ids of 676a3a6. Pure functions."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 What a consumer group has not finished there becomes its dead letters. It is not added to today's shards: clients would
 take it for new events, and the other groups would handle it twice, because their inbox is gone.
-
-676a3a6 is the commit of the version before release 0.1.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Entries of 676a3a6 that were not converted, because their tables were dropped. Consumers can still read them.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""Entries of 676a3a6 that were not converted, because their tables were dropped. Consumers can still read them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Sends commands to one Redis or to a cluster. Replies are bytes, because other programs may have written anything.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""Sends commands to one Redis or to a cluster. Replies are bytes, because other programs may have written anything."""
 
 from __future__ import annotations
 

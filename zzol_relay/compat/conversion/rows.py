@@ -1,7 +1,4 @@
-"""Converts each row of 676a3a6. Each method returns the values that are new or differ. No I/O.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""Converts each row of 676a3a6. Each method returns the values that are new or differ. No I/O."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 676a3a6 chose the shard by the aggregate's id, and today the channel chooses it. The old shards are renamed, merged into
 staging streams ("drafts"), and deleted when the drafts have replaced them. A key in Redis says which of these steps is
 next.
-
-676a3a6 is the commit of the version before release 0.1.
 """
 
 from __future__ import annotations

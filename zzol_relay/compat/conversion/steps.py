@@ -1,7 +1,4 @@
-"""The conversion from beginning to end. It changes nothing before it knows that it has the right Redis to itself.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""The conversion from beginning to end. It changes nothing before it knows that it has the right Redis to itself."""
 
 from __future__ import annotations
 

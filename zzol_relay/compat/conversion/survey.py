@@ -1,7 +1,4 @@
-"""Finds the streams under a key prefix. Streams of direct events are in no table, so it scans the keys in Redis.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""Finds the streams under a key prefix. Streams of direct events are in no table, so it scans the keys in Redis."""
 
 from __future__ import annotations
 

@@ -2,8 +2,6 @@
 
 The old tables get other names, so that no old process can write to them. The copies get their real names last, all at
 once, so that no new process works with half of the rows. A checkpoint table ("notes") has each copy's progress.
-
-676a3a6 is the commit of the version before release 0.1.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Lets old connections into the rooms of today's hub, and watches them.
-
-``attach`` is the legacy protocol of the hub (the WebSocket gateway).
-"""
+"""Lets old connections into the rooms of today's hub, and watches them."""
 
 from __future__ import annotations
 

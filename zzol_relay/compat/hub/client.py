@@ -1,7 +1,4 @@
-"""An ``attach`` client, as today's hub and its rooms see it.
-
-``attach`` is the legacy protocol of the hub (the WebSocket gateway).
-"""
+"""An ``attach`` client, as today's hub and its rooms see it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The close codes of the ``attach`` protocol, and the errors that carry them.
-
-``attach`` is the legacy protocol of the hub (the WebSocket gateway).
-"""
+"""The close codes of the ``attach`` protocol, and the errors that carry them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The messages of the ``attach`` protocol, and the codec that writes today's publications in it.
-
-``attach`` is the legacy protocol of the hub (the WebSocket gateway).
-"""
+"""The messages of the ``attach`` protocol, and the codec that writes today's publications in it."""
 
 from __future__ import annotations
 

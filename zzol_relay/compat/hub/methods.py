@@ -1,8 +1,4 @@
-"""The old methods and arguments of a hub.
-
-676a3a6 is the commit of the version before release 0.1. An adapter's argument ``today`` is the current implementation
-that it wraps. ``attach`` is the legacy protocol of the hub (the WebSocket gateway).
-"""
+"""The old methods and arguments of a hub."""
 
 from __future__ import annotations
 

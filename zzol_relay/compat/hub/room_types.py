@@ -2,8 +2,6 @@
 
 In 0.1, the room ``A`` is ``STREAM:A``. In 676a3a6 it was the aggregate id ``A``, of any type. The programs of both make
 their hub with the same call, and ``game:org/123`` may be a room of either. So the operator has to name the type.
-
-676a3a6 is the commit of the version before release 0.1.
 """
 
 from __future__ import annotations

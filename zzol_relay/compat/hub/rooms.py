@@ -1,7 +1,4 @@
-"""Groups of connections for messages of the application's own. They have no stream, no positions and no recovery.
-
-676a3a6 is the commit of the version before release 0.1.
-"""
+"""Groups of connections for messages of the application's own. They have no stream, no positions and no recovery."""
 
 from __future__ import annotations
 

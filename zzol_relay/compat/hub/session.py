@@ -1,7 +1,4 @@
-"""The session of an ``attach`` client: its first message and its token are checked, then ``play`` gets the others.
-
-``attach`` is the legacy protocol of the hub (the WebSocket gateway).
-"""
+"""The session of an ``attach`` client: its first message and its token are checked, then ``play`` gets the others."""
 
 from __future__ import annotations
 

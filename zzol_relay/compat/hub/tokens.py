@@ -1,7 +1,4 @@
-"""Tokens of the old form. They name one ``room``, and no stream.
-
-An adapter's argument ``today`` is the current implementation that it wraps.
-"""
+"""Tokens of the old form. They name one ``room``, and no stream."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The old fields of ``Limits`` and ``Snapshot``.
-
-An adapter's argument ``today`` is the current implementation that it wraps.
-"""
+"""The old fields of ``Limits`` and ``Snapshot``."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Turns direct events into Redis commands, for both direct publishers, and reads the replies.
-
-Terms:
-
-- direct event: an event that goes straight to Redis, without an outbox row.
-"""
+"""Turns direct events into Redis commands, for both direct publishers, and reads the replies."""
 
 from __future__ import annotations
 

@@ -3,8 +3,6 @@
 A token is a JWT with the claims of Centrifugo: ``sub`` (the user), ``exp``, ``info``, and ``channel`` if it is for one
 subscription. The server can subscribe a connection to its ``channels`` and ``subs``. Our own claim ``allow`` lists the
 channels to which it may subscribe itself, so that a client needs only one token.
-
-A *grant* is the verified claims of a token.
 """
 
 from __future__ import annotations

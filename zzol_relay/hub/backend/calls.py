@@ -1,8 +1,6 @@
 """The four calls to the backend, in the format of Centrifugo's proxies. They raise ``RefusedError``.
 
-The *backend* is the application's HTTP server. A *room* is a channel with its subscribers (*members*) on this server. A
-*grant* is a client's identity and permissions. An *epoch* is a generation of a channel's history: offsets are
-comparable only within one.
+The *backend* is the application's HTTP server.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The state of a room that the backend gives with a subscription.
-
-A *room* is a channel with its subscribers (*members*) on this server. An *epoch* is a generation of a channel's
-history: offsets are comparable only within one.
-"""
+"""The state of a room that the backend gives with a subscription."""
 
 from __future__ import annotations
 

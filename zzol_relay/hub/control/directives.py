@@ -2,8 +2,7 @@
 
 Each hub receives them in the same order, including its own, and executes them for its clients.
 
-A *room* is a channel with its subscribers (*members*) on this server. A directive is *unconfirmed* until the client is
-known to have received it.
+A directive is *unconfirmed* until the client is known to have received it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """Before a client is removed, it gets the events that were committed or published until then.
 
 The directive to remove it does not travel with them: a recorded event may not even be in Redis yet.
-
-A *member* is a client in a channel. A *directive* is a control command to all hubs, such as a kick. *Recorded* events
-go through the outbox and have a per-channel *sequence*; *direct* events bypass it.
 """
 
 from __future__ import annotations

@@ -5,9 +5,6 @@ send is held back until the client has entered the last one.
 
 An ``EventSource`` gets none, because its id has positions only for the channels of its address. It may name those that
 the server would give it when it connects.
-
-A *room* is a channel with its subscribers (*members*) on this server. A *directive* is a control command to all hubs,
-such as a kick. A *grant* is the verified claims of a token.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The channels of durable streams that another database records. A hub has only its own outbox, so it refuses them.
-
-A *durable* stream serves its history from the outbox. An *epoch* is a generation of a channel's history: offsets are
-comparable only within one.
-"""
+"""The channels of durable streams that another database records. A hub has only its own outbox, so it refuses them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The recorded events of a durable channel, page by page: from memory if they are there, otherwise from the outbox.
-
-*Recorded* events go through the outbox and have a per-channel *sequence*; *direct* events bypass it. The *head* is the
-newest sequence that clients may get. A *hole* is a range of events that can no longer be read, such as deleted rows.
-"""
+"""The recorded events of a durable channel, page by page: from memory if they are there, otherwise from the outbox."""
 
 from __future__ import annotations
 

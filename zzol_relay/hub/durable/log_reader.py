@@ -1,8 +1,4 @@
-"""A hub's database reads for durable streams. The requests of many rooms are batched, and run on few threads.
-
-A *durable* stream serves its history from the outbox. A *room* is a channel with its subscribers (*members*) on this
-server. An *epoch* is a generation of a channel's history: offsets are comparable only within one.
-"""
+"""A hub's database reads for durable streams. The requests of many rooms are batched, and run on few threads."""
 
 from __future__ import annotations
 

@@ -3,10 +3,8 @@
 All functions raise ``BrokerUnavailableError`` if they need the database and it is down, and ``RefusedError``.
 
 A *durable room* is a channel on this server whose history (*log*) is in the outbox. Here a client's offset, or
-position, is the per-channel *sequence* of its last event; an *entry id* is a position in Redis. The *head* is the
-newest sequence that clients may get. A *hole* is a range of events that can no longer be read, such as deleted rows.
-``last`` is the newest committed sequence, which may be above the head. An *epoch* is a generation of a channel's
-history: offsets are comparable only within one.
+position, is the per-channel *sequence* of its last event; an *entry id* is a position in Redis. ``last`` is the newest
+committed sequence, which may be above the head.
 """
 
 from __future__ import annotations

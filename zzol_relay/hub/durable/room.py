@@ -4,9 +4,7 @@ An entry names the sequence before it. If that is the room's head, all members g
 skips ahead, and its members are behind, just like a client that reconnects. Each of them then gets pages of the log, as
 fast as it reads, until it has reached the head.
 
-A *room* is a channel with its subscribers (*members*) on this server. *Recorded* events go through the outbox and have
-a per-channel *sequence*; *direct* events bypass it. The *head* is the newest sequence that clients may get. A *hole* is
-a range of events that can no longer be read, such as deleted rows. The *log* is the channel's history in the outbox.
+The *log* is the channel's history in the outbox.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 The last event of a channel has no successor that would show a gap. So the rooms are compared, round-robin, with the
 last sequences of their channels. The load on the database does not grow with the number of rooms.
-
-A *durable* stream serves its history from the outbox. A *room* is a channel with its subscribers (*members*) on this
-server. An *epoch* is a generation of a channel's history: offsets are comparable only within one.
 """
 
 from __future__ import annotations

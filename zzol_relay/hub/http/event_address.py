@@ -6,8 +6,6 @@ An id has one position for each channel, in the order of the address, which a br
 
 A position is ``offset:epoch``, so a backend can write one by itself. It is empty until the client has entered the
 channel. An id allows nothing: the hub checks it like the position of any other client.
-
-An *epoch* is a generation of a channel's history: offsets are comparable only within one.
 """
 
 from __future__ import annotations

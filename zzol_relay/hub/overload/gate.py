@@ -4,9 +4,8 @@ The figures in the constants' docstrings come from a simulated event loop like t
 ``tests/hub/test_overload_gate.py``, with the default ``max_delay`` of 250 ms. A "load" of 0.5 is half of what the loop
 can do. On an "unsteady" machine, the cost of a loop iteration varies by about a third.
 
-An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``. A *period* is one sample of the
-event loop's load: 10 ms, or one iteration if that is longer. It is *late* if it had too much *work* (CPU time), or if
-the hub's stream reader lags.
+A *period* is one sample of the event loop's load: 10 ms, or one iteration if that is longer. It is *late* if it had too
+much *work* (CPU time), or if the hub's stream reader lags.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Measures the periods of the event loop for the ``Gate``, and reports its refusals.
 
-The gate decides what to shed under overload. A *period* is one sample of the loop's load: 10 ms, or one iteration if
-that is longer. An *input* is a client's command that has effects: ``publish``, ``rpc`` or ``send``.
+The gate decides what to shed under overload.
 """
 
 from __future__ import annotations

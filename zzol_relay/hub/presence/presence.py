@@ -1,7 +1,6 @@
 """Who is in which channel, on all servers. It costs Redis one write for each join and leave, and none for messages.
 
-A *room* is a channel with its subscribers (*members*) on this server. A *roster* is the encoded list of a channel's
-members on all servers.
+A *roster* is the encoded list of a channel's members on all servers.
 """
 
 from __future__ import annotations

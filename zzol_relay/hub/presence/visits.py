@@ -2,7 +2,7 @@
 
 ``hub/sql/visits.py`` explains how the members of a killed hub get their leaves.
 
-A *member* is a client in a channel. A *visit* lasts from its join to its leave; both become outbox events.
+A *visit* lasts from its join to its leave; both become outbox events.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""What an operator sees of the hubs and their members.
-
-A *member* is a client in a channel.
-"""
+"""What an operator sees of the hubs and their members."""
 
 from __future__ import annotations
 

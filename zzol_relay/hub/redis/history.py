@@ -2,9 +2,6 @@
 
 asyncio. It reads backwards from the newest entry, up to the oldest one wanted or a limit. Requests that arrive during a
 read share the next one. So a thousand clients that reconnect at once cost two reads.
-
-A *room* is a channel with its subscribers (*members*) on this server. An *epoch* is a generation of a shard in Redis; a
-new one begins when Redis loses data.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Removes the members of dead hubs from shards in which no other hub has members. Elsewhere, heartbeats do that.
-
-A *member* is a client in a channel.
-"""
+"""Removes the members of dead hubs from shards in which no other hub has members. Elsewhere, heartbeats do that."""
 
 from __future__ import annotations
 

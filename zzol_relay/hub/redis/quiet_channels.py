@@ -1,7 +1,6 @@
 """Markers in Redis that say "this channel got no entry between these two ids". They outlive the entries.
 
-So a client of an idle (*quiet*) channel can resume even after its last entry was trimmed. An *epoch* is a generation of
-a shard in Redis; a new one begins when Redis loses data.
+So a client of an idle (*quiet*) channel can resume even after its last entry was trimmed.
 """
 
 from __future__ import annotations

@@ -2,8 +2,6 @@
 
 A member is in the table of its channel's shard (``member_table``), and is announced there. It has copies for as long as
 other hubs look elsewhere: in the tables of another number of shards, and in the main table for an earlier release.
-
-A *member* is a client in a channel. A *directive* is a control command to all hubs, such as a kick.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 So a client is checked without a Redis call, and the hubs restore the table if Redis loses it. The last write for a key
 wins. Each change gives the table a new *mark* (a random version id), and is announced with the previous mark. A hub
 that cannot follow this chain to the table's mark compares its copy with the table.
-
-A *directive* is a control command to all hubs, such as a kick.
 """
 
 from __future__ import annotations

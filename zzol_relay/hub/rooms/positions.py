@@ -2,8 +2,6 @@
 
 An offset is an entry id as one number. It stays below 2**53, which JavaScript can count to, until the year 2094. It
 counts the milliseconds since 2025, with 4096 positions in each: the entry 1735689600002-5 has the offset 2 × 4096 + 5.
-
-An *epoch* is a generation of a channel's history: offsets are comparable only within one.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""A publication is what clients get for an entry of a stream.
-
-A *share* is the part of an event's data that only one user may see (``Rules.per_user``). A *repair* republishes outbox
-events that Redis has lost.
-"""
+"""A publication is what clients get for an entry of a stream."""
 
 from __future__ import annotations
 

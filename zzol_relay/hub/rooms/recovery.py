@@ -2,8 +2,7 @@
 
 Use a result before the next ``await``, or it may lack newer events. All functions raise ``BrokerUnavailableError``.
 
-To *recover* is to resume a subscription from an offset. A *room* is a channel with its subscribers (*members*) on this
-server. An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data.
+To *recover* is to resume a subscription from an offset.
 
 A *publication* is an event as clients get it. A *snapshot* is a room's application state at a point of the stream.
 A *repaired* event was sent again from the outbox after Redis lost it; ``former`` is its original entry id. ``State``

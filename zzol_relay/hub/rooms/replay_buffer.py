@@ -1,7 +1,4 @@
-"""The last publications of a room, in memory, for clients that reconnect.
-
-A *room* is a channel with its subscribers (*members*) on this server.
-"""
+"""The last publications of a room, in memory, for clients that reconnect."""
 
 from __future__ import annotations
 

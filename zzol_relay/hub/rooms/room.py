@@ -1,11 +1,10 @@
-"""A room is a channel with its subscribers (*members*) on this server.
+"""A room and its members.
 
 There are two kinds. A ``StreamRoom`` finds its history in Redis, and a ``DurableRoom`` in the outbox. The rest of the
 hub uses both through ``Room``. A publication is encoded once for all members.
 
-A *share* is the part of an event's data that only one user may see (``Rules.per_user``). *Recorded* events go through
-the outbox and have a per-channel *sequence*; *direct* events bypass it. A *repaired* event was republished after Redis
-lost it; ``former`` marks it. A member's ``form`` is its encoding: codec and channel name.
+A *repaired* event was republished after Redis lost it; ``former`` marks it. A member's ``form`` is its encoding: codec
+and channel name.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The rooms of a hub. New entries of the streams reach their members from here.
-
-A *room* is a channel with its subscribers (*members*) on this server. A *durable* stream serves its history from the
-outbox. An *epoch* is a generation of a channel's history: offsets are comparable only within one.
-"""
+"""The rooms of a hub. New entries of the streams reach their members from here."""
 
 from __future__ import annotations
 

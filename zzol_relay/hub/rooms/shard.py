@@ -1,8 +1,4 @@
-"""One shard of a stream as a hub sees it: how far the hub has read it, and what came before.
-
-A *room* is a channel with its subscribers (*members*) on this server. An *epoch* is a generation of a shard in Redis; a
-new one begins when Redis loses data.
-"""
+"""One shard of a stream as a hub sees it: how far the hub has read it, and what came before."""
 
 from __future__ import annotations
 

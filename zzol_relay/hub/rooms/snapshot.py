@@ -1,7 +1,4 @@
-"""``Snapshot``: the state that the application gives to a client that cannot recover.
-
-*Recorded* events go through the outbox and have a per-channel *sequence*; *direct* events bypass it.
-"""
+"""``Snapshot``: the state that the application gives to a client that cannot recover."""
 
 from __future__ import annotations
 

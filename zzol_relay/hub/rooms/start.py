@@ -1,8 +1,4 @@
-"""The argument and the result of ``Room.start_for``: a client that joins, and where it begins.
-
-A *room* is a channel with its subscribers (*members*) on this server. A *directive* is a control command to all hubs,
-such as a kick. An *epoch* is a generation of a channel's history: offsets are comparable only within one.
-"""
+"""The argument and the result of ``Room.start_for``: a client that joins, and where it begins."""
 
 from __future__ import annotations
 

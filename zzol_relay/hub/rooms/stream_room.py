@@ -1,8 +1,6 @@
 """A room of an ordinary stream. Its positions are entry ids of its shard, so it ends when they stop being valid.
 
-A *room* is a channel with its subscribers (*members*) on this server. An *ordinary* stream serves its history from
-Redis, not from the outbox. An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data. A
-*repair* republishes outbox events that Redis has lost.
+An *ordinary* stream serves its history from Redis, not from the outbox.
 """
 
 from __future__ import annotations

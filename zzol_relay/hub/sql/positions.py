@@ -1,8 +1,4 @@
-"""Reads the current position of a durable channel, in the transaction of the application.
-
-A *durable* stream serves its history from the outbox. An *epoch* is a generation of a channel's history: offsets are
-comparable only within one.
-"""
+"""Reads the current position of a durable channel, in the transaction of the application."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Reads the application's state of a channel, and how many of the channel's events are in it, at one moment.
-
-*Recorded* events go through the outbox and have a per-channel *sequence*; *direct* events bypass it.
-"""
+"""Reads the application's state of a channel, and how many of the channel's events are in it, at one moment."""
 
 from __future__ import annotations
 

@@ -6,9 +6,6 @@ when the hub's lease has ended, one transaction replaces the held row by a leave
 
 The lease is a row of ``relay_duty``. Each transaction locks it first, so only one process at a time changes the rows of
 a hub. An ended lease leaves its row to the next hub, because applications may not delete there.
-
-A *member* is a client in a channel. A *visit* lasts from its join to its leave. To *record* an event is to insert it
-into the outbox.
 """
 
 from __future__ import annotations

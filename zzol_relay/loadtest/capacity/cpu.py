@@ -1,7 +1,4 @@
-"""Measures the CPU use of this machine, and of the programs of a private deployment.
-
-A private deployment is a temporary local one that the load test starts.
-"""
+"""Measures the CPU use of this machine, and of the programs of a private deployment."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The result of a capacity search, for the terminal and as an HTML file.
-
-A step is one whole load test with a fixed number of rooms.
-"""
+"""The result of a capacity search, for the terminal and as an HTML file."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The result of a capacity search.
-
-A step is one whole load test with a fixed number of rooms.
-"""
+"""The result of a capacity search."""
 
 from __future__ import annotations
 

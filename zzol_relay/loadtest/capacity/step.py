@@ -1,6 +1,6 @@
 """One step of the search, and what its result says about the capacity.
 
-A step is one whole load test with a fixed number of rooms. ``Result.exact`` means passed, apart from thresholds.
+``Result.exact`` means passed, apart from thresholds.
 """
 
 from __future__ import annotations

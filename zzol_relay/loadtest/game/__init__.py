@@ -7,4 +7,10 @@
 5. Connections write a ``log`` of each channel, and ``verifier`` compares the players with each other and the outbox.
 6. ``result`` says what the findings mean.
 7. ``private`` starts the game itself, so that faults can break it.
+
+Terms:
+
+- move: a player's request other than GET or HEAD.
+- membership: "inside" (subscribed), "away" (not subscribed at the moment) or "left" (ended).
+- segment: lasts from one subscribe to the next. It begins as "told" if recovery failed and the player had to reload.
 """

@@ -1,8 +1,4 @@
-"""One channel of a player's connection.
-
-A membership is "inside" (subscribed), "away" (not subscribed at the moment) or "left" (ended). A segment lasts from one
-subscribe to the next; it begins as "told" if recovery failed and the player had to reload.
-"""
+"""One channel of a player's connection."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""A player's WebSocket, with all its channels: those that it asks for, and those that the server subscribes it to.
-
-A membership is "inside" (subscribed), "away" (not subscribed at the moment) or "left" (ended). A segment lasts from one
-subscribe to the next; it begins as "told" if recovery failed and the player had to reload. ``patience`` is the player
-timeout.
-"""
+"""A player's WebSocket, with all its channels: those that it asks for, and those that the server subscribes it to."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""What the players of one process have got in one channel. It has nothing of the events' data.
-
-A membership is "inside" (subscribed), "away" (not subscribed at the moment) or "left" (ended).
-"""
+"""What the players of one process have got in one channel. It has nothing of the events' data."""
 
 from __future__ import annotations
 

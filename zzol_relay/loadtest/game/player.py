@@ -1,8 +1,4 @@
-"""``Player``, which the functions of the test script receive.
-
-A turn is one iteration: one call of the test script's ``play``. An input is a player's request, and a move is an input
-other than GET or HEAD.
-"""
+"""``Player``, which the functions of the test script receive."""
 
 from __future__ import annotations
 

@@ -2,9 +2,6 @@
 
 Only the players know their channels. So after the load it sends ``Played``, and its parent answers with ``Compare``:
 what the outbox has for them.
-
-A turn is one iteration: one call of the test script's ``play``. Recorded events go through the outbox, and direct
-events straight to Redis. ``patience`` is the player timeout.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The result of a load test with the user's players, and what it means.
 
-A turn is one iteration: one call of the test script's ``play``. It is broken if it ends in a server error, a timeout or
-a lost connection. A step is a timed block of the script, and an input is a player's request. ``exact`` means passed,
-apart from thresholds.
+A step is a timed block of the script, and an input is a player's request. ``exact`` means passed, apart from
+thresholds.
 """
 
 from __future__ import annotations

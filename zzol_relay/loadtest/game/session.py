@@ -1,7 +1,4 @@
-"""Runs a load test with the user's players.
-
-A turn is one iteration: one call of the test script's ``play``. ``patience`` is the player timeout.
-"""
+"""Runs a load test with the user's players."""
 
 from __future__ import annotations
 

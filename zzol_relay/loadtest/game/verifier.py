@@ -6,10 +6,8 @@ that subscription decides.
 
 Recorded and direct events are verified separately, because a durable stream keeps no order between the two kinds.
 
-Recorded events go through the outbox, and direct events straight to Redis. A durable stream recovers only the recorded
-ones. A segment lasts from one subscribe to the next; it begins as "told" if recovery failed and the player had to
-reload. A missing event is not lost if it is "announced" (by such a reload), "live_only" (not recoverable), "replaced"
-(by a newer one) or "unreached" (the player never reconnected).
+A durable stream recovers only recorded events. A missing event is not lost if it is "announced" (the player was told to
+reload), "live_only" (not recoverable), "replaced" (by a newer one) or "unreached" (the player never reconnected).
 """
 
 from __future__ import annotations

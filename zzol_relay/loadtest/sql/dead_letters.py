@@ -1,7 +1,4 @@
-"""Why events of a private game have become dead letters. It reads no payload.
-
-A private game is the user's application in the load test's temporary deployment.
-"""
+"""Why events of a private game have become dead letters. It reads no payload."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Whether the consumers of a private game have had anything to do.
-
-A private game is the user's application in the load test's temporary deployment.
-"""
+"""Whether the consumers of a private game have had anything to do."""
 
 from __future__ import annotations
 

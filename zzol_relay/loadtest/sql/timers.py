@@ -1,7 +1,4 @@
-"""Whether the scheduled events of a private game keep it busy.
-
-A private game is the user's application in the load test's temporary deployment.
-"""
+"""Whether the scheduled events of a private game keep it busy."""
 
 from __future__ import annotations
 

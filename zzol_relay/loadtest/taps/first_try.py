@@ -1,7 +1,4 @@
-"""A preflight check: sends one tap and one outbox event to a player of each target, and explains failures.
-
-A tap is a small numbered client message.
-"""
+"""A preflight check: sends one tap and one outbox event to a player of each target, and explains failures."""
 
 from __future__ import annotations
 

@@ -1,7 +1,5 @@
 """A player in a room. It logs what it sends and gets.
 
-A tap is a small numbered client message, and a seat is a player's index in its room.
-
 Recorded events go through the outbox. A durable stream recovers only those. ``inside`` means subscribed, and
 ``patience`` is the player timeout.
 """

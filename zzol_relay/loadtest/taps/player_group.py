@@ -1,10 +1,4 @@
-"""A process with players that tap. After the load, its parent sends ``LoadOver``.
-
-A tap is a small numbered client message, and a seat is a player's index in its room.
-
-A gap is allowed if it is "announced" (the receiver was told that recovery failed), "live_only" (the stream does not
-recover such messages) or "overdue" (the event may still be in the outbox). ``patience`` is the player timeout.
-"""
+"""A process with players that tap. After the load, its parent sends ``LoadOver``."""
 
 from __future__ import annotations
 

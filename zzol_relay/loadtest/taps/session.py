@@ -1,7 +1,4 @@
-"""Runs a load test in which the players only tap, and transactions record events in their rooms.
-
-A tap is a small numbered client message. A private deployment is a temporary local one that the load test starts.
-"""
+"""Runs a load test in which the players only tap, and transactions record events in their rooms."""
 
 from __future__ import annotations
 

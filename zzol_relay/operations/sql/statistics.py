@@ -3,9 +3,6 @@
 Every process may query per scrape, so the cost must not grow with the tables. Counting all rows takes 0.2 s beside a
 million published rows, and ``MIN(created_at)`` 1.3 s beside 300,000 waiting ones. Each query here therefore reads a
 limited part of an index. Only dead letters and their replays are counted in full, from an index.
-
-An undone event was sent, and then a failover lost its commit. The loss check verifies that published events are still
-in Redis. ``redis_standing`` is the role of a process's Redis: current, next or retired.
 """
 
 from __future__ import annotations

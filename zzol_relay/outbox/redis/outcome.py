@@ -1,10 +1,4 @@
-"""The result of publishing an outbox event to Redis, or of looking it up.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-"""
+"""The result of publishing an outbox event to Redis, or of looking it up."""
 
 from __future__ import annotations
 

@@ -3,13 +3,6 @@
 This module is synchronous. It reports what Redis did with each event, finds out whether an error
 concerns one event, its shard or all of Redis, and watches the epoch of each shard: a fencing token that changes
 whenever the shard may have lost data.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-- HEAD, NEXT: the order is proven by the database (HEAD), or by the channel's last sequence in Redis (NEXT).
 """
 
 from __future__ import annotations

@@ -1,9 +1,4 @@
-"""Installs and verifies the stored procedures of ``procedures.sql``, and the streams that they know.
-
-Terms:
-
-- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
-"""
+"""Installs and verifies the stored procedures of ``procedures.sql``, and the streams that they know."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Checks whether an event has just become due. This runs 40 to 500 times per second, so it has to be cheap.
-
-Terms:
-
-- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
-"""
+"""Checks whether an event has just become due. This runs 40 to 500 times per second, so it has to be cheap."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""What a projection keeps in Redis for each shard, a snapshot and a lease, and the entries after the snapshot.
-
-An *epoch* is a generation of a shard in Redis; a new one begins when Redis loses data. A *basis* ranks snapshots after
-such a loss: the highest is the most complete.
-"""
+"""What a projection keeps in Redis for each shard, a snapshot and a lease, and the entries after the snapshot."""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Stored fields, flags and some identifiers call that a *setback*. Redis then has entries whose commits are gone, which
 are *undone*, and the database gives their sequences to other events.
 
+A *partner* is another database that deliberately publishes to the same Redis.
+
 **What is stored.** Each recorded entry names its *origin*: a hash of the deployment's id and of the server and database
 that it was sent from. The worker that polls increments a count in each round, first in the database (the *timeline*)
 and then in Redis (the origin's *counter*). The timeline also has a watermark: the time of Redis up to which all entries

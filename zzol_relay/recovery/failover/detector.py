@@ -1,17 +1,6 @@
 """Detects a lossy failover of the database (setback), and recovers from it. The process that polls runs this.
 
 The package's docstring has the state machine.
-
-Terms:
-
-- undone: in Redis, although the database has lost its commit.
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-- counter: an origin's round count in Redis. If it is ahead of the database's, commits were lost.
-- marking: one UPDATE that sets rows to PUBLISHED.
-- bookmark: a consumer group's committed offset, stored in the database.
-- partner: another database that deliberately publishes to the same Redis.
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
 """
 
 from __future__ import annotations

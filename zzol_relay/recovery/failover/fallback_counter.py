@@ -1,11 +1,4 @@
-"""Maintains the counters that reveal a later lossy failover, while no worker does. Every process runs this.
-
-Terms:
-
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-- counter: an origin's round count in Redis. If it is ahead of the database's, commits were lost.
-"""
+"""Maintains the counters that reveal a later lossy failover, while no worker does. Every process runs this."""
 
 from __future__ import annotations
 

@@ -3,11 +3,6 @@
 A scheduled event is sent, the database loses that, and the worker lists the entry and lets Redis forget it. The event
 is recorded again. Now Redis returns as a copy from before the listing, and takes the event for a duplicate. But
 consumers skip the listed entry, so they would never get the event.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- undone: in Redis, although the database has lost its commit.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """Keeps a copy of the database away from production's shards.
 
 Each row has the key of its shard. So a copy that has its own ``key_prefix`` still has rows with production's keys.
-
-Terms:
-
-- counter: an origin's round count in Redis. If it is ahead of the database's, commits were lost.
 """
 
 from __future__ import annotations

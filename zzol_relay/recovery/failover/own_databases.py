@@ -1,11 +1,4 @@
-"""Tracks the identities of the databases that this process has connected to. Every process runs this.
-
-Terms:
-
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-- counter: an origin's round count in Redis. If it is ahead of the database's, commits were lost.
-"""
+"""Tracks the identities of the databases that this process has connected to. Every process runs this."""
 
 from __future__ import annotations
 

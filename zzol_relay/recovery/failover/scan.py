@@ -1,11 +1,4 @@
-"""Compares the recent entries in Redis with the outbox, and lists the undone ones: those whose commits are lost.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-- marking: one UPDATE that sets rows to PUBLISHED.
-"""
+"""Compares the recent entries in Redis with the outbox, and lists the undone ones: those whose commits are lost."""
 
 from __future__ import annotations
 

@@ -1,14 +1,6 @@
 """Decides whether the database has lost commits, and what it may do about that. Pure functions.
 
 ``zzol_relay.recovery.failover`` explains the design. All times are milliseconds of Redis's clock.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- undone: in Redis, although the database has lost its commit.
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-- counter: an origin's round count in Redis. If it is ahead of the database's, commits were lost.
 """
 
 from __future__ import annotations

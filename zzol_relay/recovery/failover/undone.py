@@ -1,11 +1,4 @@
-"""Decides whether the database has lost the commit of an entry that is in Redis. Pure functions.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- undone: in Redis, although the database has lost its commit.
-- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
-"""
+"""Decides whether the database has lost the commit of an entry that is in Redis. Pure functions."""
 
 from __future__ import annotations
 

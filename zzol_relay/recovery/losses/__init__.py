@@ -1,5 +1,7 @@
 """Detects recorded events that Redis has lost, and sends them again.
 
+The job that detects them is the *loss check*, and sending them again is a *repair*.
+
 A published row names its entry, and the process that polls looks each one up in Redis. It cannot do that again and
 again, and need not: Redis loses the *end* of a stream. So the database remembers a *witness* for each shard, its newest
 entry. While Redis has the witness, it has all that was looked up before.

@@ -2,10 +2,6 @@
 
 That is harmless if the earlier events are dead letters or discarded, or if Redis has only forgotten the channel's last
 sequence. But if Redis has lost them, they go first.
-
-Terms:
-
-- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
 """
 
 from __future__ import annotations

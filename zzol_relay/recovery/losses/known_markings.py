@@ -1,10 +1,6 @@
 """Caches markings (the rows that one UPDATE has marked as published), so that the loss check can skip lookups.
 
 This only saves work. A marking that is not known here, or has other rows by now, is looked up row by row.
-
-Terms:
-
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
 """
 
 from __future__ import annotations

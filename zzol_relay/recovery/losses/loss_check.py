@@ -9,12 +9,6 @@ earlier marking can still commit. Two shortcuts keep this cheap, and both rely o
 
 - If this process has sent a whole batch, the last entry of each call of the script stands for the others.
 - The second pass skips the markings that have the same rows as in the first.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
-- bookmark: a consumer group's committed offset, stored in the database.
 """
 
 from __future__ import annotations

@@ -1,12 +1,4 @@
-"""Decides what happens to events whose entries are missing: the poller sends them again, or the operator is alerted.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- undone: in Redis, although the database has lost its commit.
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
-"""
+"""Decides what happens to events whose entries are missing: the poller sends them again, or the operator is alerted."""
 
 from __future__ import annotations
 

@@ -2,14 +2,6 @@
 
 Entry ids carry the time of Redis, and rows that of the database. The two clocks are never compared: each only measures
 how long ago something was.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
-- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
-- marking: one UPDATE that sets rows to PUBLISHED.
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
 """
 
 from __future__ import annotations

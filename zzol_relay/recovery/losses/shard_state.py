@@ -1,11 +1,4 @@
-"""What the database knows of a shard in Redis, and which published events Redis therefore has to have.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- owed: an entry that its shard must still have: within the retention, or needed by a consumer group.
-- bookmark: a consumer group's committed offset, stored in the database.
-"""
+"""What the database knows of a shard in Redis, and which published events Redis therefore has to have."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""Decides whether this process's Redis is the one that the deployment publishes to. Every process runs this.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-"""
+"""Decides whether this process's Redis is the one that the deployment publishes to. Every process runs this."""
 
 from __future__ import annotations
 

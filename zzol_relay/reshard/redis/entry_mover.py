@@ -3,10 +3,6 @@
 The old shards are merged by id. An entry keeps its milliseconds. The number after the dash rises only if entries of two
 shards meet in the same millisecond. If one old shard has 100-0 and 100-1, and another has 100-0, a new shard that gets
 all three has 100-0, 100-1 and 100-2.
-
-Terms:
-
-- draft: a staging key that holds a new shard's contents until it replaces the shard.
 """
 
 from __future__ import annotations

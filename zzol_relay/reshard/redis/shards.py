@@ -1,10 +1,6 @@
 """What a change of a stream's number of shards reads and writes in Redis. Synchronous.
 
 The new contents of a shard are written to drafts (staging keys) beside it. One script then puts them in its place.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
 """
 
 from __future__ import annotations

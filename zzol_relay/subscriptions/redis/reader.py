@@ -6,10 +6,6 @@ the replies mean. This module keeps three rules for it:
 - Each shard is checked on each new connection before it is read, and every few seconds after that.
 - Entries are delivered only if their shard's epoch, queried after the read on the same connection, has not changed.
 - If trimming can have overtaken the reader, the shard is also checked for a gap.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
 """
 
 from __future__ import annotations

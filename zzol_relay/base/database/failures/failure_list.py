@@ -1,8 +1,6 @@
 """The queries that all lists of failed events share: filter, page, count, group by error, and act in batches.
 
 The lists are in ``dead_letters``, ``retries`` and ``undone``.
-
-An event is *undone* if it was published, and a lossy failover of the database then removed its outbox row.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 Redis may lose the cached count, or be restored with an older one. So the latest read from the database wins, and a
 process that relies on the cache records that "guess" in Redis before it sends. Other processes can then detect a wrong
 guess, even after that process has died.
-
-A *direct* event goes straight to Redis, and bypasses the outbox.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The user's shell commands. Each is a group of processes, which ends as a whole, and with the load test.
-
-A backend is a service of the user that does not embed this library.
-"""
+"""The user's shell commands. Each is a group of processes, which ends as a whole, and with the load test."""
 
 from __future__ import annotations
 

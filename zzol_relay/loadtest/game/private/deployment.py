@@ -1,8 +1,4 @@
-"""A private database and Redis, with the user's commands on them.
-
-A private deployment is a temporary local one that the load test starts. A backend is a service of the user that does
-not embed this library. ``patience`` is the player timeout.
-"""
+"""A private database and Redis, with the user's commands on them."""
 
 from __future__ import annotations
 

@@ -3,9 +3,6 @@
 A relay proves it with its heartbeat. A backend has no relay. It answers at its port, and logs in to the database with
 a user that no other command has got. A login that ends before it answers does not count: in ``migrate && backend``,
 that is of another program.
-
-The private servers are the load test's temporary database and Redis. A backend is a service of the user that does not
-embed this library.
 """
 
 from __future__ import annotations

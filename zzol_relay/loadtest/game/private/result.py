@@ -1,8 +1,6 @@
 """The result of a load test on a private deployment of the user's game, and what each fault has meant for players.
 
-A private deployment is a temporary local one that the load test starts. A turn is one iteration: one call of the test
-script's ``play``. It is broken if it ends in a server error, a timeout or a lost connection. An input is a player's
-request, and a move is an input other than GET or HEAD. Calm turns overlap no fault and no recovery from one.
+Calm turns overlap no fault and no recovery from one.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Runs a load test with the user's players on a private deployment of the user's game.
-
-A private deployment is a temporary local one that the load test starts. A turn is one iteration: one call of the test
-script's ``play``. ``patience`` is the player timeout.
-"""
+"""Runs a load test with the user's players on a private deployment of the user's game."""
 
 from __future__ import annotations
 

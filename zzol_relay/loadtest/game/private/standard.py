@@ -1,7 +1,6 @@
 """The faults of ``--fault standard``.
 
-The busy kill lets consumer lag build up, and kills the workers while they drain it. A backend is a service of the user
-that does not embed this library.
+The busy kill lets consumer lag build up, and kills the workers while they drain it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The environment variables that lead the user's commands to the private servers, and to each other.
-
-The private servers are the load test's temporary database and Redis. A backend is a service of the user that does not
-embed this library.
-"""
+"""The environment variables that lead the user's commands to the private servers, and to each other."""
 
 from __future__ import annotations
 

@@ -5,11 +5,6 @@ published since. A search from the start of the index reads all of them. Most se
 one found its first row, and the longer a full search takes, the fewer there are. A locking read that finds nothing
 costs MariaDB 25 times as much as a plain one. So a plain read comes first, unless the last search or the wake query has
 found rows.
-
-Terms:
-
-- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
-- parked: given a fixed ``due_at`` in the past, so that claims can skip the row while it must wait.
 """
 
 from __future__ import annotations

@@ -6,11 +6,6 @@ row count. A poller whose claim has expired therefore changes nothing.
 A row's id alone means nothing in a later transaction: a database that has lost commits may give it to another event.
 A claim's token is random, so it distinguishes the two events. But all rows that one process inserts share a token, so
 those rows are also matched by event id.
-
-Terms:
-
-- hold: a rule that keeps rows from being sent: a paused stream, a broken shard, or a dead letter's channel.
-- settle: mark a sent event's row as PUBLISHED.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""The counters of all origins that use a key prefix, and the id by which a deployment knows this Redis.
-
-Terms:
-
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-- counter: an origin's round count in Redis. If it is ahead of the database's, commits were lost.
-"""
+"""The counters of all origins that use a key prefix, and the id by which a deployment knows this Redis."""
 
 from __future__ import annotations
 

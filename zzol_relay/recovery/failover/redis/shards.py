@@ -1,10 +1,4 @@
-"""Reads a shard's recorded entries, and runs its recovery steps after a lossy failover. See ``setback.lua``.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
-"""
+"""Reads a shard's recorded entries, and runs its recovery steps after a lossy failover. See ``setback.lua``."""
 
 from __future__ import annotations
 

@@ -1,9 +1,6 @@
 """Which database this is, its timeline, and its current Redis. The last two are rows of ``relay_duty``.
 
-Terms:
-
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- ``relay_duty``: the table of leases and job state.
+``relay_duty`` is the table of leases and job state.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""Compares entries with the outbox, and lists those whose commits the database has lost in ``outbox_undone``.
-
-Terms:
-
-- undone: in Redis, although the database has lost its commit.
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-"""
+"""Compares entries with the outbox, and lists those whose commits the database has lost in ``outbox_undone``."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The list of events that were sent, and whose commits the database has lost. The worker fills it.
-
-Terms:
-
-- undone: in Redis, although the database has lost its commit.
-"""
+"""The list of events that were sent, and whose commits the database has lost. The worker fills it."""
 
 from __future__ import annotations
 

@@ -1,12 +1,4 @@
-"""Checks whether Redis still has what the outbox has published. Synchronous; thread-safe.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-"""
+"""Checks whether Redis still has what the outbox has published. Synchronous; thread-safe."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""The epoch in which the database last saw a shard. Unlike Redis, it still knows that after Redis was emptied.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-"""
+"""The epoch in which the database last saw a shard. Unlike Redis, it still knows that after Redis was emptied."""
 
 from __future__ import annotations
 

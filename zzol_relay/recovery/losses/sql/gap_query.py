@@ -1,9 +1,4 @@
-"""Reads the rows of a channel that lie between the last one that Redis knows and the one that is to be sent.
-
-Terms:
-
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-"""
+"""Reads the rows of a channel that lie between the last one that Redis knows and the one that is to be sent."""
 
 from __future__ import annotations
 

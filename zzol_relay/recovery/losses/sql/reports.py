@@ -1,9 +1,4 @@
-"""Remembers what Redis has lost: for an hour if it was repaired, else until an operator has dealt with it.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-"""
+"""Remembers what Redis has lost: for an hour if it was repaired, else until an operator has dealt with it."""
 
 from __future__ import annotations
 

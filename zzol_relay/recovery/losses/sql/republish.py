@@ -1,9 +1,4 @@
-"""Reads published rows so that they can be sent again after Redis has lost them.
-
-Terms:
-
-- loss check: the job that looks up published rows in Redis, and has missing events sent again (a repair).
-"""
+"""Reads published rows so that they can be sent again after Redis has lost them."""
 
 from __future__ import annotations
 

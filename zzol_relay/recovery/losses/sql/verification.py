@@ -1,11 +1,4 @@
-"""Reads published rows in the order in which they were marked, and keeps how far they were found in Redis.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- witness: a shard's newest entry at the last check. While Redis has it, no earlier entry is lost.
-- marking: one UPDATE that sets rows to PUBLISHED.
-"""
+"""Reads published rows in the order in which they were marked, and keeps how far they were found in Redis."""
 
 from __future__ import annotations
 
