@@ -87,15 +87,15 @@ def test_what_protects_the_events_of_a_failed_outbox_stays(engine, database, wor
 
 
 @pytest.mark.usefixtures("old_rows")
-def test_a_database_that_is_away_is_not_asked_for_each_table(worker):
+def test_a_database_that_is_unavailable_is_not_asked_for_each_table(worker):
     unanswered = []
 
-    def go_away(statement):
+    def become_unavailable(statement):
         if unanswered or statement.startswith("DELETE"):
             unanswered.append(statement)
             raise pymysql.err.OperationalError(2013, f"timeout number {len(unanswered)}")
 
-    before_each_statement(worker, go_away)
+    before_each_statement(worker, become_unavailable)
     with pytest.raises(Exception, match="timeout number 1"):
         worker.cleanup()
     assert len(unanswered) <= 2

@@ -221,8 +221,8 @@ def test_a_server_that_fails_during_the_check_leaves_no_line_out(
 
 
 @pytest.mark.extended
-def test_a_patient_setting_makes_check_and_status_patient(sqlite, redis_server, monkeypatch):
-    patient = {"ZZOL_REDIS_TIMEOUT": "600"}
+def test_a_long_timeout_applies_to_check_and_status(sqlite, redis_server, monkeypatch):
+    long_timeouts = {"ZZOL_REDIS_TIMEOUT": "600"}
     look = Inspector.read_state
 
     def slowly(*args, **options):
@@ -231,9 +231,9 @@ def test_a_patient_setting_makes_check_and_status_patient(sqlite, redis_server, 
 
     monkeypatch.setattr(Inspector, "read_state", slowly)
     monkeypatch.setattr("zzol_relay.operations.sampler._TIMEOUT_SECONDS", 0.05)
-    answer = check(sqlite, redis_server.url, **patient)
+    answer = check(sqlite, redis_server.url, **long_timeouts)
     assert unchecked(answer) == set(), answer.out
-    status = run_cli("status", "--health", ZZOL_DATABASE_URL=sqlite, ZZOL_REDIS_URL=redis_server.url, **patient)
+    status = run_cli("status", "--health", ZZOL_DATABASE_URL=sqlite, ZZOL_REDIS_URL=redis_server.url, **long_timeouts)
     assert "no answer" not in status.out + status.err
 
 

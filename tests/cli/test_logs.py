@@ -97,7 +97,7 @@ def test_a_text_line_takes_half_a_surrogate_pair(caplog):
 def test_all_that_a_process_says_is_json(monkeypatch):
     """Also a warning about the settings, what Python itself prints, and the error that ends the process."""
 
-    def trouble(*arguments):
+    def faulty_print(*arguments):
         class Broken:
             def __del__(self):
                 raise ValueError("in a finaliser")
@@ -111,7 +111,7 @@ def test_all_that_a_process_says_is_json(monkeypatch):
         thread.join()
         raise ValueError("the end")
 
-    monkeypatch.setattr("zzol_relay.cli.settings.print_table", trouble)
+    monkeypatch.setattr("zzol_relay.cli.settings.print_table", faulty_print)
     answer = run_cli("--log-json", "settings", ZZOL_SOURCE="shop\n")
     lines = [json.loads(line) for line in answer.err.splitlines()]
     phrases = ["a line end", "in a finaliser", "of a library", "in a thread", "the end"]

@@ -205,7 +205,7 @@ def test_the_figures_stay_on_the_first_screen_however_much_is_wrong(producer, da
     expect(last).to_be_visible()
 
 
-def test_a_poison_event_is_found_mended_replayed_and_audited(engine, make_relay, redis_client, open_page, facts):
+def test_a_poison_event_is_found_fixed_replayed_and_audited(engine, make_relay, redis_client, open_page, facts):
     """Redis refuses an event until its cause is fixed. Then an operator replays it."""
     relay: Relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False)
     with Session(engine) as session, session.begin():
@@ -251,7 +251,7 @@ def test_a_poison_event_is_found_mended_replayed_and_audited(engine, make_relay,
     on_call.fits()
 
 
-def test_a_failing_consumer_is_paused_mended_and_retried(engine, start_consumer, effects, open_page):
+def test_a_failing_consumer_is_paused_fixed_and_retried(engine, start_consumer, effects, open_page):
     broken = [True]
 
     def handle(session: Session, event: InboundEvent) -> None:

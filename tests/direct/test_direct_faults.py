@@ -28,12 +28,12 @@ def by_entry(client: Any) -> dict[str, int]:
     return {entry.entry_id: entry.data["n"] for entry in entries(client)}
 
 
-@pytest.mark.parametrize("away", ["killed", "frozen"])
-async def test_the_circuit_breaker_refuses_at_once_and_closes_by_itself(away, publisher, own_redis):
+@pytest.mark.parametrize("outage", ["killed", "frozen"])
+async def test_the_circuit_breaker_refuses_at_once_and_closes_by_itself(outage, publisher, own_redis):
     """The first call ends within ``redis_timeout``, the next ones at once."""
     sender = publisher(url=own_redis.url, redis_timeout=SHORT)
     await sender.publish(tap(0))
-    await asyncio.to_thread(own_redis.kill if away == "killed" else own_redis.pause)
+    await asyncio.to_thread(own_redis.kill if outage == "killed" else own_redis.pause)
     with within(SHORT + 0.3), pytest.raises(BrokerError):
         await sender.publish(tap(1))
     (opened,) = sender.facts.of(DirectCircuitChanged)
@@ -46,7 +46,7 @@ async def test_the_circuit_breaker_refuses_at_once_and_closes_by_itself(away, pu
     with pytest.raises(BrokerUnavailableError):
         sender.publish_soon(tap(9))
     assert sum(fact.count for fact in sender.facts.of(DirectFailed) if fact.reason == "circuit") == 201
-    await asyncio.to_thread(own_redis.start if away == "killed" else own_redis.resume)
+    await asyncio.to_thread(own_redis.start if outage == "killed" else own_redis.resume)
     await sender.available()
     await sender.publish(tap(2))
     assert [fact.open for fact in sender.facts.of(DirectCircuitChanged)] == [True, False]

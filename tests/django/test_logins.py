@@ -173,7 +173,7 @@ def test_a_file_of_a_session_that_cannot_be_read_is_no_logout(told, tmp_path, mo
             user_of(key)
 
 
-def test_many_deleted_users_wait_once_for_a_redis_that_is_away(told, monkeypatch, caplog):
+def test_many_deleted_users_wait_once_for_a_redis_that_is_unavailable(told, monkeypatch, caplog):
     def fail(self, order):
         told.append(order.user)
         raise TimeoutError

@@ -1,4 +1,4 @@
-"""A big room is written in turns. These tests need no server: they count the turns of the event loop."""
+"""A big room is written in turns. These tests need no server: they count the iterations of the event loop."""
 
 import asyncio
 import json

@@ -20,7 +20,7 @@ SIZE = 300
 
 
 class Wire:
-    """A connection without a socket, so that many can ask in exactly the same turn of the event loop."""
+    """A connection without a socket, so that many can ask in exactly the same iteration of the event loop."""
 
     buffered, closed = 0, False
 

@@ -1,4 +1,4 @@
-"""A crowd that leaves at once does not hold up the others. The tests count what happens in one turn of the loop."""
+"""A crowd that leaves at once does not hold up the others. The tests count what happens in one loop iteration."""
 
 import asyncio
 import gc
@@ -23,7 +23,7 @@ CROWD = 60
 GOODBYE = Frame(Opcode.CLOSE, Close(1001, "").serialize()).serialize(mask=True)
 
 
-async def most_in_one_turn(count, total):
+async def most_in_one_iteration(count, total):
     counts = [0, count()]
     async with asyncio.timeout(60):
         while counts[-1] < total:
@@ -53,7 +53,7 @@ def say_goodbye_and_reset(transport):
 @pytest.mark.extended
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 @pytest.mark.parametrize("leave", [say_goodbye, hang_up, reset, say_goodbye_and_reset])
-def test_the_library_ends_the_connections_of_a_crowd_over_several_turns(
+def test_the_library_ends_the_connections_of_a_crowd_over_several_iterations(
     leave, new_loop, sqlite_engine, make_relay, monkeypatch, caplog
 ):
     told = set()
@@ -77,7 +77,7 @@ def test_the_library_ends_the_connections_of_a_crowd_over_several_turns(
                 spy_on(name)
             for peer in peers:
                 leave(peer.websocket.transport)
-            assert await most_in_one_turn(lambda: len(told), CROWD) == 16
+            assert await most_in_one_iteration(lambda: len(told), CROWD) == 16
             await until(lambda: not any(each() for each in connections), 30)
             assert (len(server.hub), server.hub.members("room:A")) == (0, ())
 
@@ -128,23 +128,23 @@ async def test_refused_handshakes_do_not_wait_for_a_turn(serve, monkeypatch):
 
 
 @pytest.mark.extended
-async def test_the_members_of_any_transport_leave_over_several_turns(serve, connect):  # noqa: F811
+async def test_the_members_of_any_transport_leave_over_several_iterations(serve, connect):  # noqa: F811
     left = []
     server = await serve(presence=True, unsubscribe=left.append)
     wires = await connect(server, users(CROWD))
     await ask_all(wires, "subscribe")
     for wire in wires:
         wire.close(1000, "")
-    assert await most_in_one_turn(lambda: len(left), CROWD) == 16
+    assert await most_in_one_iteration(lambda: len(left), CROWD) == 16
     assert await server.hub.presence("room:A") == []
 
 
 @pytest.mark.extended
-async def test_the_rooms_of_a_crowd_are_removed_over_several_turns(serve):
+async def test_the_rooms_of_a_crowd_are_removed_over_several_iterations(serve):
     server = await serve()
     rooms = server.hub._rooms
     for number in range(200):
         await server.hub.history(f"room:{number}")
     removing = asyncio.create_task(rooms.remove_unused(time.monotonic() + 600))
-    assert await most_in_one_turn(lambda: 200 - len(list(rooms)), 200) < 40
+    assert await most_in_one_iteration(lambda: 200 - len(list(rooms)), 200) < 40
     await removing

@@ -33,7 +33,7 @@ def _quick_checks(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def _patient_hubs(monkeypatch):
+def _long_hub_timeouts(monkeypatch):
     """They do not go on without a server that is only slow."""
     monkeypatch.setattr(durable_streams, "_STARTUP_TIMEOUT_SECONDS", 10)
     monkeypatch.setattr("zzol_relay.hub.rooms.rooms._SHARD_OPEN_TIMEOUT_SECONDS", 8)
@@ -442,7 +442,7 @@ async def test_a_client_may_know_a_new_epoch_before_the_hub(backend, no_checks):
 
 
 @pytest.mark.extended
-async def test_a_database_that_has_gone_back_ends_the_subscriptions(backend):
+async def test_a_database_that_has_lost_commits_ends_the_subscriptions(backend):
     backend.record("a", "b")
     ann = await (await backend.serve()).peer("A")
     backend.delete("sequence = 2")

@@ -87,7 +87,7 @@ def pipelines(monkeypatch):
 
 
 @pytest.mark.parametrize("how", ["forward", "callback"])
-async def test_the_inputs_of_one_turn_are_one_write_to_redis(how, serve, players, pipelines):
+async def test_the_inputs_of_one_iteration_are_one_write_to_redis(how, serve, players, pipelines):
     async def callback(member, data):
         await server.relay.publish(member.channel, "client", data)
 
@@ -100,7 +100,7 @@ async def test_the_inputs_of_one_turn_are_one_write_to_redis(how, serve, players
     assert all(answers(wire) == [{"id": 1, "publish": {}}, {"id": 2, "publish": {}}] for wire in wires)
 
 
-async def test_all_that_a_client_gets_in_one_turn_is_one_write(serve, players, connect):  # noqa: F811
+async def test_all_that_a_client_gets_in_one_iteration_is_one_write(serve, players, connect):  # noqa: F811
     server = await serve()
     (wire,) = await players(server, 1, "A", "B")
     server.hub.send("room:A", 1)
@@ -138,7 +138,7 @@ async def test_a_write_from_another_thread_fails_and_does_not_silence_the_client
     assert wire.take()[-1]["push"]["pub"]["data"] == 2
 
 
-async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_turn(serve, players):
+async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_iteration(serve, players):
     server = await serve()
     (wire,) = await players(server, 1, "A")
     wire.buffered = 100_000

@@ -55,7 +55,7 @@ async def test_a_quiet_hub_sends_each_input_at_once(serve, players, pipelines, m
         await until(lambda count=number + 1: len(answers(wire)) == count)
 
 
-async def test_a_flood_of_inputs_goes_to_redis_before_its_turn_has_ended(
+async def test_a_flood_of_inputs_goes_to_redis_before_its_iteration_has_ended(
     serve, players, pipelines, redis_client, monkeypatch
 ):
     monkeypatch.setattr("zzol_relay.direct.redis.pipeline._STALL_SECONDS", 600)
@@ -90,14 +90,14 @@ async def test_redis_counts_as_stalled_only_for_the_time_in_which_the_loop_has_w
 
 
 @pytest.mark.parametrize(("entries", "writes"), [(99, 0), (100, 1)])
-async def test_a_large_read_is_written_before_its_turn_has_ended(
+async def test_a_large_read_is_written_before_its_iteration_has_ended(
     entries, writes, serve, players, connect, redis_client
 ):
     written = []
 
     def render(entry):
         if entry.data == b"0":
-            # This runs before the end of the turn, which the first write asks for.
+            # This runs before the end of the iteration, which the first write asks for.
             asyncio.get_running_loop().call_soon(lambda: written.append(len(connect.writes)))
         return entry.data
 

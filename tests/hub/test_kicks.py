@@ -30,15 +30,15 @@ def knows(served, user="ann", channel=""):
 
 
 @pytest.fixture
-def looks(monkeypatch):
+def polls(monkeypatch):
     """Grows each time that a hub reads rows of the outbox."""
-    looks, ranges = [], ChannelLog.ranges
-    monkeypatch.setattr(ChannelLog, "ranges", lambda *arguments: looks.append(1) or ranges(*arguments))
-    return looks
+    polls, ranges = [], ChannelLog.ranges
+    monkeypatch.setattr(ChannelLog, "ranges", lambda *arguments: polls.append(1) or ranges(*arguments))
+    return polls
 
 
 @pytest.mark.parametrize("channel", ["room:A", "log:A"])
-async def test_the_event_before_a_kick_arrives_first(backend, looks, channel):
+async def test_the_event_before_a_kick_arrives_first(backend, polls, channel):
     here, there = await backend.serve(), await backend.serve(kick_wait=60, publish=Forward())
     kicks = {
         "a": lambda: here.hub.disconnect("a"),
@@ -51,7 +51,7 @@ async def test_the_event_before_a_kick_arrives_first(backend, looks, channel):
     for kick in kicks.values():
         await kick()
     if channel == "room:A":
-        await until(lambda: len(looks) > 3 and knows(there, "d", channel))
+        await until(lambda: len(polls) > 3 and knows(there, "d", channel))
         assert (await d.ask("publish", channel=channel, data=1))["code"] == 103
         backend.send()
     assert [await a.closed(), await b.closed()] == [3503, 3503]

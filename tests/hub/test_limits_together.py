@@ -11,7 +11,7 @@ from zzol_relay.hub import Limits, Snapshot
 
 LARGEST = "x" * (256 * 1024 - 2)
 ROOMS = [f"R{number}" for number in range(Limits().subscriptions)]
-PATIENT = {"command_timeout": 100, "ping_interval": 600}
+LONG_TIMEOUTS = {"command_timeout": 100, "ping_interval": 600}
 
 
 def data_of(history):
@@ -63,7 +63,7 @@ async def test_a_client_recovers_over_exactly_history_entries(missed, recovered,
 
 @pytest.mark.extended
 async def test_a_client_with_all_channels_recovers_and_reads_their_histories_at_once(serve, redis_client):
-    server = await serve(max_buffered=100_000, presence=True, **PATIENT)
+    server = await serve(max_buffered=100_000, presence=True, **LONG_TIMEOUTS)
     away = await server.peer(*ROOMS)
     await away.cut()
     for room in ROOMS:
@@ -89,7 +89,7 @@ async def test_a_client_with_all_channels_gets_full_snapshots_that_are_each_made
         await asyncio.sleep(0)
         return Snapshot("x" * 25_000)
 
-    peer = await (await serve(max_buffered=100_000, snapshot=snapshot, **PATIENT)).peer()
+    peer = await (await serve(max_buffered=100_000, snapshot=snapshot, **LONG_TIMEOUTS)).peer()
     assert [len(each.get("data", "")) for each in await asyncio.gather(*map(peer.subscribe, ROOMS))] == [25_000] * 128
     assert sorted(made) == sorted(ROOMS)
 
@@ -98,7 +98,7 @@ async def test_a_client_with_all_channels_gets_full_snapshots_that_are_each_made
 @pytest.mark.parametrize("latest", [None, "kind"])
 async def test_one_message_above_the_buffer_does_not_close_a_client(latest, serve):
     """Such as the presence of a full room whose tokens have much info."""
-    server = await serve(max_buffered=50_000, presence=True, **PATIENT)
+    server = await serve(max_buffered=50_000, presence=True, **LONG_TIMEOUTS)
     for number in range(60):
         member = await server.open()
         await member.ask("connect", token=TOKENS.issue(str(number), allow=["room"], info="x" * 11_000))

@@ -88,7 +88,7 @@ async def test_the_hub_knows_when_its_reader_is_behind(serve, redis_client):
     assert (behind[0], behind[-1]) == (True, False)
 
 
-async def test_serve_lets_a_crowd_in_over_several_turns_and_refuses_the_rest(serve, monkeypatch):
+async def test_serve_lets_a_crowd_in_over_several_iterations_and_refuses_the_rest(serve, monkeypatch):
     monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 4)
     monkeypatch.setattr("zzol_relay.server.handshakes._MAX_REFUSALS_PER_ITERATION", 10)
     server, loop = await serve(), asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""The gate against a model of an event loop: each turn does all that has arrived, and takes as long as that work."""
+"""The gate against a model event loop: each iteration does all that has arrived, and takes as long as that work."""
 
 import dataclasses
 import math
@@ -14,7 +14,7 @@ from zzol_relay.hub.overload.gate import Gate
 class Loop:
     """``cost`` is the CPU time of an input. A refusal costs a quarter of it, a new client five times as much.
 
-    ``share`` is the part of a core that the process gets. A turn reads at most ``reads`` entries of the stream.
+    ``share`` is the part of a core that the process gets. An iteration reads at most ``reads`` entries of the stream.
     """
 
     cost: float = 0.0002
@@ -25,14 +25,14 @@ class Loop:
     def __post_init__(self):
         self.gate, self.chance = Gate(self.max_delay), random.Random(1)
         self.now = self.owed = self.unread = 0.0
-        self.turn = 0.01
+        self.iteration = 0.01
 
     def run(self, seconds, load, *, greedy=0.0, connections=0, pause=0.0, paused_work=0.0):
         """``load`` 1 is all that it can take, from 1,000 clients. One more client adds ``greedy``."""
         self.counts, self.delays, self.last_refusal = Counter(), [], None
         began = self.now
         while self.now < began + seconds:
-            self.owed += (load + greedy) * self.share / self.cost * self.turn
+            self.owed += (load + greedy) * self.share / self.cost * self.iteration
             count, self.owed = int(self.owed), self.owed % 1
             # The greedy one is always read first.
             first = round(count * greedy / (load + greedy)) if count else 0
@@ -47,10 +47,10 @@ class Loop:
             read = min(self.unread, self.reads)
             self.unread -= read
             work += read * self.cost / 2
-            self.turn, pause, paused_work = max(0.01, work / self.share) + pause, 0.0, 0.0
-            self.now += self.turn
-            self.delays.append(self.turn * (4 + self.unread / self.reads))
-            self.gate.end_period(self.turn, work, self.unread > 0)
+            self.iteration, pause, paused_work = max(0.01, work / self.share) + pause, 0.0, 0.0
+            self.now += self.iteration
+            self.delays.append(self.iteration * (4 + self.unread / self.reads))
+            self.gate.end_period(self.iteration, work, self.unread > 0)
         return self
 
     def note(self, kind, taken, began):
@@ -73,13 +73,13 @@ def test_twice_the_capacity_is_refused_in_part_and_leaves_no_trace(loop):
 
 
 @pytest.mark.parametrize("load", [6, 10])
-def test_a_steep_overload_is_refused_before_a_third_long_turn_has_ended(load):
-    loop, turns = Loop(cost=0.002).run(1, 0.2), []
+def test_a_steep_overload_is_refused_before_a_third_long_iteration_has_ended(load):
+    loop, iterations = Loop(cost=0.002).run(1, 0.2), []
     while not loop.gate.overloaded:
-        turns.append(loop.run(0.001, load).turn)
+        iterations.append(loop.run(0.001, load).iteration)
     assert loop.counts["refused input"]
-    # Without refusals, the last turn would be ``load`` times as long as the one before it.
-    assert turns[-1] < load / 2 * turns[-2]
+    # Without refusals, the last iteration would be ``load`` times as long as the one before it.
+    assert iterations[-1] < load / 2 * iterations[-2]
 
 
 @pytest.mark.parametrize("pause", [0.1, 0.3, 1.5])
@@ -99,7 +99,7 @@ def test_a_weak_machine_that_keeps_up_refuses_nothing(loop):
     assert Loop(**loop).run(60, 0.8).last_refusal is None
 
 
-def test_long_turns_with_few_inputs_are_no_overload():
+def test_long_iterations_with_few_inputs_are_no_overload():
     gate = Gate(0.25)
     for _ in range(100):
         assert all(gate.takes_input(str(client)) for client in range(20))
@@ -147,7 +147,7 @@ def test_a_batch_of_the_backend_that_is_read_well_within_max_delay_is_no_overloa
     assert loop.run(1, 0.4).last_refusal is None
 
 
-def test_a_reader_that_is_behind_in_short_turns_catches_up():
+def test_a_reader_that_is_behind_in_short_iterations_catches_up():
     loop = Loop(cost=0.0001, reads=50).run(1, 1).run(2, 1)
     assert max(loop.delays) < 0.25
 

@@ -48,8 +48,8 @@ def test_the_call_reads_the_snapshot_and_holds_nobody_up(engine, owner, epoch):
     with connect(create_user(engine, "caller")) as caller:
         assert position(caller) == position(caller, "room:방 🎲") == (0, epoch)
     commit_one(engine.url)
-    impatient = {"init_command": "SET innodb_lock_wait_timeout = 1"}
-    with connect(engine.url, **impatient) as reader, connect(engine.url, **impatient) as writer:
+    short_timeout = {"init_command": "SET innodb_lock_wait_timeout = 1"}
+    with connect(engine.url, **short_timeout) as reader, connect(engine.url, **short_timeout) as writer:
         for state_first in (False, True):
             run(reader, "START TRANSACTION READ ONLY")
             call(writer)

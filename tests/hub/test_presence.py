@@ -114,7 +114,7 @@ async def test_a_killed_server_is_removed_from_a_shard_without_other_members(
 
 
 @pytest.mark.extended
-async def test_presence_is_right_again_after_redis_was_away_emptied_or_restored(
+async def test_presence_is_right_again_after_redis_was_unavailable_emptied_or_restored(
     serve, redis_proxy, proxied_url, redis_client
 ):
     server, watcher = await serve(settings={"redis_url": proxied_url}), await serve()

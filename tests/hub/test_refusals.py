@@ -71,10 +71,10 @@ async def test_a_subscription_whose_callback_fails_is_repeated(serve, callback):
 
 
 async def test_a_publication_that_the_backend_has_seen_invites_no_repeat(serve, site, monkeypatch):
-    def redis_is_away(*arguments):
+    def redis_is_unavailable(*arguments):
         raise BrokerUnavailableError("down")
 
-    monkeypatch.setattr("zzol_relay.hub.forwarding.Forwarder.forward", redis_is_away)
+    monkeypatch.setattr("zzol_relay.hub.forwarding.Forwarder.forward", redis_is_unavailable)
     rules = {"room": Rules(publish="backend")}
     served = await serve(backend=backend(site, "publish"), rules=rules, publish=Forward())
     peer = await served.peer("A")

@@ -30,7 +30,7 @@ def recorded(engine):
 
 
 @pytest.fixture(autouse=True)
-def _patient_stop(monkeypatch):
+def _long_stop_timeout(monkeypatch):
     monkeypatch.setattr(visits, "_STOP_TIMEOUT_SECONDS", 30)
 
 

@@ -1,4 +1,4 @@
-"""The plan and the verdict of a chaos run in which the database goes back."""
+"""The plan and the verdict of a chaos run in which the database loses commits."""
 
 import dataclasses
 from typing import Any

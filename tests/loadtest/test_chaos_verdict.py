@@ -321,8 +321,8 @@ def test_a_direct_event_may_come_twice_only_if_its_sender_repeated_it_across_a_l
 
 def test_settling_ends_and_says_what_is_missing():
     missing = [Finding("consumer", "stuck", name, "") for name in "abc"]
-    looks = iter([missing, missing[1:], []])
-    seconds, findings = settle(lambda: next(looks), patience=60.0, pause=0.0)
+    polls = iter([missing, missing[1:], []])
+    seconds, findings = settle(lambda: next(polls), patience=60.0, pause=0.0)
     assert seconds is not None
     assert findings == []
     assert settle(lambda: missing, patience=0.01, pause=0.0) == (None, missing)

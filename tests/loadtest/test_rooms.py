@@ -266,17 +266,17 @@ async def test_it_records_beside_real_rooms_and_changes_nothing(make_relay, engi
 async def test_events_that_wait_in_the_outbox_are_not_lost(
     readable, make_relay, sqlite_engine, sqlite_url, monkeypatch
 ):
-    """The first look at the outbox meets a database that is still away."""
+    """The first poll of the outbox meets a database that is still unavailable."""
     failures = [PoolTimeoutError()]
 
-    def fail_or_look(*arguments):
+    def fail_or_poll(*arguments):
         if failures:
             raise failures.pop()
         if not readable:
             raise OperationalError("SELECT", None, Exception(1142, "SELECT command denied"))
         return waiting_events(*arguments)
 
-    monkeypatch.setattr("zzol_relay.loadtest.taps.room_writer.waiting_events", fail_or_look)
+    monkeypatch.setattr("zzol_relay.loadtest.taps.room_writer.waiting_events", fail_or_poll)
     monkeypatch.setattr("zzol_relay.loadtest.taps.session.MAX_WAIT_FACTOR", 0.02)
     relay, worker = make_relay(sqlite_engine, worker=False, redis_timeout=10), make_relay(sqlite_engine)
 

@@ -114,7 +114,7 @@ def test_nothing_is_lost_with_every_fault(tmp_path):
 
 @pytest.mark.timeout(240)
 def test_other_deployments_are_judged_by_their_clients(deployment, tmp_path):
-    """The run fails if the server is away."""
+    """The run fails if the server is unavailable."""
     report = tmp_path / "r.json"
 
     def judged(url: str) -> tuple[int, dict[str, Any]]:

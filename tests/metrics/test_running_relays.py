@@ -37,7 +37,7 @@ class Watch:
 
 
 @pytest.fixture(autouse=True)
-def patient_scrapes(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_scrape_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a scrape leaves the backlog out if the machine stalls."""
     monkeypatch.setattr(Relay.gauges, "__defaults__", (30.0,))
 

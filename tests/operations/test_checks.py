@@ -112,10 +112,10 @@ def test_a_database_that_fails_leaves_no_line_out(sqlite):
 
 def test_a_redis_that_fails_leaves_no_line_out():
     expected = {"redis": "fail"} | {each.name: "not checked" for each in evaluate_redis({"": REDIS})}
-    away = RedisFacts(error="refused")
-    assert bad(evaluate_redis({"": away})) == expected
+    unavailable = RedisFacts(error="refused")
+    assert bad(evaluate_redis({"": unavailable})) == expected
     # In a cluster, the other servers do not hide that. But what is wrong with them is shown.
-    cluster = {"a:1": REDIS, "b:1": away, "c:1": dataclasses.replace(REDIS, clock_ahead=2)}
+    cluster = {"a:1": REDIS, "b:1": unavailable, "c:1": dataclasses.replace(REDIS, clock_ahead=2)}
     assert bad(evaluate_redis(cluster)) == expected | {"redis clock": "warn"}
 
 

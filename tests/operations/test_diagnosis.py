@@ -77,7 +77,7 @@ LOSS = DataLoss(("zzol:{room:0}",), datetime(2026, 1, 1), datetime(2026, 1, 2), 
     ("changes", "expected"),
     [
         ({}, []),
-        ({"schema_fault": "no table", "redis_error": "away", "redis": None}, ["critical schema"]),
+        ({"schema_fault": "no table", "redis_error": "unavailable", "redis": None}, ["critical schema"]),
         ({"database_error": "gone", "overview": None}, ["critical database"]),
         ({"redis": None, "redis_error": "refused"}, ["critical redis"]),
         ({"redis": None, "redis_error": "refused", "instances": (instance(circuit="open"),)}, ["critical redis"]),
@@ -145,7 +145,7 @@ def test_each_problem_is_found_and_comes_with_advice(changes, expected):
 
 def test_the_worst_problem_comes_first():
     dead = overview(backlog={"by_status": {"DEAD_LETTER": 100_001}})
-    first, second = findings(overview=dead, redis=None, redis_error="away")
+    first, second = findings(overview=dead, redis=None, redis_error="unavailable")
     assert [first.level, second.level] == ["critical", "warning"]
     assert "over 100,000" in second.problem
 

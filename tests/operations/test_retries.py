@@ -61,9 +61,9 @@ def test_a_retry_ends_when_another_process_succeeds(engine, start_consumer, effe
     record(with_bug, engine, [order("A", 1)])
     retry = the_retry(with_bug)
     with_bug.stop()
-    mended = start_consumer(worker=True)
+    fixed = start_consumer(worker=True)
     effects.wait_for(1)
-    assert (mended.retries.list(), mended.retries.discard([retry.id])) == ([], 0)
+    assert (fixed.retries.list(), fixed.retries.discard([retry.id])) == ([], 0)
     wait_until(lambda: outbox.column(engine, "SELECT status FROM zzol_relay_failure") == ["ENDED"])
 
 

@@ -1,4 +1,4 @@
-"""What operators see of a database that went back, and of a move to another Redis."""
+"""What operators see of a lossy failover, and of a move to another Redis."""
 
 import uuid
 from datetime import UTC

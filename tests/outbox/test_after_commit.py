@@ -331,10 +331,10 @@ def test_new_events_do_not_shorten_the_settlers_pause_after_an_error(engine, mak
     monkeypatch.setattr(after_commit, "BATCH", 1)
     monkeypatch.setattr(after_commit, "MARK_LINGER_SECONDS", 0.0)
     relay: Relay = make_relay(engine, STREAMS, worker=False)
-    away = OperationalError("UPDATE", {}, Exception(2013, "Lost connection"))
+    unavailable = OperationalError("UPDATE", {}, Exception(2013, "Lost connection"))
     # Longer than the test, so a second try would come too early.
     monkeypatch.setattr("zzol_relay.base.background.loops.backoff", lambda *args, **options: 60.0)
-    with mock.patch.object(ClaimStore, "settle", side_effect=away) as settle:
+    with mock.patch.object(ClaimStore, "settle", side_effect=unavailable) as settle:
         for number in range(10):
             commit(relay, engine, "A", number)
             facts.wait_for(failure_of("settler"))

@@ -99,7 +99,7 @@ def test_the_event_before_it_may_never_be_marked(app, worker, engine, redis_clie
 
 
 @ON_ONE_DATABASE
-def test_an_old_event_is_not_claimed_in_vain(app, worker, engine, facts):
+def test_an_old_event_is_not_claimed_needlessly(app, worker, engine, facts):
     record_unsent(app, engine)
     commit_one(engine.url)
     execute(engine, "UPDATE zzol_outbox_event SET created_at = created_at - INTERVAL 1 HOUR")

@@ -49,7 +49,7 @@ def test_it_hears_every_format_and_survives_faults(database_server, make_relay, 
         def hears(name: str) -> None:
             wait_until(connected, 60)
             # Nothing else wakes this poller, but the first event may profit from an earlier wake. On a busy machine,
-            # a commit may become visible after the last look. The next commit then helps.
+            # a commit may become visible after the last poll. The next commit then helps.
             for data in (f"{name} 1", f"{name} 2"):
                 wait_until(partial(arrived_or_sent, data), 60)
 

@@ -22,10 +22,10 @@ def test_the_circuit_breaker_stays_closed_if_its_thread_cannot_start():
     circuit = CircuitBreaker(probe, base=0.001, cap=0.001, observe=heard.append, on_close=closed.set)
     no_more_threads = RuntimeError("can't start new thread")
     with mock.patch.object(threading.Thread, "start", side_effect=no_more_threads), pytest.raises(RuntimeError):
-        circuit.open("away")
+        circuit.open("unavailable")
     assert not circuit.is_open
     assert heard == []
-    circuit.open("away")
+    circuit.open("unavailable")
     back.set()
     assert closed.wait(PATIENCE)
     circuit.stop()
@@ -45,7 +45,7 @@ def test_observers_hear_of_an_outage_before_they_hear_of_its_end():
         heard.append(event.open)
 
     circuit = CircuitBreaker(probed.set, base=0.001, cap=0.001, observe=observe, on_close=closed.set)
-    circuit.open("away")
+    circuit.open("unavailable")
     assert closed.wait(PATIENCE)
     circuit.stop()
     assert heard == [True, False]

@@ -101,7 +101,7 @@ def back_up_with_an_event(site: Site) -> str:
     return dump
 
 
-def assert_noticed_and_mended(site: Site) -> None:
+def assert_noticed_and_fixed(site: Site) -> None:
     # A user without any grant may not even use the database.
     with pytest.raises(pymysql.MySQLError, match=r"1370|1044"):
         commit_one(site.url("caller"))
@@ -133,12 +133,12 @@ def assert_noticed_and_mended(site: Site) -> None:
 def test_a_restore_into_the_same_server_and_into_one_without_the_database_and_its_users(site):
     dump = back_up_with_an_event(site)
     site.load(dump)
-    assert_noticed_and_mended(site)
+    assert_noticed_and_fixed(site)
 
     site.sql(*DROP_USERS, "DROP DATABASE game", "CREATE DATABASE game")
     site.load(dump)
     site.create(*USERS)
-    assert_noticed_and_mended(site)
+    assert_noticed_and_fixed(site)
 
 
 def test_the_job_for_kubernetes_sets_up_an_empty_database(site):

@@ -80,7 +80,7 @@ def forgotten(story, is_fault):
 
 
 def marking_lost(story, is_fault):
-    """The fault: the database went back, but kept this marking."""
+    """The fault: the database lost commits, but kept this marking."""
     event = story.event("room")
     story.entry(event, 1)
     story.ledger.setbacks = [50]

@@ -168,11 +168,11 @@ async def test_line_ends_may_be_split_between_reads_and_the_body_keeps_its_own(t
         assert (await reader.readuntil(b"]")).endswith(b"\r\n\r\n\n[\n\n1]")
 
 
-def test_a_turn_of_the_loop_accepts_several_connections():
-    """uvloop takes one from each listening socket. With long turns, probes would wait behind all who knock."""
+def test_an_iteration_of_the_loop_accepts_several_connections():
+    """uvloop takes one from each listening socket. With long iterations, probes would wait behind all who knock."""
 
-    async def turns_for(count):
-        listener, turns = Listener(None, NoHub(), http_timeout=600, local_pages=False), 0
+    async def iterations_for(count):
+        listener, iterations = Listener(None, NoHub(), http_timeout=600, local_pages=False), 0
         with contextlib.ExitStack() as stack:
             bound = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
             serving = asyncio.create_task(listener.serve([bound]))
@@ -180,10 +180,10 @@ def test_a_turn_of_the_loop_accepts_several_connections():
             for _ in range(count):
                 stack.enter_context(socket.create_connection(bound.getsockname()))
             while len(listener.server_state.connections) < count:
-                turns += 1
+                iterations += 1
                 await asyncio.sleep(0)
             listener.should_exit = True
             await serving
-        return turns
+        return iterations
 
-    assert uvloop.run(turns_for(80)) < 20
+    assert uvloop.run(iterations_for(80)) < 20

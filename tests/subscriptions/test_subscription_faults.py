@@ -308,7 +308,7 @@ async def test_cut_stalled_and_restarted_at_random(seed, own_redis, subscription
 async def test_missed_entries_are_counted(
     redis_proxy, proxied_url, redis_client, monkeypatch, subscription, heard, facts
 ):
-    """They were trimmed while the subscription was away."""
+    """They were trimmed while the subscription was disconnected."""
     monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.1)
     async with subscription(proxied_url) as reading:
         add(redis_client, 1)

@@ -68,9 +68,11 @@ def write(session: Session, event: InboundEvent) -> None:
 
 def hold(connection: Any, *channels: str) -> None:
     """Lock checkpoints as a consumer does, until the transaction of ``connection`` ends."""
-    books = InboxState()
-    Inbox(TABLES, "billing").open(connection, books, [f"orders:{channel}" for channel in channels], [uuid.uuid4()])
-    assert len(books.lanes) == len(channels)
+    inbox_state = InboxState()
+    Inbox(TABLES, "billing").open(
+        connection, inbox_state, [f"orders:{channel}" for channel in channels], [uuid.uuid4()]
+    )
+    assert len(inbox_state.lanes) == len(channels)
 
 
 def sees_later_commits(connection: Any, engine: Engine) -> bool:

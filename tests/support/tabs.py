@@ -24,7 +24,7 @@ from tests.support.browser import find_firefox, launch_options
 from tests.support.waiting import wait_until
 from zzol_relay.embedded.process import ChildProcess
 
-_PATIENCE = 90
+_TIMEOUT_SECONDS = 90
 _WHOLE_CHROMIUM = shutil.which("chromium")
 """The headless shell has no back/forward cache."""
 _CHROMIUM_ARGUMENTS = [
@@ -81,7 +81,7 @@ class Tab(abc.ABC):
         """Wait for a value. The script may fail meanwhile, for example between two pages."""
         found: Any = "no answer"
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_PATIENCE):
+            async with asyncio.timeout(_TIMEOUT_SECONDS):
                 while True:
                     try:
                         found = await self.evaluate(script)
@@ -108,7 +108,7 @@ class Tab(abc.ABC):
         id_ = next(self._ids)
         await self._socket.send(json.dumps({"id": id_, "method": method, "params": params, **more}))
         answer: dict[str, Any] = {}
-        async with asyncio.timeout(_PATIENCE):
+        async with asyncio.timeout(_TIMEOUT_SECONDS):
             while answer.get("id") != id_:
                 answer = json.loads(await self._socket.recv())
         if "error" in answer:
@@ -170,7 +170,7 @@ class Browser(NamedTuple):
     @contextlib.asynccontextmanager
     async def tab(self) -> AsyncIterator[Tab]:
         """Only one at a time, because Firefox allows only one session."""
-        async with connect(self.address, proxy=None, ping_interval=None, open_timeout=_PATIENCE) as socket:
+        async with connect(self.address, proxy=None, ping_interval=None, open_timeout=_TIMEOUT_SECONDS) as socket:
             tab = self.kind_of_tab(socket)
             await tab.open()
             try:
@@ -208,7 +208,7 @@ def running_browser(name: str, directory: Path) -> Iterator[Browser]:
         return re.findall(r"listening on (ws://\S+)\n", log.read_text(errors="replace"))
 
     try:
-        wait_until(addresses, _PATIENCE)
+        wait_until(addresses, _TIMEOUT_SECONDS)
         address = addresses()[0]
         yield Browser(f"{address}/session", _FirefoxTab) if is_firefox else Browser(address, _ChromiumTab)
     finally:

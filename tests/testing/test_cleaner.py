@@ -24,11 +24,11 @@ def writer(engine):
 
 
 @pytest.fixture
-def impatient(monkeypatch):
+def short_timeout(monkeypatch):
     monkeypatch.setattr("zzol_relay.testing.sql._GRACE_PERIOD_SECONDS", 1)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_timeout")
 def test_an_ordinary_user_waits_for_the_lock(engine, make_engine, writer):
     ordinary = make_engine(create_user(engine))
     deletes = []
@@ -54,7 +54,7 @@ def test_a_transaction_that_takes_two_seconds_may_commit(engine, make_engine, wr
     assert column(engine, "SELECT id FROM note") == []
 
 
-@pytest.mark.usefixtures("impatient", "writer")
+@pytest.mark.usefixtures("short_timeout", "writer")
 def test_a_transaction_that_only_reads_is_not_ended(engine, make_engine):
     with engine.connect() as reader:
         reader.execute(text("SELECT id FROM note")).all()

@@ -15,7 +15,7 @@ from zzol_relay.testing import run_consumers
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 STREAMS = [Stream(name="room", shards=2, groups=True), Stream(name="mail", groups=True)]
-PATIENT = 50
+TIMEOUT = 50
 
 
 @pytest.fixture(autouse=True)
@@ -48,10 +48,10 @@ def test_it_follows_a_chain_of_consumers_again_and_again(relay, engine, started)
     if started:
         relay.start()
     record(relay, engine, "recorded")
-    asyncio.run(run_consumers(relay, timeout=PATIENT))
+    asyncio.run(run_consumers(relay, timeout=TIMEOUT))
     assert seen(engine) == ["recorded"]
     relay.publish_sync("room:B", "direct")
-    asyncio.run(run_consumers(relay, timeout=PATIENT))
+    asyncio.run(run_consumers(relay, timeout=TIMEOUT))
     assert seen(engine) == ["recorded", "direct"]
 
 
@@ -64,7 +64,7 @@ async def test_an_async_consumer_that_begins_at_the_end(engine, make_relay):
         await session.run_sync(save, event)
 
     record(relay, engine, "created")
-    await run_consumers(relay, timeout=PATIENT)
+    await run_consumers(relay, timeout=TIMEOUT)
     await async_engine.dispose()
     assert seen(engine) == ["created"]
 
@@ -81,13 +81,13 @@ async def test_each_call_tries_a_failed_event_once_more_and_handles_replays(rela
     record(relay, engine, "created")
     for _ in range(3):
         with pytest.raises(AssertionError, match=r"(?s)consumer 'rooms' has failed: .*winner"):
-            await run_consumers(relay, timeout=PATIENT)
+            await run_consumers(relay, timeout=TIMEOUT)
     assert relay.consumer_dead_letters.replay(DeadLetterFilter()) == 1
     with pytest.raises(AssertionError, match=r"(?s)consumer 'rooms' has failed: .*winner"):
-        await run_consumers(relay, timeout=PATIENT)
+        await run_consumers(relay, timeout=TIMEOUT)
     is_broken = False
     assert relay.consumer_dead_letters.replay(DeadLetterFilter()) == 1
-    await run_consumers(relay, timeout=PATIENT)
+    await run_consumers(relay, timeout=TIMEOUT)
     assert seen(engine) == ["created"]
 
 
@@ -123,10 +123,10 @@ async def test_a_handler_that_yields_fails_and_its_event_is_kept(handler, relay,
     relay.consumer("rooms", stream="room")(handler)
     record(relay, engine, "created")
     with pytest.raises(AssertionError, match="must not yield"):
-        await run_consumers(relay, timeout=PATIENT)
+        await run_consumers(relay, timeout=TIMEOUT)
     corrected = make_relay(engine, STREAMS, start=False)
     corrected.consumer("rooms", stream="room")(save)
-    await run_consumers(corrected, timeout=PATIENT)
+    await run_consumers(corrected, timeout=TIMEOUT)
     assert seen(engine) == ["created"]
 
 
@@ -136,7 +136,7 @@ async def test_a_handler_that_yields_fails_behind_an_async_decorator(engine, mak
     relay.consumer("rooms", stream="room")(async_decorated)
     record(relay, engine, "created")
     with pytest.raises(AssertionError, match="must not yield"):
-        await run_consumers(relay, timeout=PATIENT)
+        await run_consumers(relay, timeout=TIMEOUT)
     await async_engine.dispose()
 
 
@@ -148,7 +148,7 @@ async def test_a_decorator_may_run_the_generator_and_return_its_results(relay, e
         return (each for each in results)
 
     record(relay, engine, "created")
-    await run_consumers(relay, timeout=PATIENT)
+    await run_consumers(relay, timeout=TIMEOUT)
     assert seen(engine) == ["created"]
 
 
@@ -156,7 +156,7 @@ async def test_a_yield_that_a_lambda_hides_is_warned_of_once(relay, engine, capl
     relay.consumer("rooms", stream="room")(lambda session, event: yielding(session, event))
     record(relay, engine, "created")
     record(relay, engine, "closed")
-    await run_consumers(relay, timeout=PATIENT)
+    await run_consumers(relay, timeout=TIMEOUT)
     warnings = [each for each in caplog.records if "returned a generator" in each.getMessage()]
     assert [(each.consumer, each.generator) for each in warnings] == [("rooms", "yielding")]
 
@@ -169,13 +169,13 @@ async def test_a_handler_that_has_run_may_return_another_generator(other, relay,
         return other(session, event)
 
     record(relay, engine, "created")
-    await run_consumers(relay, timeout=PATIENT)
+    await run_consumers(relay, timeout=TIMEOUT)
     assert seen(engine) == ["created"]
 
 
 async def test_it_says_why_the_consumers_are_not_done(relay, engine):
     relay.consumer("rooms", stream="room")(save)
-    await run_consumers(relay, timeout=PATIENT)
+    await run_consumers(relay, timeout=TIMEOUT)
     relay.pauses.pause("consumer", "rooms", reason="a test")
     record(relay, engine, "created")
     with pytest.raises(AssertionError, match=r"consumer 'rooms' has not handled all events.*paused"):

@@ -96,7 +96,7 @@ def test_everything_is_read_and_finished_beside_the_release(versions, engine, ma
     assert not sql_api.problems(engine, STREAMS)
     commit_one(engine.url, "order:sql", '"called the new procedure"')
 
-    # The causes are mended, and time passes.
+    # The causes are fixed, and time passes.
     redis_client.delete(*redis_client.scan_iter(_type="list"))
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP() WHERE status = 'IN_PROGRESS'")
     execute(engine, "UPDATE zzol_outbox_scheduled SET due_at = UTC_TIMESTAMP() WHERE due_at IS NOT NULL")

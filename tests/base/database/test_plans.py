@@ -25,12 +25,12 @@ from zzol_relay.operations.operator import DashboardTools
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180)]
 
 ROWS = 30_000
-AGREEMENT = 7
+EFFECTIVE_SETTINGS = 7
 """What one reading of the deployment's settings costs on MySQL."""
-IDLE = 60 + 2 * AGREEMENT
+IDLE = 60 + 2 * EFFECTIVE_SETTINGS
 """What a round without events reads. It does not grow with the outbox, which costs it only 4 of these.
 
-``run_once`` does every job of a worker once. To notice a database that has gone back, it asks four times which database
+``run_once`` does every job of a worker once. To notice a lossy failover, it asks four times which database
 this is (20), and reads the progress of the loss check twice (22 on MySQL). The numbers of shards, the pauses, the
 scheduled events and two updates cost 14. It reads the deployment's settings, and a second time if they were old.
 """
@@ -90,7 +90,7 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     assert rows_read(worker, worker.run_once) <= IDLE
     assert rows_read(worker, worker.recover) <= 10
     # It takes a lease, reads its limits and its progress, and looks into each table that it cleans.
-    assert rows_read(worker, worker.cleanup) <= 60 + AGREEMENT
+    assert rows_read(worker, worker.cleanup) <= 60 + EFFECTIVE_SETTINGS
     # It reads the 1,000 newest entry ids first.
     assert rows_read(worker, lambda: worker.republish(datetime.now(UTC) - timedelta(seconds=10))) <= 3_000
     for room in range(10):

@@ -25,17 +25,17 @@ def test_threads(size, consumers, most):
     def take_all(**kind):
         with suppress(PoolTimeoutError):
             for _ in range(size + 1):
-                context, place = contextvars.Context(), share.slot(**kind)
-                context.run(place.__enter__)
-                held.append((context, place))
+                context, slot = contextvars.Context(), share.slot(**kind)
+                context.run(slot.__enter__)
+                held.append((context, slot))
         return len(held)
 
     def give_back():
         while held:
-            context, place = held.pop()
-            context.run(place.__exit__, None, None, None)
+            context, slot = held.pop()
+            context.run(slot.__exit__, None, None, None)
 
-    # Consumers that have waited in vain keep no place.
+    # Consumers that have timed out keep no slot.
     assert (take_all(for_snapshot=True), take_all()) == (most, most)
     give_back()
     assert take_all() == most
@@ -50,16 +50,16 @@ async def test_tasks(size, consumers, most):
     share = share_of(size)
     held = []
 
-    async def hold(has_place, **kind):
+    async def hold(has_slot, **kind):
         async with share.async_slot(**kind):
-            has_place.set_result(None)
+            has_slot.set_result(None)
             await asyncio.Future()
 
     async def take_all(**kind):
         for _ in range(size + 1):
-            has_place = asyncio.Future()
-            task = asyncio.create_task(hold(has_place, **kind))
-            await asyncio.wait([has_place, task], return_when=asyncio.FIRST_COMPLETED)
+            has_slot = asyncio.Future()
+            task = asyncio.create_task(hold(has_slot, **kind))
+            await asyncio.wait([has_slot, task], return_when=asyncio.FIRST_COMPLETED)
             if task.done():
                 assert isinstance(task.exception(), PoolTimeoutError)
                 break
@@ -85,9 +85,9 @@ def test_the_first_snapshot_does_not_wait_for_handlers_on_threads():
     share = share_of(15)
 
     def enter(**kind):
-        context, place = contextvars.Context(), share.slot(**kind)
-        context.run(place.__enter__)
-        held.callback(context.run, place.__exit__, None, None, None)
+        context, slot = contextvars.Context(), share.slot(**kind)
+        context.run(slot.__enter__)
+        held.callback(context.run, slot.__exit__, None, None, None)
 
     with ExitStack() as held:
         for _ in range(12):

@@ -1,4 +1,4 @@
-"""A connection that dies on its way back to the pool does not cost the pool its place."""
+"""A connection that dies on its way back to the pool does not cost the pool its slot."""
 
 import pytest
 from sqlalchemy import create_engine, event, text

@@ -94,7 +94,7 @@ def test_publish_sync_follows_without_an_error(once, service, sqlite_engine, mak
     assert values(service.new) == [1, 2]
 
 
-async def publish_patiently(relay, data):
+async def publish_with_retries(relay, data):
     async with asyncio.timeout(15):
         while True:
             with contextlib.suppress(BrokerUnavailableError):
@@ -109,7 +109,7 @@ async def test_publish_and_live_readers_follow(service, sqlite_engine, make_rela
         await relay.publish("room:A", "t", 1)
         await until(lambda: heard == [1])
         await asyncio.to_thread(service.fail_over)
-        await publish_patiently(relay, 2)
+        await publish_with_retries(relay, 2)
         await until(lambda: heard == [1, 2])
     assert values(service.new) == [1, 2]
 
@@ -152,7 +152,7 @@ async def test_a_hub_follows_also_with_the_connections_that_only_read(service, s
         # The new primary may lack direct events.
         assert (await ann.push())["unsubscribe"]["code"] == 2500
         assert not (await ann.subscribe_patiently())["recovered"]
-        await publish_patiently(relay, 2)
+        await publish_with_retries(relay, 2)
         await ann.has(1, 2)
         await other.peer("A", user="bob")
         await present(ann, "ann", "bob")

@@ -76,7 +76,7 @@ class Player:
 
     async def press(self, button: str, until: str) -> None:
         """Press the button until the page has what ``until`` selects. The server may refuse some attempts."""
-        # One step in the browser. Otherwise a late answer could bring the next screen between the look and the click.
+        # One step in the browser. Otherwise a late answer could bring the next screen between the check and the click.
         await self.page.wait_for_function(
             """([button, until]) => {
                 if (document.querySelector(until)) return true;

@@ -1,4 +1,4 @@
-"""The game while Redis or the database is away, servers that start late, and players with two tabs."""
+"""The game while Redis or the database is unavailable, servers that start late, and players with two tabs."""
 
 import asyncio
 import contextlib

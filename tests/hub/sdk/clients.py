@@ -64,10 +64,10 @@ class Clients(list[Client]):
         assert results == {client.name: _of(client, gives) for client in self}
 
     def connect(
-        self, port: int, *channels: str, token: Any = Client.token, next_token: Any = "", patience: float = 60
+        self, port: int, *channels: str, token: Any = Client.token, next_token: Any = "", ping_timeout: float = 60
     ) -> None:
-        """Connect and subscribe. ``patience`` is how late a ping of the server may be."""
-        self.check("connect", f"ws://127.0.0.1:{port}/", token, next_token, patience)
+        """Connect and subscribe. ``ping_timeout`` is how late a ping of the server may be."""
+        self.check("connect", f"ws://127.0.0.1:{port}/", token, next_token, ping_timeout)
         self.do_all([("subscribe", channel) for channel in channels])
         self.wait(lambda client: all(client.recovered(channel) for channel in channels))
 

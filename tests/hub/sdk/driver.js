@@ -17,10 +17,10 @@ function drive(Centrifuge, WebSocket, controlUrl) {
   let client;
 
   const commands = {
-    connect(url, token, next, patience, options = {}) {
+    connect(url, token, next, pingTimeout, options = {}) {
       client = new Centrifuge(url, {
         websocket: WebSocket, timeout: 30000, minReconnectDelay: 50, maxReconnectDelay: 300,
-        maxServerPingDelay: patience * 1000, ...tokens("", token, next), ...options,
+        maxServerPingDelay: pingTimeout * 1000, ...tokens("", token, next), ...options,
       });
       client.on("connected", (c) => tell("transport", "", c.transport));
       for (const event of ["connecting", "connected", "disconnected"]) client.on(event, (c) => tell(event, "", c.code));

@@ -55,12 +55,12 @@ class Driver:
 
         return {"events": handler, "token": token, "get_token": get_token if next_token else None}
 
-    async def connect(self, url, token, next_token, patience):
+    async def connect(self, url, token, next_token, ping_timeout):
         self.closed = asyncio.Event()
         values = dict.fromkeys(("connecting", "connected", "disconnected"), lambda c: getattr(c, "code", None))
         self.client = centrifuge.Client(
             url, use_protobuf=self.binary, timeout=30, min_reconnect_delay=0.05, max_reconnect_delay=0.3,
-            max_server_ping_delay=patience,
+            max_server_ping_delay=ping_timeout,
             **self.options(centrifuge.ClientEventHandler(), "", token, next_token, **values),
         )  # fmt: skip
         await self.client.connect()

@@ -208,7 +208,7 @@ def test_clients_without_a_pong_are_closed_and_come_back(clients, start, proxy, 
 
 def test_clients_leave_a_server_that_falls_silent(clients, start, port, add):
     server = start(ping_interval=1)
-    clients.connect(port, "chat:A", patience=2)
+    clients.connect(port, "chat:A", ping_timeout=2)
     server.kill(signal.SIGSTOP)
     add("chat:A", [1, 2])
     no_ping = 2

@@ -41,22 +41,22 @@ def test_a_relay_that_freezes_before_any_command_holds_no_lock(relay, engine, mo
     with Session(engine) as session, session.begin():
         used = relay.record(session, "room:D", "t").event_id
         relay.record(session, Event("room:D", "t", event_id=used), at=NOW)
-    send, looks = pymysql.Connection._execute_command, []
+    send, reads = pymysql.Connection._execute_command, []
 
-    def look_and_send(connection: Any, command: int, text: Any) -> None:
+    def read_and_send(connection: Any, command: int, text: Any) -> None:
         # Only after an error does the server wait for a rollback, and then for two seconds at most.
         if connection is not backend and text != "ROLLBACK":
             for table in ("channel", "scheduled"):
-                looks.append(run(backend, f"SELECT SUM(LENGTH(channel)) FROM zzol_outbox_{table} FOR UPDATE"))
+                reads.append(run(backend, f"SELECT SUM(LENGTH(channel)) FROM zzol_outbox_{table} FOR UPDATE"))
         send(connection, command, text)
 
     with connect(engine.url, autocommit=True, init_command="SET innodb_lock_wait_timeout = 3") as backend:
         with monkeypatch.context() as patch:
-            patch.setattr(pymysql.Connection, "_execute_command", look_and_send)
+            patch.setattr(pymysql.Connection, "_execute_command", read_and_send)
             relay._process.scheduled.run_once()
             assert ScheduledStore(relay._process.database).cancel_as("ann", cancelled)
             assert not ScheduledStore(relay._process.database).cancel_as("ann", cancelled)
-        assert looks
+        assert reads
     assert outbox_rows(engine, "channel, sequence") == [("room:D", 1), ("room:A", 1), ("room:B", 1), ("room", None)]
     assert column(engine, "SELECT actor FROM zzol_relay_audit") == ["ann"]
 
@@ -109,13 +109,13 @@ def test_a_busy_channel_does_not_wait_for_those_of_an_open_transaction(relay, en
         relay.record(writer, "room:writers", "t", "first")
         relay._process.scheduled.run_once()
 
-        def take_turn(channel: str, patience: float) -> Any:
-            turns.append(patience)
+        def take_turn(channel: str, lock_timeout: float) -> Any:
+            turns.append(lock_timeout)
             if len(turns) == 2:
                 writer.commit()
             if channel == "room:writers":
                 relay._process.scheduled.interrupt()
-            return record_when_free(channel, 60 if channel == "room:writers" else patience)
+            return record_when_free(channel, 60 if channel == "room:writers" else lock_timeout)
 
         store.record_when_free = take_turn
         relay._process.scheduled.worker_jobs()[1].run()

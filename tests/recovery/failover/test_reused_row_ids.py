@@ -1,4 +1,4 @@
-"""A database that has gone back gives the id of a lost row to another event. What was meant for one spares the other.
+"""A lossy failover gives the id of a lost row to another event. What was meant for one spares the other.
 
 ``tests/recovery/test_schedules.py`` has whole failovers of this kind.
 """

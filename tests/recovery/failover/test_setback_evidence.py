@@ -1,4 +1,4 @@
-"""What shows that the database has gone back, what does not, and whose shards a setback may touch."""
+"""What shows that the database has lost commits, what does not, and whose shards a setback may touch."""
 
 from datetime import UTC, datetime, timedelta
 

@@ -1,4 +1,4 @@
-"""The database goes back, and Redis stays: new events arrive in order, and the undone ones are listed."""
+"""The database loses commits, and Redis stays: new events arrive in order, and the undone ones are listed."""
 
 import uuid
 from datetime import UTC, datetime
@@ -73,7 +73,7 @@ def epoch(relay, engine, database):
 
 
 @pytest.fixture
-def gone_back(relay, engine):
+def lossy_failover(relay, engine):
     """room:A has a and b in Redis. The database has lost b and c."""
     send(relay, engine, "a")
     send(relay, engine, "old news", channel="news:A")
@@ -85,7 +85,7 @@ def gone_back(relay, engine):
     return restore
 
 
-def test_reused_sequences_arrive_and_the_undone_events_are_listed(engine, relay, gone_back, redis_client):
+def test_reused_sequences_arrive_and_the_undone_events_are_listed(engine, relay, lossy_failover, redis_client):
     epochs = shard_epoch(redis_client), shard_epoch(redis_client, "news")
     send(relay, engine, "x", "y", "z")
     settle(relay, engine)
@@ -100,7 +100,7 @@ def test_reused_sequences_arrive_and_the_undone_events_are_listed(engine, relay,
 
 
 @pytest.mark.extended
-def test_two_workers_that_list_at_the_same_moment_list_each_event_once(engine, make_relay, relay, gone_back):
+def test_two_workers_that_list_at_the_same_moment_list_each_event_once(engine, make_relay, relay, lossy_failover):
     others = [make_relay(engine, STREAMS, **BY_HAND)]
 
     @listens_for(relay._process.database.engine, "before_cursor_execute", named=True)
@@ -136,7 +136,7 @@ def test_each_restore_of_the_same_backup_ends_the_durable_epoch_once(engine, rel
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_no_event_passes_those_that_redis_has_refused(engine, make_relay, relay, gone_back, redis_client):
+def test_no_event_passes_those_that_redis_has_refused(engine, make_relay, relay, lossy_failover, redis_client):
     application = make_relay(engine, STREAMS, worker=False)
     send(application, engine, "x", "y", "z")
     assert len(stream(redis_client)) == 3, "z follows the sequence of c, but must not follow c"
@@ -147,7 +147,9 @@ def test_no_event_passes_those_that_redis_has_refused(engine, make_relay, relay,
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_an_event_that_has_slipped_in_is_sent_again_in_its_place(engine, make_relay, relay, gone_back, redis_client):
+def test_an_event_that_has_slipped_in_is_sent_again_in_its_place(
+    engine, make_relay, relay, lossy_failover, redis_client
+):
     send(relay, engine, "x", "y")
     send(make_relay(engine, STREAMS, worker=False), engine, "z")
     assert stream(redis_client)[3:] == [(4, "z")]
@@ -158,7 +160,7 @@ def test_an_event_that_has_slipped_in_is_sent_again_in_its_place(engine, make_re
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_second_setback_that_loses_the_list_repeats_no_event(engine, relay, gone_back, redis_client):
+def test_a_second_setback_that_loses_the_list_repeats_no_event(engine, relay, lossy_failover, redis_client):
     """x, y and z stand behind undone entries, but in their places."""
     send(relay, engine, "x", "y", "z")
     restore = back_up(engine)
@@ -173,7 +175,9 @@ def test_a_second_setback_that_loses_the_list_repeats_no_event(engine, relay, go
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_second_setback_that_loses_a_replacement_keeps_the_order(engine, make_relay, relay, gone_back, redis_client):
+def test_a_second_setback_that_loses_a_replacement_keeps_the_order(
+    engine, make_relay, relay, lossy_failover, redis_client
+):
     """The database forgets that z is to be sent again, and so lets "later" follow y."""
     send(relay, engine, "x", "y")
     application = make_relay(engine, STREAMS, worker=False)
@@ -195,7 +199,7 @@ def test_a_second_setback_that_loses_a_replacement_keeps_the_order(engine, make_
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_an_event_with_a_reused_sequence_can_slip_in_too(engine, make_relay, relay, gone_back, redis_client):
+def test_an_event_with_a_reused_sequence_can_slip_in_too(engine, make_relay, relay, lossy_failover, redis_client):
     wait_until(lambda: relay.run_once() == 0 and len(undone(engine)) == 2)
     restore = back_up(engine)
     send(relay, engine, "lost")
@@ -296,7 +300,7 @@ def test_a_row_that_was_sent_after_the_backup_is_not_sent_twice(engine, relay, r
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_restore_whose_entries_were_trimmed(engine, relay, gone_back, redis_client):
+def test_a_restore_whose_entries_were_trimmed(engine, relay, lossy_failover, redis_client):
     before = shard_epoch(redis_client)
     redis_client.xtrim(KEY, maxlen=0, approximate=False)
     send(relay, engine, "x", "y", "z")
@@ -325,7 +329,7 @@ def test_with_block_no_event_dies_or_passes(engine, make_relay, redis_client):
 @pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("step", ["close", "undo", "open"])
-def test_another_worker_finishes_what_one_has_begun(step, engine, make_relay, relay, gone_back, redis_client):
+def test_another_worker_finishes_what_one_has_begun(step, engine, make_relay, relay, lossy_failover, redis_client):
     real = getattr(SetbackShards, step)
 
     def die(*arguments):
@@ -405,7 +409,7 @@ def test_no_event_slips_in_behind_an_undone_one_that_a_copy_of_redis_brings_back
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_sender_tells_no_shard_of_another_prefix_of_its_setback(engine, relay, gone_back, redis_client):
+def test_a_sender_tells_no_shard_of_another_prefix_of_its_setback(engine, relay, lossy_failover, redis_client):
     settle(relay, engine)
     foreign = "production:{room:0}"
     relay._process.deployment.publisher.learn([foreign])
@@ -478,7 +482,7 @@ def test_a_deleted_counter_concerns_only_its_stream(engine, relay, epoch, redis_
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_other_trouble_is_no_setback(engine, relay, epoch, redis_client):
+def test_another_fault_is_no_setback(engine, relay, epoch, redis_client):
     record(relay, engine, count=3)
     first = epoch()
     redis_client.flushall()

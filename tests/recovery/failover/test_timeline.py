@@ -1,4 +1,4 @@
-"""The rules by which a database decides that it has gone back, and that it may take over."""
+"""The rules by which a database decides that it has lost commits, and that it may take over."""
 
 import dataclasses
 import uuid

@@ -108,7 +108,7 @@ def test_no_alert_for_old_entries_that_have_survived(deploy):  # noqa: F811
 
 
 @pytest.mark.extended
-def test_old_entries_that_are_lost_while_their_server_is_away_are_reported(behind):
+def test_old_entries_that_are_lost_while_their_server_is_unavailable_are_reported(behind):
     """As on a cluster, where the check goes on with the other shards."""
     here = behind()
     here.make([Stream(name="other")], worker=False, start=False).run_once()

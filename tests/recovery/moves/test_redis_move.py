@@ -193,7 +193,7 @@ def test_a_stray_process_has_met_a_restart(engine, make_relay, redis_client, own
 def test_a_worker_that_has_not_read_its_standing_yet_judges_nothing_by_another_redis(
     job, engine, make_relay, database, own_redis
 ):
-    """It has started while the database was away, and this job is the first that reaches it."""
+    """It has started while the database was unavailable, and this job is the first that reaches it."""
     application = make_relay(engine, [ORDERS], worker=False)
     worker = make_relay(engine, [ORDERS])
     sell(application, engine, 1, 2)
@@ -204,8 +204,8 @@ def test_a_worker_that_has_not_read_its_standing_yet_judges_nothing_by_another_r
     checked_to = store.read().timeline.value.checked_to
 
     stray = make_relay(engine, [ORDERS], redis_url=own_redis.url, start=False)
-    away = OperationalError("", None, Exception(2013, "Lost connection"))
-    stray._process.deployment.databases.read = mock.Mock(side_effect=away)
+    unavailable = OperationalError("", None, Exception(2013, "Lost connection"))
+    stray._process.deployment.databases.read = mock.Mock(side_effect=unavailable)
     stray._process.outbox.poller.run_once = mock.Mock(return_value=0)
     stray.start()
     jobs = {each.name: each for each in stray._process.scheduler._jobs}
@@ -216,7 +216,7 @@ def test_a_worker_that_has_not_read_its_standing_yet_judges_nothing_by_another_r
 
 
 @pytest.mark.extended
-def test_a_stray_worker_wins_only_when_ours_stays_away(engine, make_relay, own_redis, long_uptime):
+def test_a_stray_worker_wins_only_when_ours_stays_unavailable(engine, make_relay, own_redis, long_uptime):
     application = make_relay(engine, [ORDERS], worker=False)
     worker = make_relay(engine, [ORDERS])
     wait_until(lambda: len(worker.status().instances) == 2)
@@ -270,7 +270,7 @@ def test_a_relay_that_only_calls_run_once_outlasts_a_killed_stray(engine, make_r
 
 @pytest.mark.extended
 @pytest.mark.parametrize("sign", ["failed heartbeat", "young server", None])
-def test_nobody_is_silent_while_the_database_is_away(sign, engine, make_relay, own_redis, monkeypatch):
+def test_nobody_is_silent_while_the_database_is_unavailable(sign, engine, make_relay, own_redis, monkeypatch):
     production = make_relay(engine, [ORDERS], start=False)
     production.run_once()
     production.beat()
@@ -279,8 +279,8 @@ def test_nobody_is_silent_while_the_database_is_away(sign, engine, make_relay, o
     monkeypatch.setattr(TimelineStore, "activity", lambda store: real(store)._replace(uptime=uptime))
     stray = make_relay(engine, [ORDERS], redis_url=own_redis.url, start=False)
     if sign == "failed heartbeat":
-        away = OperationalError(None, None, OSError())
-        with mock.patch.object(InstanceStore, "beat", side_effect=away), pytest.raises(OperationalError):
+        unavailable = OperationalError(None, None, OSError())
+        with mock.patch.object(InstanceStore, "beat", side_effect=unavailable), pytest.raises(OperationalError):
             stray._process._heartbeat()
     stray.run_once()
     assert redis_role(stray) == ("next" if sign else "current")

@@ -1,4 +1,4 @@
-"""Release 1.2 knows nothing of the deployment's values. Its processes run beside those that do."""
+"""Release 1.2 knows nothing of effective settings. Its processes run beside those that do."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The rules by which a deployment agrees on the settings that protect events."""
+"""The rules that choose a deployment's effective settings, which protect events."""
 
 import copy
 import pickle

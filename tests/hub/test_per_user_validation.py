@@ -40,7 +40,7 @@ def pass_through(hub, data, type="dealt", channel="room:A"):
 @pytest.mark.parametrize(
     "name", ["Hands", "HANDS", "hands ", "data.hands", "hands, roles", "hands roles", "/hands", "hands[*]", "'hands'"]
 )
-def test_a_name_that_is_probably_a_slip(make_hub, caplog, name):
+def test_a_name_that_is_probably_a_mistake(make_hub, caplog, name):
     make_hub(name)
     (warning,) = warnings(caplog)
     assert repr(name) in warning
@@ -71,7 +71,7 @@ def test_an_ordinary_name(make_hub, caplog, name):
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_the_first_events_show_a_slip_once(make_hub, caplog, data, said):
+def test_the_first_events_show_a_mistake_once(make_hub, caplog, data, said):
     hub = make_hub()
     assert all(pass_through(hub, data) for _ in range(3))
     (warning,) = warnings(caplog)
