@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-import greenlet
+import greenlet  # type: ignore[import-untyped]
 
 P = ParamSpec("P")
 T = TypeVar("T")
