@@ -1,4 +1,4 @@
-"""The programs of docs/tutorials/existing-app.md, in two server processes and with real clients."""
+"""The programs of docs/tutorials/existing-app.md and its reference, in two server processes and with real clients."""
 
 import json
 import signal
@@ -29,7 +29,9 @@ LAST = 99
 @pytest.fixture
 def guide(page, engine, relay_tables):
     execute(engine, "CREATE TABLE move (id INT PRIMARY KEY AUTO_INCREMENT, room VARCHAR(20), square INT)")
-    return page("tutorials/existing-app.md")
+    guide = page("tutorials/existing-app.md")
+    guide.programs |= page("reference/frameworks.md").programs
+    return guide
 
 
 def wait_for_log(servers, text):

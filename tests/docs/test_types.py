@@ -28,7 +28,7 @@ ignore_missing_imports = True
 disable_error_code = no-untyped-def, no-untyped-call, var-annotated, type-arg, name-defined, no-redef
 
 # Their base classes have no types: db.Model is made at run time, and ddtrace is not installed.
-[mypy-pages.docs_tutorials_existing_app_flask_game,pages.docs_tutorials_existing_app_flask_scores]
+[mypy-pages.docs_tutorials_existing_app_flask_game,pages.docs_reference_frameworks_flask_scores]
 disallow_subclassing_any = False
 
 [mypy-pages.docs_running_monitoring_datadog_filter]
@@ -44,6 +44,10 @@ engine: Engine
 session: Session
 relay: Relay
 hub: Hub
+"""
+KNOWN_TO_FLASK_SNIPPETS = """
+from zzol_relay.flask import FlaskRelay
+relay: FlaskRelay
 """
 DURATIONS = """
 relay = Relay("sqlite://", [Stream(name="a", retention="10m", keep=timedelta(days=7))], retention=timedelta(days=2))
@@ -89,7 +93,8 @@ def write_examples(folder):
         title = str(path.relative_to(ROOT).with_suffix(""))
         examples |= {f"{title} {name}": code for name, code in page.programs.items()}
         snippets = textwrap.indent("\n".join(code for _, code in page._snippets), "    ")
-        examples[title] = f"{KNOWN_TO_SNIPPETS}async def snippets() -> None:\n    pass\n{snippets}"
+        known = KNOWN_TO_FLASK_SNIPPETS if path.name == "existing-app.md" else KNOWN_TO_SNIPPETS
+        examples[title] = f"{known}async def snippets() -> None:\n    pass\n{snippets}"
     for path in (ROOT / "docs/examples").rglob("*.py"):
         if path.parent.name == "cards":
             # Its modules import each other by name. Its page only shows parts of them.

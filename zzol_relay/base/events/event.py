@@ -29,6 +29,7 @@ ORIGIN = "zzolorigin"
 """The stream entry field with the id of the database whose outbox the event came from."""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*\Z")
+_TYPE_ADVICE = "; if your clients need this name, see docs/tutorials/existing-app.md#keep-your-event-names"
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}\Z")
 # Control and format characters, spaces other than " ", surrogates, and private use. procedures.sql has the same list.
 # It is written out because each Python and each database knows another version of Unicode, and so other emoji.
@@ -141,10 +142,10 @@ def event_of(
     return channel if info is None or not isinstance(channel, Event) else dataclasses.replace(channel, sender=info)
 
 
-def validate_name(field: str, value: object, limit: int = MAX_NAME) -> None:
+def validate_name(field: str, value: object, limit: int = MAX_NAME, *, advice: str = "") -> None:
     """Raise ``InvalidEventError`` unless ``value`` is a name of ASCII letters, digits, '.', '_' and '-'."""
     if not isinstance(value, str) or not _NAME.match(value):
-        raise InvalidEventError(field, f"{value!r} is not a name of ASCII letters, digits, '.', '_' and '-'")
+        raise InvalidEventError(field, f"{value!r} is not a name of ASCII letters, digits, '.', '_' and '-'{advice}")
     if len(value) > limit:
         raise InvalidEventError(field, f"{len(value)} characters are over the limit of {limit}")
 
@@ -177,7 +178,7 @@ def validate(event: Event) -> None:
         kind = type(event).__name__
         raise InvalidEventError("event", f"a {kind} is not an Event; pass several events to record_all()")
     validate_channel(event.channel)
-    validate_name("type", event.type, MAX_TYPE)
+    validate_name("type", event.type, MAX_TYPE, advice=_TYPE_ADVICE if event.type else "")
     if event.sequence is not None:
         if not event.ordered:
             raise InvalidEventError("sequence", f"{event.channel!r} has no key, so its events have no sequence")
