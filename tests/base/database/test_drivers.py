@@ -24,7 +24,8 @@ SUPPORTED = "use mysql\\+pymysql:// or mysql\\+mysqldb://"
 @pytest.mark.parametrize("driver", ["mysqlconnector", "mariadbconnector", "pyodbc", "cymysql"])
 @pytest.mark.parametrize("dialect", ["mysql", "mariadb"])
 def test_other_drivers_are_refused_at_once(dialect, driver):
-    with pytest.raises(ConfigurationError, match=f"driver '{driver}' is not supported: {SUPPORTED}"):
+    advice = rf"use {dialect}\+pymysql:// or {dialect}\+mysqldb://.* {dialect}\+asyncmy:// or {dialect}\+aiomysql://"
+    with pytest.raises(ConfigurationError, match=f"driver '{driver}' is not supported: {advice}"):
         Relay(f"{dialect}+{driver}://app:secret@127.0.0.1/game", ROOM)
 
 

@@ -34,7 +34,7 @@ class BinlogReader:
 
     def __init__(self, database: Database) -> None:
         if database.engine.driver != "pymysql":
-            raise ConfigurationError('wake="binlog" does not work with mysqlclient; use mysql+pymysql://')
+            raise ConfigurationError('wake="binlog" does not work with mysqlclient; put +pymysql into the URL')
         self._db = database
         self._connection: Any = None
 

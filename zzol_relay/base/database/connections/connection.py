@@ -264,11 +264,13 @@ class Database:
 def unsupported_driver(url: URL) -> str | None:
     """Why the relay cannot use the driver of this URL; None if it can."""
     driver = url.get_driver_name()
-    if driver in _DRIVERS or url.get_backend_name() == "sqlite":
+    # Applications branch on engine.name, so the advice keeps the dialect.
+    dialect = url.get_backend_name()
+    if driver in _DRIVERS or dialect == "sqlite":
         return None
     return (
-        f"the database driver {driver!r} is not supported: use mysql+pymysql:// or mysql+mysqldb://, and with asyncio"
-        " mysql+asyncmy:// or mysql+aiomysql://"
+        f"the database driver {driver!r} is not supported: use {dialect}+pymysql:// or {dialect}+mysqldb://, and with"
+        f" asyncio {dialect}+asyncmy:// or {dialect}+aiomysql://"
     )
 
 
