@@ -1,6 +1,7 @@
 """``record()`` after the last commit: the framework closes the session, and the event is rolled back."""
 
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 from sqlalchemy import text
@@ -29,7 +30,7 @@ class Move(Base):
 
 @pytest.fixture
 def relay(make_relay, engine, monkeypatch):
-    monkeypatch.setattr(missing_commit, "_has_warned", False)
+    monkeypatch.setattr(missing_commit, "_warned_types", set())
     Base.metadata.create_all(engine)
     return make_relay(engine, [Stream(name="room")], start=False)
 
@@ -41,6 +42,8 @@ def request(relay, session, steps):
         "read": lambda: session.get(Move, 1),
         "record": lambda: relay.record(session, "room:A", "moved", "secret"),
         "record_at_commit": lambda: relay.record_at_commit(session, "room:A", "moved", "secret"),
+        "other": lambda: relay.record(session, "room:A", "left"),
+        "schedule": lambda: relay.record(session, "room:A", "expired", at=timedelta(hours=1)),
         "savepoint": session.begin_nested,
         "release": lambda: session.get_nested_transaction().commit(),
         "undo": lambda: session.get_nested_transaction().rollback(),
@@ -60,6 +63,29 @@ def test_it_warns_once(steps, relay, engine, caplog):
         request(relay, Session(engine), steps)
         assert caplog.text.count(WARNING) == 1
     assert "secret" not in str([vars(each) for each in caplog.records])
+
+
+@pytest.mark.parametrize(
+    ("requests", "types"),
+    [
+        (["commit record", "commit record other", "commit other"], ["moved", "left"]),
+        (["other commit record"], ["moved"]),
+        (["commit schedule"], ["expired"]),
+        (["commit savepoint record release"], ["moved"]),
+        (["commit savepoint record release savepoint savepoint other release undo"], ["moved"]),
+    ],
+)
+def test_it_names_each_lost_type_once(requests, types, relay, engine, caplog):
+    for steps in requests:
+        request(relay, Session(engine), steps)
+    warnings = [message for message in caplog.messages if WARNING in message]
+    assert [each.partition("harmless event_type=")[2] for each in warnings] == types
+
+
+def test_the_warned_types_are_bounded(relay, engine, caplog, monkeypatch):
+    monkeypatch.setattr(missing_commit, "_MAX_WARNED_TYPES", 1)
+    request(relay, Session(engine), "commit record other")
+    assert caplog.text.count(WARNING) == 1
 
 
 @pytest.mark.parametrize("autoflush", [True, False])
