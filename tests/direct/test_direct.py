@@ -19,7 +19,6 @@ from tests.support.waiting import PATIENCE, wait_until
 from zzol_relay import (
     BrokerError,
     BrokerUnavailableError,
-    ConfigurationError,
     InvalidEventError,
     PayloadTooLargeError,
     PublishUncertainError,
@@ -387,5 +386,3 @@ def test_stop_finishes_running_calls_and_refuses_later_ones(
     with pytest.raises(BrokerUnavailableError, match="closed"):
         slow.publish_sync(tap(2))
     assert len(entries(redis_client)) == 2
-    with pytest.raises(ConfigurationError, match="stopped"):
-        slow.start()

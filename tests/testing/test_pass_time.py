@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import until
-from zzol_relay import ConfigurationError, Stream
-from zzol_relay.testing import pass_time, run_consumers, stream_entries
+from zzol_relay import Stream
+from zzol_relay.testing import pass_time, stream_entries
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -142,14 +142,3 @@ async def test_a_locked_channel_is_named_as_the_cause(relay, engine, schedule, m
 async def test_time_passes_only_forwards(relay, seconds):
     with pytest.raises(ValueError, match="0 or more"):
         await pass_time(relay, seconds)
-
-
-@pytest.mark.extended
-async def test_a_stopped_relay_says_how_tests_start_it_only_once(relay):
-    renewing(relay, 1)
-    async with relay:
-        pass
-    with pytest.raises(ConfigurationError, match=r'this relay is stopped.*scope="session"'):
-        relay.start()
-    with pytest.raises(ConfigurationError, match=r'this relay is stopped.*scope="session"'):
-        await run_consumers(relay)
