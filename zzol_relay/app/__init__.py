@@ -2,7 +2,7 @@
 
 1. ``relay``: the public API. Each method delegates to a part of the process.
 2. ``process``: owns the parts, and asks each for its jobs, its problems and its share of the heartbeat. It starts and
-   stops them in a fixed order, and makes them anew after a fork. ``base/part.py`` says what a part is.
+   stops them in a fixed order, and makes them anew after a fork or for a restart. ``base/part.py`` defines a part.
 3. ``deployment_view``: what all parts need to know of the deployment: pauses, numbers of shards, and its servers.
    ``shard_counts`` and ``declarations`` are two of its helpers.
 4. ``realtime``: the part for direct events, subscriptions, hubs and projections. The other parts are in the folders of

@@ -10,5 +10,5 @@ if TYPE_CHECKING:
 
 
 def process_of(relay: Relay) -> Process:
-    """The parts that the relay runs. This is no public API. A fork replaces the parts, so do not keep them."""
+    """The parts that the relay runs. This is no public API. Forks and restarts replace them, so do not keep them."""
     return relay._process

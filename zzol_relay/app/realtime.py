@@ -8,6 +8,7 @@ Terms:
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import functools
 import math
@@ -48,15 +49,27 @@ if TYPE_CHECKING:
     from zzol_relay.hub.forwarding import PublishJson
 
 
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+@dataclasses.dataclass(slots=True, eq=False)
 class _HubLifecycle:
     """The ``LifecycleListener`` of one hub. It reports the hub's ``per_user`` rules and its drain to the process."""
 
     per_user: Mapping[str, str]
     follow_hub: Callable[[object, Mapping[str, str], bool], None]
     draining: set[_HubLifecycle]
+    count_relay_stops: Callable[[], int]
+    _loop: asyncio.AbstractEventLoop | None = None
+    _relay_stops: int = 0
 
     def on_start(self) -> None:
+        loop = asyncio.get_running_loop()
+        relay_stops = self.count_relay_stops()
+        if self._loop not in (None, loop) and relay_stops != self._relay_stops:
+            raise ConfigurationError(
+                "this hub has run on another event loop; call relay.hub() in your lifespan, so that each start has a"
+                ' new hub. Or put "with TestClient(app)" into a fixture with scope="session"'
+            )
+        self._loop = loop
+        self._relay_stops = relay_stops
         self.follow_hub(self, self.per_user, True)
 
     def on_drain(self) -> None:
@@ -68,7 +81,10 @@ class _HubLifecycle:
 
 
 class RealTime(Part):
-    """Direct publishing, requests, guards, subscriptions and hubs. Each connects when it is first used."""
+    """Direct publishing, requests, guards, subscriptions and hubs. Each connects when it is first used.
+
+    It outlives a restart of the relay, because the application keeps its subscriptions, hubs and projections.
+    """
 
     def __init__(
         self,
@@ -84,7 +100,7 @@ class RealTime(Part):
     ) -> None:
         def admit(stream: str) -> None:
             # A direct event has no outbox row, so it cannot wait for the end of a pause.
-            if pauses.current and (pause := pauses.of("stream", stream)):
+            if self._pauses.current and (pause := self._pauses.of("stream", stream)):
                 raise PausedError(f"{pause}. The event was not published; '{pause.resume_command}' lifts the pause")
 
         self._observe = observe
@@ -95,26 +111,42 @@ class RealTime(Part):
         self._declare = declare
         self._event_types = event_types
         self._follow_hub = follow_hub
-        self._projections: list[Projection[Any]] = []
+        self._complete = complete
+        self._stops = 0
+        self._is_closed = False
         self.callback_durations: dict[str, Histogram] = {}
         self.direct = DirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.direct_sync = SyncDirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.guards = Guards(settings, observe)
-        self.requests = Requests(
-            settings,
-            functools.partial(self.direct.publish, once=True),
-            self.subscribe,
-            complete,
-            observe,
-            lambda name: streams[name].shards,
-        )
-        self._readers = LiveReaders(settings)
-        self._feeds = {name: Feed(settings, stream, observe, self._readers) for name, stream in streams.items()}
+        self._build_readers()
+        self._build_requests()
         streams.watch(lambda name: self._feeds[name].reshard(streams[name].shards))
-        self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
-        self._hubs: weakref.WeakSet[hubs.Hub] = weakref.WeakSet()
         self.draining_hubs: set[_HubLifecycle] = set()
         """One entry per hub, from the start of its drain until it has stopped. Any thread may test it for emptiness."""
+
+    def _build_readers(self) -> None:
+        self._readers = LiveReaders(self._settings)
+        self._feeds = {
+            name: Feed(self._settings, stream, self._observe, self._readers) for name, stream in self._streams.items()
+        }
+        self._subscriptions: weakref.WeakSet[Subscription] = weakref.WeakSet()
+        self._hubs: weakref.WeakSet[hubs.Hub] = weakref.WeakSet()
+        # A projection is a mapping, and so not hashable.
+        self._projection_refs: list[weakref.ref[Projection[Any]]] = []
+
+    def _build_requests(self) -> None:
+        self.requests = Requests(
+            self._settings,
+            functools.partial(self.direct.publish, once=True),
+            self.subscribe,
+            self._complete,
+            self._observe,
+            lambda name: self._streams[name].shards,
+        )
+
+    @property
+    def _projections(self) -> list[Projection[Any]]:
+        return [projection for ref in self._projection_refs if (projection := ref()) is not None]
 
     def subscribe(
         self, stream: str, listeners: Sequence[Listener], on_loss: Callable[[Loss], None] = lambda loss: None
@@ -128,7 +160,7 @@ class RealTime(Part):
         feed = self._feed(stream)
         definition: ProjectionDefinition[Any] = ProjectionDefinition(name=name, **options)
         projection = Projection(definition, self._streams[stream], feed, self.direct.publish, self._database)
-        self._projections.append(projection)
+        self._projection_refs = [weakref.ref(each) for each in (*self._projections, projection)]
         return projection
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
@@ -144,7 +176,7 @@ class RealTime(Part):
 
     def _validation_errors(self) -> dict[str, ReportedValidationErrors]:
         """The state validation errors of each projection."""
-        found = {projection.name: projection._validation_errors() for projection in tuple(self._projections)}
+        found = {projection.name: projection._validation_errors() for projection in self._projections}
         return {
             name: ReportedValidationErrors(**dataclasses.asdict(each))
             for name, each in found.items()
@@ -190,7 +222,7 @@ class RealTime(Part):
             channel_log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
             durable_streams=durable,
             visits=hubs.Visits(VisitStore(self._database, self._key_of)),
-            lifecycle=_HubLifecycle(per_user, self._follow_hub, self.draining_hubs),
+            lifecycle=_HubLifecycle(per_user, self._follow_hub, self.draining_hubs, lambda: self._stops),
         )
         hub = hubs.Hub(feeds, authenticator, callbacks, context=context, **options)
         for stream, warning in warnings.items():
@@ -240,6 +272,7 @@ class RealTime(Part):
 
         Guarded blocks may go on until ``deadline`` (``time.monotonic()``).
         """
+        self._is_closed = True
         await self.requests.close()
         for hub in tuple(self._hubs):
             await hub.stop()
@@ -249,6 +282,24 @@ class RealTime(Part):
             await subscription.stop()
         await self.direct.close()
         await self.guards.close(deadline)
+
+    def close_sync(self) -> None:
+        """Close what needs no event loop. Each stop of the relay calls this."""
+        self._stops += 1
+        self.direct_sync.close()
+
+    def reopen(self, pauses: KnownPauses) -> None:
+        """Undo ``close`` and ``close_sync``, for a restart on any event loop."""
+        self._pauses = pauses
+        # The synchronous stop() leaves readers running. If their event loop has ended, they deliver nothing more.
+        has_dead_readers = any(feed.shards and feed.loop and feed.loop.is_closed() for feed in self._feeds.values())
+        if has_dead_readers:
+            self._build_readers()
+        if has_dead_readers or self._is_closed:
+            self._build_requests()
+        self._is_closed = False
+        self.direct.reopen()
+        self.direct_sync.reopen()
 
     def _key_of(self, channel: str) -> str:
         return key_among(self._streams.keys_of(channel.partition(":")[0]), channel)

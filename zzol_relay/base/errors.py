@@ -8,11 +8,6 @@ from datetime import timedelta
 from typing import Any
 
 _MAX_RETRY_DELAY_SECONDS = 3600.0
-START_ONCE_IN_TESTS = (
-    'In tests, start your application once for all of them: put "with TestClient(app)" into a fixture with'
-    ' scope="session", or use the fixture zzol_players.'
-)
-"""The advice for a relay that is stopped."""
 
 
 class RelayError(Exception):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import queue
@@ -71,7 +72,9 @@ def worker(
     run: Callable[[], object]
     if application is None:
         relay = make_relay(options.settings)
-        run, stop = relay.start, relay.stop
+        # A signal may stop the relay before it has started.
+        run = functools.partial(process_of(relay).start, restart=False)
+        stop = relay.stop
         stop_within = _STOP_TIMEOUT_SECONDS
     else:
         relay = _relay_of(application, options)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from sqlalchemy import Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from zzol_relay.base.background.event_loop import new_event_loop
 from zzol_relay.base.background.liveness import LivenessTracker
 from zzol_relay.base.background.tasks import wait_for_event
 from zzol_relay.base.context import ProcessContext
@@ -24,7 +25,7 @@ from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.url import backend_of
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
 from zzol_relay.base.deployment.sql.heartbeat import DeclaredConsumer, Failing, Heartbeat, HeldChannels
-from zzol_relay.base.errors import START_ONCE_IN_TESTS, ConfigurationError
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import stream_keys
@@ -100,8 +101,24 @@ class Consumers(Part):
         self._started = False
         self._checked: set[str] = set()
 
+    def adopt(self, previous: Consumers) -> None:
+        """After a restart, keep the declarations and the measurements."""
+        self.declared = previous.declared
+        self.async_engine = previous.async_engine
+        self._checked = previous._checked
+        self._timers = previous._timers
+        self._activity = previous._activity
+
+    def allow_declarations(self) -> None:
+        """Accept consumers for the next start. Call this when the relay has stopped."""
+        self._started = False
+
+    @property
+    def are_running(self) -> bool:
+        return any(not task.done() for task in self._following)
+
     def declare(self, consumer: Consumer) -> None:
-        """Add a consumer. Raises ``ConfigurationError`` if its name is taken or the relay has started."""
+        """Add a consumer. Raises ``ConfigurationError`` if its name is taken or the relay is running."""
         if self._started:
             raise ConfigurationError(f"consumer {consumer.name!r}: declare it before the relay starts")
         if consumer.name in self.declared:
@@ -210,9 +227,7 @@ class Consumers(Part):
     async def running(self) -> AsyncIterator[None]:
         """For tests: run the consumers within the block, unless they run already. They can start again afterwards."""
         if self._stopping.is_set() or (self._started and not self._running):
-            raise ConfigurationError(
-                f"this relay is stopped; make a new Relay to run its consumers. {START_ONCE_IN_TESTS}"
-            )
+            raise ConfigurationError("this relay is starting or stopping; wait for that before you run its consumers")
         if self._started:
             yield
             return
@@ -240,7 +255,7 @@ class Consumers(Part):
     def run_on_thread(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run a coroutine on the loop of ``start_thread``, and wait for it. The first call starts that loop."""
         if self._loop is None:
-            self._loop = asyncio.new_event_loop()
+            self._loop = new_event_loop()
             self._thread = threading.Thread(target=self._loop.run_forever, name="zzol-relay-consumers", daemon=True)
             self._thread.start()
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()

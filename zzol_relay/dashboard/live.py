@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
 
+from zzol_relay.base.background.tasks import LoopLocal
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.log import get_logger
 from zzol_relay.operations.sample import Sample
@@ -33,15 +34,15 @@ class Live:
         self._latest: Sample | None = None
         self._taken = float("-inf")
         self._task: asyncio.Task[None] | None = None
-        self._changed = asyncio.Condition()
-        self._lock = asyncio.Lock()
+        self._changed = LoopLocal(asyncio.Condition)
+        self._lock = LoopLocal(asyncio.Lock)
         self._thread = ThreadPool("dashboard")
         self.watching = 0
         """The number of viewers."""
 
     async def latest(self) -> Sample:
         """The newest sample if it is fresh enough, or else a new one."""
-        async with self._lock:
+        async with self._lock.get():
             if self._latest is None or time.monotonic() - self._taken >= self._interval:
                 self._latest = await self._thread.run(self._take_sample)
                 self._taken = time.monotonic()
@@ -59,9 +60,9 @@ class Live:
             if self._task is None or self._task.done():
                 self._task = asyncio.create_task(self._run(), name="zzol-relay-dashboard")
             while True:
-                async with self._changed:
+                async with self._changed.get():
                     while self._latest is None or self._latest is seen:
-                        await self._changed.wait()
+                        await self._changed.get().wait()
                     seen = self._latest
                 yield seen
         finally:
@@ -76,8 +77,8 @@ class Live:
                 await self.latest()
             except Exception:
                 _log.exception("the dashboard could not take a sample; it tries again")
-            async with self._changed:
-                self._changed.notify_all()
+            async with self._changed.get():
+                self._changed.get().notify_all()
             await asyncio.sleep(self.sample_interval())
 
     def sample_interval(self) -> float:

@@ -163,11 +163,11 @@ def _start(relay: Relay, lock: Any) -> None:
     if not lock.acquire(timeout=relay.settings.commit_wait):
         return
     try:
-        # ConfigurationError: the application has started it just now. RuntimeError: the interpreter is ending.
+        # ConfigurationError: the application has just started or stopped it. RuntimeError: Python is exiting.
         with suppress(ConfigurationError, RuntimeError):
             if process_of(relay).is_new:
                 _stop_at_exit()
-                relay.start()
+                process_of(relay).start(restart=False)
     finally:
         lock.release()
 

@@ -17,7 +17,7 @@ class LifecycleListener(Protocol):
     """Receives the state changes of one hub."""
 
     def on_start(self) -> None:
-        """The hub is starting. It may start again after a stop."""
+        """The hub is starting. It may start again after a stop. Raises ``ConfigurationError`` if it cannot."""
 
     def on_drain(self) -> None:
         """The running hub has begun to drain. May be called more than once."""

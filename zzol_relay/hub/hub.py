@@ -212,6 +212,7 @@ class Hub:
         """Start serving. While Redis is unavailable, clients can connect, and repeat their subscriptions."""
         if self._running:
             return self
+        self._lifecycle.on_start()
         self._authenticator.log_warnings()
         allow_long_header_lines()
         if self._serves_http:
@@ -220,7 +221,6 @@ class Hub:
         self._registry.begin()
         self._running = True
         self.draining = False
-        self._lifecycle.on_start()
         self._calls.start()
         await self._rooms.start()
         await _try_to("register the hub", self._register)

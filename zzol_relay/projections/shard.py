@@ -23,7 +23,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from zzol_relay.base.background.loops import LoopHealth
-from zzol_relay.base.background.tasks import wait_for_event
+from zzol_relay.base.background.tasks import LoopLocal, wait_for_event
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
@@ -113,7 +113,7 @@ class Shard(Generic[S]):
         self._losses = 0
         self._buffered_entries: deque[Entry] | None = None
         self._wake = asyncio.Event()
-        self._round_done = asyncio.Event()
+        self._round_done = LoopLocal(asyncio.Event)
 
     @property
     def visible(self) -> dict[str, S]:
@@ -146,7 +146,7 @@ class Shard(Generic[S]):
 
     async def next_round(self) -> None:
         """Wait until a round of ``run`` has ended, successfully or not."""
-        await self._round_done.wait()
+        await self._round_done.get().wait()
 
     def receive(self, entries: Sequence[Entry]) -> None:
         """Apply new entries."""
@@ -202,6 +202,8 @@ class Shard(Generic[S]):
         observe = self._context.observe
         # No tracebacks: an error of a state's type may have causes that quote the state.
         health = LoopHealth(name, _log, observe, retry_delays=(_RETRY_SECONDS, _ROUND_SECONDS), explain=repr)
+        # An earlier run may have used another event loop.
+        self._wake = asyncio.Event()
         while True:
             self._wake.clear()
             delay = _ROUND_SECONDS
@@ -214,8 +216,8 @@ class Shard(Generic[S]):
                     delay = _RETRY_SECONDS
                 health.failed(error, retry_in=delay, key=self.key)
                 self.error = error
-            self._round_done.set()
-            self._round_done.clear()
+            self._round_done.get().set()
+            self._round_done.get().clear()
             await wait_for_event(self._wake, delay)
 
     async def hand_over(self) -> None:

@@ -45,6 +45,7 @@ async def _run_consumers(relay: Relay, timeout: float) -> None:
     process = process_of(relay)
     if not process.consumers.declared:
         raise ConfigurationError("this relay has no consumers; declare them, or import the module that does")
+    process.reopen()
     # Consumers wait until they have loaded the operator's pauses and the shard counts.
     await asyncio.to_thread(process.deployment.refresh)
     progress = _Progress(relay)

@@ -163,7 +163,7 @@ def _on_the_sessions_loop(scope: Literal["session", "function"]) -> Callable[[An
 
 @_on_the_sessions_loop("session")
 async def _zzol_port(zzol_app: Any) -> AsyncIterator[int]:
-    """Serve the application. A relay cannot start twice, so the application runs once for all tests."""
+    """Serve the application, once for all tests."""
     try:
         from zzol_relay.testing.players import serving
     except ModuleNotFoundError as error:

@@ -31,6 +31,7 @@ def run_relay_once(relay: Relay, *, timeout: float = 5.0) -> list[Entry]:
     are not published. Raises ``AssertionError`` that says why if it takes longer than ``timeout`` seconds.
     """
     with running_clock():
+        process_of(relay).reopen()
         return _publish_all(relay, timeout)
 
 
@@ -100,6 +101,7 @@ def publish_uncommitted_for_tests(relay: Relay) -> Iterator[None]:
     def committed(events: Sequence[Event], outer: bool) -> None:
         if not outer:
             return
+        process_of(relay).reopen()
         # The copies have the data as it was recorded. The order and the sequences are those of the commit.
         copies = {event.event_id: event for event in recorded}
         for event in events:

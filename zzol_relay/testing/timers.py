@@ -35,6 +35,7 @@ async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> N
     if not 0 <= seconds < math.inf:
         raise ValueError(f"seconds must be 0 or more, not {seconds!r}")
     process = process_of(relay)
+    process.reopen()
     consumers = process.consumers
     with running_clock(), holding_timers(process.scheduled, process.database):
         timers = await asyncio.to_thread(read_timers, process.database)

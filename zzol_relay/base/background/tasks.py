@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
@@ -50,6 +50,20 @@ class TaskSet:
         error = task.exception()
         if error is not None:
             self._on_error(error)
+
+
+class LoopLocal(Generic[T]):
+    """A value that is made again when the running event loop changes. asyncio's locks work on one loop only."""
+
+    def __init__(self, make: Callable[[], T]) -> None:
+        self._make = make
+        self._current: tuple[asyncio.AbstractEventLoop, T] | None = None
+
+    def get(self) -> T:
+        loop = asyncio.get_running_loop()
+        if self._current is None or self._current[0] is not loop:
+            self._current = (loop, self._make())
+        return self._current[1]
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:

@@ -136,6 +136,10 @@ class DirectPipeline:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = closed
 
+    @property
+    def is_circuit_open(self) -> bool:
+        return self._circuit.is_open
+
     async def close(self) -> None:
         """Send what is queued, for up to ``redis_timeout`` seconds, and refuse the rest."""
         self._closed = True

@@ -23,7 +23,7 @@ from zzol_relay.base.redis.connections.cluster import Servers, cluster_url
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.connections.failovers import is_from_replica
 from zzol_relay.base.redis.connections.sync_client import MAX_CONNECTIONS, NotConnectedError, exchange
-from zzol_relay.base.telemetry import DirectFailed, DirectPublished, Observer
+from zzol_relay.base.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished, Observer
 from zzol_relay.direct.redis.commands import Completion, DirectCommands, Prepared, refusal
 from zzol_relay.direct.redis.pipeline import DirectPipeline, QueueBudget
 
@@ -90,6 +90,16 @@ class DirectPublisher:
         even if this call is cancelled."""
         self._closed = True
         await asyncio.gather(*(pipeline.close() for pipeline in self._pipelines.values()))
+
+    def reopen(self) -> None:
+        """Accept events again after ``close``, with new connections and closed circuits."""
+        if not self._closed:
+            return
+        for pipeline in self._pipelines.values():
+            if pipeline.is_circuit_open:
+                self._observe(DirectCircuitChanged(False, ""))
+        self._closed = False
+        self._pipelines = {}
 
     def _pipeline(self, prepared: Prepared) -> DirectPipeline:
         name = prepared.key if self._one_per_shard else ""
@@ -168,6 +178,10 @@ class SyncDirectPublisher:
         # Threads that still wait for a slot get one now, and are refused.
         for _ in filter(None, taken):
             self._slots.release()
+
+    def reopen(self) -> None:
+        """Accept events again after ``close``."""
+        self._closed = False
 
     def _send(self, prepared: Prepared, *, with_script: bool) -> Any:
         """Redis's reply, or an exception."""

@@ -14,6 +14,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from zzol_relay.app import Relay
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError, RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.cli import logs
@@ -78,7 +79,8 @@ def _run(relays: Sequence[Relay]) -> None:
     def start() -> None:
         try:
             for relay in relays:
-                relay.start()
+                # A signal may have stopped it already.
+                process_of(relay).start(restart=False)
         except Exception as error:
             stop_reasons.put(error)
 

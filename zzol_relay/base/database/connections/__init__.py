@@ -8,4 +8,5 @@
 4. ``one_trip``: transactions that must not hold their locks while they wait for us.
 5. ``foreign_session``, ``last_command``, ``pools`` and ``borrowed``: working with the application's own connections.
    ``interrupted`` closes one whose statement has not ended. ``routing`` asks a Session where it writes.
+   ``driver_conflicts`` warns if the installed PyMySQL breaks them.
 """

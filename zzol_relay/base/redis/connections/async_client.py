@@ -318,6 +318,7 @@ class AsyncClient:
         self._timeout = timeout
         self._connection: Connection | None = None
         self._lock = asyncio.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     async def execute(self, *commands: Command, wait: float = 0.0) -> list[Any]:
         """Run the commands in one exchange and return a reply for each; None if there is no such key.
@@ -325,6 +326,7 @@ class AsyncClient:
         ``wait`` is how many seconds Redis may take longer than the timeout. Raises the first error reply
         (``ResponseError``), and ``BrokerUnavailableError`` if Redis does not answer or refuses every command.
         """
+        self._follow_loop()
         async with self._lock:
             try:
                 if self._connection is None or self._connection.failed:
@@ -358,8 +360,17 @@ class AsyncClient:
         """Close the connection."""
         connection = self._connection
         self._connection = None
-        if connection is not None:
+        # A closed event loop cannot close its sockets. The garbage collector does.
+        if connection is not None and not (self._loop and self._loop.is_closed()):
             connection.close()
+
+    def _follow_loop(self) -> None:
+        """A relay may start again on another event loop, where the connection and the lock would not work."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self.close()
+            self._loop = loop
+            self._lock = asyncio.Lock()
 
 
 def _raise_at_client_limit(replies: list[Any]) -> None:

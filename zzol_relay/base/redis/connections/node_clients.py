@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from redis.exceptions import RedisError
 
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import LoopLocal, end_tasks
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
@@ -34,7 +34,7 @@ class NodeClients:
         self._thread = ThreadPool("cluster")
         self._clients: dict[Address | None, AsyncClient] = {}
         self._stale = True
-        self._refresh_lock = asyncio.Lock()
+        self._refresh_lock = LoopLocal(asyncio.Lock)
 
     async def split(self, keys: Iterable[str]) -> dict[Address | None, list[str]]:
         """The keys by server, in their order."""
@@ -42,9 +42,9 @@ class NodeClients:
         if self._nodes is None:
             return {None: keys} if keys else {}
         # While one caller waits for a node that hangs, the others go on with the slots that are known.
-        can_go_on = self._refresh_lock.locked() and bool(self._nodes.slots.ranges)
+        can_go_on = self._refresh_lock.get().locked() and bool(self._nodes.slots.ranges)
         if self._stale and not can_go_on:
-            async with self._refresh_lock:
+            async with self._refresh_lock.get():
                 if self._stale:
                     await self._refresh_slots(self._nodes)
         found: dict[Address | None, list[str]] = {}
