@@ -169,3 +169,53 @@ def test_mistakes_are_explained(db, relay):
 def test_its_session_class_on_a_plain_relay_is_explained(db, start_consumer, caplog):
     start_consumer(write, declare={"session_class": db.session.session_factory.class_})
     assert "declare the consumer with zzol_relay.flask.FlaskRelay" in caplog.text
+
+
+@pytest.mark.parametrize("first", ["running", "stopped", "with other keys"])
+def test_a_listener_that_runs_in_two_applications_is_reported(first, relay, create_app, caplog):
+    relay.listener("room")(lambda stream, entries: None)
+    site = create_app(ZZOL_KEY_PREFIX="other" if first == "with other keys" else None)
+    site.test_client().get("/")
+    if first == "stopped":
+        relay.current.stop()
+    admin = create_app()
+    for _ in range(2):
+        admin.test_client().get("/")
+    assert caplog.text.count("each event twice") == (first == "running")
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_only_an_explicit_start_restarts_a_stopped_relay(has_run, relay, create_app, caplog):
+    seen = []
+    relay.listener("room")(lambda stream, entries: seen.extend(each.type for each in entries))
+    client = create_app().test_client()
+    if has_run:
+        client.get("/")
+    relay.current.stop()
+    client.get("/")
+    relay.start()
+    assert not process_of(relay.current).is_running()
+    for _ in range(2):
+        relay.current.start()
+        client.get("/")
+        assert process_of(relay.current).is_running()
+        for name in ("first", "last"):
+            relay.current.publish_sync("room:A", name)
+        wait_until(lambda: "last" in seen)
+        assert seen == ["first", "last"]
+        seen.clear()
+        relay.current.stop()
+    assert "each event twice" not in caplog.text
+    assert "could not start" not in caplog.text
+
+
+def test_a_stop_during_the_automatic_start_is_final(relay, create_app, monkeypatch):
+    def stop_after_the_check(process):
+        process.stop()
+        return True
+
+    app = create_app()
+    process = process_of(relay.current)
+    monkeypatch.setattr(type(process), "is_new", property(stop_after_the_check))
+    app.test_client().get("/")
+    assert not process.is_running()

@@ -45,6 +45,29 @@ def serve():
 
 threading.Thread(target=serve).start()
 """
+ASYNC_VIEWS = """
+import asyncio, queue
+received, may_return = queue.Queue(), threading.Event()
+
+@relay.listener("room")
+def forward(stream, entries):
+    received.put(entries[0].type)
+    may_return.wait(20)
+
+@app.get("/async")
+async def view():
+    return await asyncio.sleep(0.001, "done")
+
+app.get("/run")(lambda: asyncio.run(view()))
+statuses = lambda: [app.test_client().get(path).status_code for path in ("/async", "/run")]
+print("idle", *statuses())
+relay.current.publish_sync("room:A", "first")
+received.get(timeout=20)
+print("in a listener", *statuses())
+may_return.set()
+relay.current.publish_soon("room:A", "second")  # Any greenlet may use the relay's loop.
+print(received.get(timeout=20))
+"""
 
 
 def test_an_interrupted_request_does_not_abort_the_start(run_child, child_env):
@@ -56,3 +79,9 @@ def test_a_server_that_outlives_the_main_thread_is_reported(earlier, run_child, 
     child = run_child(APPLICATION + earlier + IN_THREAD, **child_env)
     child.wait_for_line("the main thread has ended")
     child.wait_for_line("status 404")
+
+
+def test_async_views_work_beside_a_listener_under_gevent(run_child, child_env):
+    program = "from gevent import monkey; monkey.patch_all()" + APPLICATION + ASYNC_VIEWS
+    lines = run_child(program, **child_env).output()
+    assert lines[-3:] == ["idle 200 200", "in a listener 200 200", "second"]

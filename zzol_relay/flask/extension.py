@@ -113,13 +113,8 @@ class FlaskRelay:
 
         def decorate(listener: L) -> L:
             _check_listener(listener)
-
-            def declare(lifecycle: Lifecycle) -> None:
-                on_entries = in_app_context(lifecycle.app, listener)
-                on_each_loss = in_app_context(lifecycle.app, on_loss or (lambda loss: None))
-                lifecycle.add_listener(DeclaredListener(stream, on_entries, on_each_loss))
-
-            self._add(declare)
+            declared = DeclaredListener(stream, listener, on_loss or (lambda loss: None))
+            self._add(lambda lifecycle: lifecycle.add_listener(declared))
             return listener
 
         return decorate
@@ -167,7 +162,10 @@ class FlaskRelay:
         return include(name, kind, parents)
 
     def start(self) -> None:
-        """Start the relay and its listeners in this process without waiting for a request. You can call it twice."""
+        """Start the relay and its listeners in this process without waiting for a request. You can call it twice.
+
+        Like a request, it leaves a stopped relay stopped. ``relay.current.start()`` restarts that.
+        """
         self._lifecycle().start()
 
     def _add(self, declaration: Callable[[Lifecycle], None]) -> None:

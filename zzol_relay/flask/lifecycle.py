@@ -9,6 +9,7 @@ import contextvars
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -19,6 +20,7 @@ from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
+from zzol_relay.flask.contexts import in_app_context
 from zzol_relay.subscriptions.subscription import Listener, Loss
 
 if TYPE_CHECKING:
@@ -28,6 +30,9 @@ _log = get_logger("zzol_relay")
 
 _START_TIMEOUT_SECONDS = 10.0
 """How long a request waits for the start, which continues in the background."""
+
+_listening: weakref.WeakValueDictionary[tuple[object, ...], Relay] = weakref.WeakValueDictionary()
+"""The relay that last started a listener, by process, function and stream."""
 
 
 class DeclaredListener(NamedTuple):
@@ -126,11 +131,30 @@ class Lifecycle:
             if os.getpid() != self._created_pid:
                 # Handlers must not use connections of the parent process.
                 self._engine.dispose(close=False)
-            self.relay.start()
+            # stop() may have been called since the check.
+            process.start(restart=False)
         if self._listeners:
             _warn_if_not_patched(self.app)
         for declared in self._listeners:
-            process.subscribe_in_background(declared.stream, declared.listener, declared.on_loss)
+            self._warn_if_duplicate(declared)
+            listener = in_app_context(self.app, declared.listener)
+            on_loss = in_app_context(self.app, declared.on_loss)
+            process.subscribe_in_background(declared.stream, listener, on_loss)
+
+    def _warn_if_duplicate(self, declared: DeclaredListener) -> None:
+        """Warn if another application of this process passes the same entries to the same function."""
+        if not process_of(self.relay).is_running():
+            return
+        settings = self.relay.settings
+        key = (os.getpid(), id(declared.listener), settings.redis_url, settings.key_prefix, declared.stream)
+        other = _listening.setdefault(key, self.relay)
+        if other is not self.relay and process_of(other).is_running():
+            _log.warning(
+                "two Flask applications in this process run the same listener, so clients can get each event twice;"
+                " give one of them its own FlaskRelay without listeners",
+                extra={"application": self.app.name, "stream": declared.stream},
+            )
+        _listening[key] = self.relay
 
 
 def _warn_if_not_patched(app: Flask) -> None:
