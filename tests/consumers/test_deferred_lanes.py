@@ -1,6 +1,7 @@
 """Channels with only ignored events wait briefly, and share a transaction. Nothing else waits for them."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import event as events
@@ -153,3 +154,11 @@ def test_events_that_are_left_to_a_newer_release_are_listed_at_once(start, ignor
     ignore("A", 1)
     wait_until(relay.retries.list)
     assert [each.channel for each in relay.retries.list()] == ["orders:A"]
+
+
+def test_their_wait_ends_under_a_frozen_clock(start_consumer, redis_client, monkeypatch):
+    """Like ``freeze_time(real_asyncio=True)``, where only the event loop's clock runs."""
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.lanes.time", SimpleNamespace(monotonic=lambda: 0.0))
+    add_numbers(redis_client, "A", [1], type="other")
+    start_consumer(declare={"types": ["order.paid"]})
+    wait_until(lambda: group_is_done(redis_client))

@@ -187,6 +187,7 @@ class ConsumerRunner:
             *(self._spawn(f"{name} acks", functools.partial(self._acknowledge, key)) for key in self._groups),
             *(self._spawn(f"{name} lanes", functools.partial(self._refill, shard)) for shard in self._shards),
             self._spawn(f"{name} lanes", self._end_long_waits),
+            self._spawn(f"{name} lanes", self._lanes.keep_flushing_deferred),
             self._spawn(f"{name} replays", self._replay),
             self._spawn(f"{name} retries", self._retry_on_request),
             *(self._spawn(f"{name} upkeep {shard.group.key}", shard.maintain) for shard in self._shards),

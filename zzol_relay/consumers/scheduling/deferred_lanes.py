@@ -5,8 +5,7 @@ No handler runs in that transaction. So it locks no row of the application, and 
 
 from __future__ import annotations
 
-import math
-import time
+import asyncio
 
 from zzol_relay.consumers.scheduling.lane_state import Lane
 
@@ -16,34 +15,39 @@ _MAX_LANES = 64
 
 
 class DeferredLanes:
-    """They are due after ``DEFER_SECONDS``, or once they fill a batch of ``max_entries``. Not thread-safe."""
+    """They are due after ``make_due``, or once they fill a batch of ``max_entries``. Not thread-safe."""
 
     def __init__(self, max_entries: int) -> None:
         self._max_entries = max_entries
         self._sizes: dict[str, int] = {}
         self._entries = 0
-        self._deadline = math.inf
+        self._is_flushed = False
+        self._has_lanes = asyncio.Event()
 
     @property
-    def due_at(self) -> float:
-        """A monotonic time, or infinity."""
+    def is_due(self) -> bool:
         is_full = self._entries >= self._max_entries or len(self._sizes) >= _MAX_LANES
-        return 0.0 if is_full else self._deadline
+        return is_full or self._is_flushed
+
+    async def wait(self) -> None:
+        """Wait for a lane, and then for more. It uses the loop's clock, because tests freeze ``time.monotonic``."""
+        await self._has_lanes.wait()
+        await asyncio.sleep(DEFER_SECONDS)
 
     def add(self, lane: Lane) -> None:
         """Add a lane, or update its size."""
         self._entries += len(lane.items) - self._sizes.get(lane.name, 0)
         self._sizes[lane.name] = len(lane.items)
-        self._deadline = min(self._deadline, time.monotonic() + DEFER_SECONDS)
+        self._has_lanes.set()
 
     def discard(self, name: str) -> None:
         self._entries -= self._sizes.pop(name, 0)
         if not self._sizes:
-            self._deadline = math.inf
+            self._is_flushed = False
+            self._has_lanes.clear()
 
     def make_due(self) -> None:
-        if self._sizes:
-            self._deadline = 0.0
+        self._is_flushed = bool(self._sizes)
 
     def take(self) -> list[str]:
         """Remove the lanes of one batch, the oldest first. Those that do not fit into it are due at once."""

@@ -17,7 +17,6 @@ import asyncio
 import dataclasses
 import heapq
 import itertools
-import math
 import threading
 import time
 import zlib
@@ -274,6 +273,11 @@ class Lanes:
             self._deferred.make_due()
         self.ready.set()
 
+    async def keep_flushing_deferred(self) -> None:
+        while True:
+            await self._deferred.wait()
+            self.flush_deferred()
+
     def end_long_waits(self) -> None:
         """Let entries continue that have waited ``gap_timeout`` seconds for earlier ones."""
         with self._lock:
@@ -287,18 +291,16 @@ class Lanes:
         with self._lock:
             if self._closed:
                 return None
-            if self._queue:
+            if self._queue or self._deferred.is_due:
                 return 0.0
-            due_at = self._deferred.due_at
             if self._delayed and len(self._retrying) < _MAX_QUEUED_RETRIES:
-                due_at = min(due_at, self._delayed[0][0])
-            return None if due_at == math.inf else max(0.0, due_at - time.monotonic())
+                return max(0.0, self._delayed[0][0] - time.monotonic())
+            return None
 
     def _take_deferred(self) -> list[LaneBatch]:
         """A batch of deferred lanes, if they are due. They alternate with other lanes, so that neither starve."""
         with self._lock:
-            is_due = self._deferred.due_at <= time.monotonic()
-            self._took_deferred = is_due and not self._took_deferred and not self._closed
+            self._took_deferred = self._deferred.is_due and not self._took_deferred and not self._closed
             if not self._took_deferred:
                 return []
             batches = []
@@ -413,9 +415,8 @@ class Lanes:
     def _after_change(self, lane: Lane, *, goes_first: bool = False) -> None:
         """After any change of a lane: defer it, queue it, request the entries that it needs, or remove it."""
         if self._may_defer(lane):
-            due_at = self._deferred.due_at
             self._deferred.add(lane)
-            if self._deferred.due_at < due_at:
+            if self._deferred.is_due:
                 self.ready.set()
             return
         self._deferred.discard(lane.name)
