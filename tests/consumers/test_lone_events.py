@@ -3,21 +3,26 @@
 import asyncio
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
+import msgspec
 import pytest
 from sqlalchemy import event as events
 from sqlalchemy import text
 
 from tests.consumers.test_transactions import lose_a_deadlock
-from tests.support.consumers import KEY, ORDERS, group_is_done, hold, inbox, order, record, write
-from tests.support.databases import ON_MARIADB_11_TOO, TABLES
+from tests.support.consumers import KEY, ORDERS, add_entry, group_is_done, hold, inbox, order, pending, record, write
+from tests.support.databases import ON_MARIADB_11_TOO, TABLES, create_user
 from tests.support.outbox import column, execute
+from tests.support.undone import add_undone
 from tests.support.waiting import wait_until
 from zzol_relay import RejectedError
 from zzol_relay.base.database.connections.errors import is_retryable
 from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.consumers.data_loss.bookmark import Bookmark
 from zzol_relay.consumers.sql.inbox import Inbox, InboxState
+from zzol_relay.recovery.failover.sql.store import TIMELINE
+from zzol_relay.recovery.failover.timeline import Timeline
 
 pytestmark = [pytest.mark.usefixtures("effects"), ON_MARIADB_11_TOO]
 
@@ -171,6 +176,64 @@ def test_a_lost_commit_is_noticed_first(channel, expected, other, start, send, e
     send(channel, 3)
     effects.wait_for(3)
     assert effects.of("A") == expected
+
+
+def test_a_listed_undone_event_reaches_no_handler(engine, start, redis_client, calls):
+    """Its outbox row exists, because the application has recorded it again."""
+    start()
+    event_id = uuid.UUID(int=2)
+    entry_id = f"{2**42}-0"
+    with engine.begin() as connection:
+        connection.execute(TABLES.outbox.update().values(event_id=event_id.bytes, sequence=2))
+    add_undone(engine, 2, stream_key=KEY, entry_id=entry_id, channel="orders:A")
+    ((_, first),) = redis_client.xrange(KEY)
+    redis_client.xadd(KEY, first | {"id": str(event_id), "sequence": f"{2:020}", "zzolorigin": "ours"}, id=entry_id)
+    wait_until(lambda: group_is_done(redis_client))
+    assert calls == [(1, False)]
+
+
+@pytest.mark.parametrize(("channel", "sequence"), [("A", 2), ("new", 1)])
+def test_an_event_without_its_outbox_row_waits_for_the_scan(channel, sequence, engine, start, redis_client, calls):
+    start()
+    timeline = msgspec.json.encode(Timeline(origin="ours", count=1, checked_to=0))
+    with engine.begin() as connection:
+        connection.execute(TABLES.lease.insert().values(name=TIMELINE, progress=timeline))
+    add_entry(redis_client, channel, 2, sequence=sequence, zzolorigin="ours")
+    # The delivery of an entry that waits is refunded.
+    wait_until(lambda: len(calls) > 1 or [each["times_delivered"] for each in pending(redis_client)] == [0])
+    assert calls == [(1, False)]
+
+
+def test_it_needs_no_privilege_to_delete(engine, make_engine, start, send, effects):
+    """If the server denies the fast path for that, it is tried only once."""
+    url = create_user(engine, "USAGE")
+    for table in [*TABLES.metadata.tables, "effect"]:
+        privileges = "SELECT, INSERT" if table == TABLES.inbox.name else "SELECT, INSERT, UPDATE, DELETE"
+        execute(engine, f"GRANT {privileges} ON {table} TO '{url.username}'@'127.0.0.1'")
+    own = make_engine(url)
+    errors = []
+    events.listen(own, "handle_error", lambda context: errors.append(context.original_exception))
+    start(on=own, max_attempts=1)
+    send("A", 2)
+    send("A", 3)
+    assert effects.of("A") == [1, 2, 3]
+    assert [each.args[0] for each in errors] in ([], [1142])
+
+
+@pytest.mark.parametrize("days", [-1, 1])
+def test_a_wrong_estimate_of_the_clock_is_not_stored(days, engine, start, send, monkeypatch):
+    """The cleanup would delete the inbox row too early, or too late."""
+    open_if_next = Inbox.open_if_next
+
+    def after_a_jump(statements, *arguments):
+        of_database, ours = statements._clock
+        statements._clock = of_database + timedelta(days), ours
+        return open_if_next(statements, *arguments)
+
+    start()
+    monkeypatch.setattr(Inbox, "open_if_next", after_a_jump)
+    send("A", 2)
+    assert column(engine, "SELECT TIMESTAMPDIFF(HOUR, processed_at, UTC_TIMESTAMP()) FROM zzol_inbox_event") == [0, 0]
 
 
 def fail(session):
