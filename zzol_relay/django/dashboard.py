@@ -19,6 +19,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, include, re_path, reverse
 
 from zzol_relay.app import Relay
+from zzol_relay.base.background.event_loop import has_greenlets_for_threads
 from zzol_relay.django.relays import get_relay
 
 if TYPE_CHECKING:
@@ -95,7 +96,8 @@ class _DashboardBridge:
         self._cached: tuple[int, Relay, ASGIApp] | None = None
 
     def respond(self, request: HttpRequest, page: str, name: str, role: Role) -> HttpResponse:
-        if _has_greenlets_for_threads():
+        # Django would take all requests for async code because of our loop, and refuse their queries.
+        if has_greenlets_for_threads():
             text = "The dashboard cannot run under gevent or eventlet. Serve it with 'manage.py zzol dashboard'.\n"
             return HttpResponse(text, status=501, content_type="text/plain")
         app = self._app()
@@ -161,14 +163,6 @@ def _loop() -> asyncio.AbstractEventLoop:
         else:
             new.close()
     return _loops[pid]
-
-
-def _has_greenlets_for_threads() -> bool:
-    """Whether gevent or eventlet has patched threading.
-
-    Django would then take all requests for async code because of our loop, and refuse their queries.
-    """
-    return threading.get_ident.__module__.startswith(("gevent", "eventlet"))
 
 
 def _bytes(text: str) -> bytes:
