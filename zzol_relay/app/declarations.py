@@ -1,10 +1,4 @@
-"""Stores the streams that a process declares, so that workers and tools know them.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- layout: a stream's shard count.
-"""
+"""Stores the streams that a process declares, so that workers and tools know them."""
 
 from __future__ import annotations
 

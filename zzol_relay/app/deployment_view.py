@@ -1,18 +1,11 @@
 """Caches the deployment's state in a process: its pauses, the shard count of each stream, and its servers.
 
-An epoch is a shard's fencing token. A reshard pauses the stream and then begins new epochs in Redis. A process uses an
-epoch only if it has read the pauses and shard counts after that epoch. So Redis rejects the recorded events of a
-process that has missed the reshard, however long it was frozen, and whatever Redis has lost meanwhile.
+A reshard pauses the stream and then begins new epochs in Redis. A process uses an epoch only if it has read the pauses
+and shard counts after that epoch. So Redis rejects the recorded events of a process that has missed the reshard,
+however long it was frozen, and whatever Redis has lost meanwhile.
 
 Before it uses an epoch, it also writes the time of the database's last lossy failover (setback) to the shard, because
 an older copy of Redis lacks it.
-
-Terms:
-
-- setback: a lossy failover or a restore, in which the database has lost commits.
-- undone: in Redis, although the database has lost its commit.
-- timeline: the failover detector's checkpoint in the database: a round count, and how far entries are verified.
-- origin: the id of the database that an entry was sent from. It changes with each restart and failover.
 """
 
 from __future__ import annotations

@@ -2,10 +2,6 @@
 
 A forked child has none of its parent's threads, shares its sockets, and locks may be held for ever. After patching,
 threads are greenlets, and one that waits on a queue or a lock from before blocks all the others.
-
-Terms:
-
-- part: a component with its own background jobs and health, such as the outbox.
 """
 
 from __future__ import annotations

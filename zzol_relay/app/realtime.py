@@ -1,10 +1,4 @@
-"""``RealTime``: the parts of a relay that run on an event loop.
-
-Terms:
-
-- direct event: an event that goes straight to Redis, without an outbox row.
-- input: a message that a WebSocket client publishes.
-"""
+"""``RealTime``: the parts of a relay that run on an event loop."""
 
 from __future__ import annotations
 

@@ -3,12 +3,6 @@
 The database is the source of truth. Redis caches the counts for processes that cannot reach the database, because
 direct events must work without it. If some of these may have gone to wrong shards, all shards of the stream get new
 epochs afterwards, which notifies their readers.
-
-Terms:
-
-- epoch: a shard's fencing token. It changes whenever Redis may have lost data, and in a reshard.
-- layout: a stream's shard count.
-- direct event: an event that goes straight to Redis, without an outbox row.
 """
 
 from __future__ import annotations

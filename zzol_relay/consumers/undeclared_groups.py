@@ -1,8 +1,6 @@
 """Trims the shards that have a consumer group, although no running process declares their stream with ``groups``.
 
 Publishers do not trim such a shard, and no consumer of the relay does. Without this, it would fill Redis.
-
-A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
 """
 
 from __future__ import annotations

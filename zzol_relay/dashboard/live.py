@@ -1,7 +1,4 @@
-"""Takes samples of the deployment for all viewers together, and none while nobody watches.
-
-A ``Sample`` is a status snapshot of the deployment.
-"""
+"""Takes samples of the deployment for all viewers together, and none while nobody watches."""
 
 from __future__ import annotations
 

@@ -1,9 +1,6 @@
 """The hub: sends the events of streams to its clients, each once and in order.
 
-A *room* is a channel with its subscribers (*members*) on this server. A *directive* is a control command to all hubs,
-such as a kick. It is *unconfirmed* until the client is known to have received it. A *feed* reads one stream from Redis.
-A *durable* stream serves its history from the outbox, which *direct* events bypass. An *epoch* is a generation of a
-channel's history: offsets are comparable only within one.
+A *feed* reads one stream from Redis.
 """
 
 from __future__ import annotations

@@ -4,11 +4,8 @@ The package's docstring has the state diagram. If entries are trimmed before the
 stops applying entries, and loads the shard again. A change of shards ends in a load too: ``reshard`` has moved the
 snapshots.
 
-A process *holds* a shard while it has its states in memory. A saved state that cannot be decoded is *set aside*
-(quarantined). The owner of the shard's *lease* saves and fires timers first. An *epoch* is a generation of a shard in
-Redis; a new one begins when Redis loses data. The *basis* ranks the processes' states after such a loss, by how far
-they had read: all adopt the highest. A *gap* is a range of entries that were trimmed unread. A *layout* is a number of
-shards.
+A saved state that cannot be decoded is *set aside* (quarantined). The owner of the shard's *lease* saves and fires
+timers first. A *gap* is a range of entries that were trimmed unread.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Detects that the database has lost a consumer's commits, and rewinds the shard to the committed offset.
 
-The *bookmark* is the committed offset: the oldest entry that the group has not acknowledged. It is stored in the
-consumer's database, so a lossy failover reverts it together with the handlers' work. The *commit watermark* is what
-this process knows to be committed: the time of the last saved offset, and one event of each later commit. Each
-acknowledgement stores the watermark in Redis, for the next process.
+The bookmark is stored in the consumer's database, so a lossy failover reverts it together with the handlers' work. The
+*commit watermark* is what this process knows to be committed: the time of the last saved offset, and one event of each
+later commit. Each acknowledgement stores the watermark in Redis, for the next process.
 
 For example, the offset is saved at entry 100, and the entries up to 120 are handled. A failover loses the last five.
 The next transaction does not find the event of entry 120, and handles nothing. The entries from 100 on are redelivered,

@@ -1,10 +1,6 @@
 """One consumer group on one shard: reading, acknowledging, and taking over entries from members that died.
 
 This asyncio module only talks to Redis. ``zzol_relay.consumers`` decides what happens with an entry.
-
-A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
-
-A shard's *epoch* is a generation id that changes whenever Redis may have lost entries of it.
 """
 
 from __future__ import annotations

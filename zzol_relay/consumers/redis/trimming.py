@@ -1,7 +1,4 @@
-"""Trims what all consumer groups of a shard have handled, for a process that runs none of them.
-
-A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
-"""
+"""Trims what all consumer groups of a shard have handled, for a process that runs none of them."""
 
 from __future__ import annotations
 

@@ -5,6 +5,6 @@
 3. ``lane_batches``: the entries that a worker takes from one lane, and their result.
 4. ``batching``: how many lanes share a transaction, and when the shards are read.
 5. ``deferred_lanes``: collects the lanes that have only ignored events.
-6. ``retry_slots``: keeps retries from taking all workers.
+6. ``retry_slots``: keeps retries from taking all workers. A *retry slot* is the right to use one for a retry.
 7. ``crash_isolation``: runs entries that may have crashed a process one at a time.
 """

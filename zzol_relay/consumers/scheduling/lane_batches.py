@@ -1,4 +1,4 @@
-"""The entries that a worker takes from one lane (a channel's queue), and the result that it returns."""
+"""The entries that a worker takes from one lane, and the result that it returns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state of one lane (a channel's queue), which ``lanes`` and ``lane_buffer`` share."""
+"""The state of one lane, which ``lanes`` and ``lane_buffer`` share."""
 
 from __future__ import annotations
 

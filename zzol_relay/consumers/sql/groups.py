@@ -1,7 +1,4 @@
-"""What the database remembers of consumer groups, because Redis may lose them.
-
-A *bookmark* is a consumer group's committed offset in a shard, stored in the database.
-"""
+"""What the database remembers of consumer groups, because Redis may lose them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plans what a consumer does with the next events of a lane (a channel's queue), from the inbox state. No I/O.
+"""Plans what a consumer does with the next events of a lane, from the inbox state. No I/O.
 
 The plan assumes that each handler succeeds. A transaction follows it until one fails, or until its time is over.
 

@@ -10,8 +10,6 @@ A relay that dies costs the events that it had read an attempt, but only a failu
 
 ``Retry-After`` stops all requests if it comes with 429, or if the health probes fail with it. Otherwise only the lanes
 of the request wait, and a refused input does not wait at all. After 502, 503 or 504, the request's lanes back off.
-
-An *input* is an event that a client has sent.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Remembers whose inputs a webhook's backend has refused, so that one player cannot block a room.
 
 It takes several requests to find one bad input, and a player can send them faster than that. So a player *floods* a
-lane (a channel's queue) if the backend has refused three of their inputs there, and the lane is more than a second
-behind at that pace. For example, a refusal took 0.2 s, and six events wait. Then all inputs of that player in a refused
-request become dead letters together.
+lane if the backend has refused three of their inputs there, and the lane is more than a second behind at that pace. For
+example, a refusal took 0.2 s, and six events wait. Then all inputs of that player in a refused request become dead
+letters together.
 
 A single refused input is sent a second time, and becomes a dead letter if the health probes succeed. An anonymous
 client counts as a new player with each connection.

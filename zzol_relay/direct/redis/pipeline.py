@@ -7,11 +7,6 @@ The inputs of clients differ in two ways. A busy loop gathers those of several i
 (``_LINGER_SECONDS``), and a flood of them is sent in the middle of an iteration (``_MAX_GATHERED_EVENTS``).
 
 Sending and reply handling are plain callbacks. A task does only what has to wait: it connects, and checks the shards.
-
-Terms:
-
-- direct event: an event that goes straight to Redis, without an outbox row.
-- input: a message that a WebSocket client publishes.
 """
 
 from __future__ import annotations
