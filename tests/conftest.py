@@ -32,7 +32,7 @@ sys.dont_write_bytecode = False
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
-from tests.support import caches, disturbance, durations, evidence, leftovers, patience, ports, selection
+from tests.support import caches, disturbance, durations, evidence, leftovers, ports, selection, timeouts
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, after_a_burst, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
@@ -85,7 +85,7 @@ hypothesis.settings.register_profile("quick", hypothesis.settings(), max_example
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    for plugin in (selection, patience, disturbance, evidence, leftovers, durations):
+    for plugin in (selection, timeouts, disturbance, evidence, leftovers, durations):
         pluginmanager.register(plugin)
     parser.addoption("--durations-by-file", type=int, default=0, metavar="N", help="list the N slowest test files")
 
@@ -375,7 +375,7 @@ def make_relay(
         own = Facts()
         given = {"redis_url": redis_server.url, **options}
         if not keeps_defaults:
-            given = patience.settings_with(FAST | given)
+            given = timeouts.settings_with(FAST | given)
         settings = Settings.load({}, **given)
         relay = RelayUnderTest(
             engine, streams, settings=settings, observers=(own, facts, *observers), worker=worker, name=name

@@ -17,7 +17,7 @@ from loadtest.harness.proxy import TcpProxy
 from tests.support.consumers import add_numbers, order, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import execute
-from tests.support.waiting import PATIENCE, until, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.sqlalchemy_versions import await_
@@ -52,7 +52,7 @@ async def test_a_silent_database_takes_no_thread_of_the_application(
             try:
                 snapshots = [asyncio.create_task(relay.snapshot("orders:A", lambda session: 1)) for _ in range(8)]
                 await asyncio.sleep(0)
-                async with asyncio.timeout(PATIENCE):
+                async with asyncio.timeout(MAX_WAIT):
                     assert await relay.publish(order("A", 1))
             finally:
                 proxy.resume()
@@ -102,7 +102,7 @@ async def test_hanging_handlers_leave_a_connection_to_snapshots_and_one_to_the_a
 ):
     is_async = driver == "asyncmy"
     make = create_async_engine if is_async else make_engine
-    own = make(engine.url.set(drivername=f"mysql+{driver}"), pool_size=2, max_overflow=2, pool_timeout=PATIENCE)
+    own = make(engine.url.set(drivername=f"mysql+{driver}"), pool_size=2, max_overflow=2, pool_timeout=MAX_WAIT)
     go_on = threading.Event()
     hanging = []
 
@@ -203,10 +203,10 @@ def test_a_connection_returns_with_the_autocommit_of_its_driver(
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("driver", ["pymysql", "asyncmy"])
 async def test_a_handler_may_take_a_snapshot(driver, relay_tables, engine, make_engine, make_shop, redis_client):
-    """The share has one place, and the handler holds it."""
+    """The share has one slot, and the handler holds it."""
     is_async = driver == "asyncmy"
     make = create_async_engine if is_async else make_engine
-    own = make(engine.url.set(drivername=f"mysql+{driver}"), pool_size=2, max_overflow=0, pool_timeout=PATIENCE)
+    own = make(engine.url.set(drivername=f"mysql+{driver}"), pool_size=2, max_overflow=0, pool_timeout=MAX_WAIT)
     relay = make_shop(on=own)
     seen = []
 
@@ -261,7 +261,7 @@ def test_the_first_snapshot_breaks_no_listener_that_is_running(
 
     with ThreadPoolExecutor(1) as application:
         request = application.submit(lambda: own.connect().close())
-        assert has_begun.wait(PATIENCE)
+        assert has_begun.wait(MAX_WAIT)
         try:
             asyncio.run(relay.snapshot("orders:A", lambda session: 1))
         finally:

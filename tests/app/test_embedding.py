@@ -14,7 +14,7 @@ from sqlalchemy.pool import Pool
 
 from tests.support.outbox import STREAMS, column, execute, record
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses, values
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay import Event, RecordingError, Relay, Stream
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.core.telemetry import Published
@@ -131,7 +131,7 @@ def test_scoped_sessions_of_many_threads(relay, engine, redis_client, monkeypatc
     # On a busy machine Redis would count as slow, and then no commit waits.
     monkeypatch.setattr("zzol_relay.outbox.after_commit._SLOW_REDIS_SECONDS", 60.0)
     sessions = scoped_session(sessionmaker(engine))
-    together = threading.Barrier(5, timeout=PATIENCE)
+    together = threading.Barrier(5, timeout=MAX_WAIT)
 
     def play(thread: int) -> None:
         together.wait()

@@ -52,11 +52,11 @@ async def test_from_a_commit_and_from_publish_to_a_client(engine, make_relay):
         peer = await server.peer("A")
         await asyncio.to_thread(record, relay, engine, count=2)
         await peer.has(0, 1)
-        await publish_patiently(relay, "tap")
+        await publish_with_retries(relay, "tap")
         await until(lambda: "tap" in peer.data)
 
 
-async def publish_patiently(relay, data):
+async def publish_with_retries(relay, data):
     """A direct event fails if Redis needs more than a second."""
     async with asyncio.timeout(30):
         while True:

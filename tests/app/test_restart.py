@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.consumers import KEY, ORDERS, order, record
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.waiting import PATIENCE, until, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import BrokerError, ConfigurationError, InvalidEventError, PausedError
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.telemetry import LoopFailed
@@ -113,7 +113,7 @@ def test_requests_and_guards_go_on_in_another_event_loop(relay):
 
         async with relay.subscribe("orders", answer), relay.guard(name, "1") as first:
             assert first
-            assert (await relay.request(request, timeout=PATIENCE)).type == "done"
+            assert (await relay.request(request, timeout=MAX_WAIT)).type == "done"
 
     async def lifespan(name):
         async with relay:
@@ -218,19 +218,19 @@ async def test_the_test_helpers_work_on_a_stopped_relay(relay, engine):
     relay.start().stop()
     handled = consume(relay)
     record(relay, engine, [order("A", 1)])
-    assert len(run_relay_once(relay, timeout=PATIENCE)) == 1
+    assert len(run_relay_once(relay, timeout=MAX_WAIT)) == 1
     relay.stop()
     with publish_uncommitted_for_tests(relay), engine.connect() as connection:
         connection.begin()
         with Session(connection) as session, session.begin():
             relay.record(session, order("B", 2))
     relay.stop()
-    await run_consumers(relay, timeout=PATIENCE)
+    await run_consumers(relay, timeout=MAX_WAIT)
     assert sorted(handled) == [1, 2]
     relay.stop()
     with relay.begin(engine) as connection:
         relay.record(connection, order("A", 3), at=timedelta(hours=1))
-    await pass_time(relay, 3600, timeout=PATIENCE)
+    await pass_time(relay, 3600, timeout=MAX_WAIT)
     assert sorted(handled) == [1, 2, 3]
 
 
@@ -260,14 +260,14 @@ def test_it_does_not_start_while_it_stops(relay, monkeypatch):
 
     def hang():
         reached.set()
-        assert go_on.wait(PATIENCE)
+        assert go_on.wait(MAX_WAIT)
 
     relay.start()
     monkeypatch.setattr(process_of(relay).cleanup, "interrupt", hang)
     stopping = threading.Thread(target=relay.stop)
     stopping.start()
     try:
-        assert reached.wait(PATIENCE)
+        assert reached.wait(MAX_WAIT)
         with pytest.raises(ConfigurationError, match="still stopping"):
             relay.start()
     finally:

@@ -15,10 +15,10 @@ from tests.support.cli import WORKER, run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import failure_of
 from tests.support.outbox import record
-from tests.support.patience import patient_settings
 from tests.support.streams import entries_in_order, statuses
+from tests.support.timeouts import relaxed_settings
 from tests.support.timing import within
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import BrokerUnavailableError, Settings
 from zzol_relay.base.database import migrate
 from zzol_relay.base.database.connections.connection import Database
@@ -82,7 +82,7 @@ def test_events_are_published_soon_after_the_database_answers_again(silent, engi
 def test_a_schema_that_cannot_be_read_is_given_up(engine):
     """Only a migration may take as long as it needs."""
     settings = Settings.load({}, database_timeout=1.0)
-    migrate.upgrade(engine, patient_settings())
+    migrate.upgrade(engine, relaxed_settings())
     with engine.connect() as connection:
         connection.execute(text("LOCK TABLES zzol_alembic_version WRITE"))
         with pytest.raises(OperationalError) as caught:
@@ -108,7 +108,7 @@ def test_a_worker_beside_a_silent_database_ends_at_the_first_signal(silent, redi
     silent.settimeout(20)
     with silent.accept()[0]:
         child.kill(signal.SIGTERM)
-        assert child.wait(PATIENCE) == 0
+        assert child.wait(MAX_WAIT) == 0
 
 
 @pytest.mark.extended
@@ -152,9 +152,9 @@ def test_a_worker_leaves_connections_that_stay_silent(
         getattr(proxy, silence)()
         connections = proxy.connections
         record(producer, engine, count=20)
-        proxy.wait_for(lambda _: proxy.connections > connections, PATIENCE)
+        proxy.wait_for(lambda _: proxy.connections > connections, MAX_WAIT)
         proxy.heal()
         # Only the server can free rows that a silent connection has locked. MariaDB does so after ten seconds.
-        wait_until(lambda: statuses(engine) == {"PUBLISHED": 21}, 2 * PATIENCE)
+        wait_until(lambda: statuses(engine) == {"PUBLISHED": 21}, 2 * MAX_WAIT)
         worker.stop()
     assert len(entries_in_order(redis_client)) == 21

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.consumers import ORDERS, order
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import ConfigurationError, Relay
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.embedded import free_port
@@ -66,11 +66,11 @@ async def test_a_cancelled_start_leaves_no_threads(sqlite_engine, make_relay, mo
 
     def learn() -> None:
         learning.set()
-        assert go_on.wait(PATIENCE)
+        assert go_on.wait(MAX_WAIT)
 
     monkeypatch.setattr(relay._process.deployment, "learn", learn)
     starting = asyncio.create_task(relay.__aenter__())
-    await asyncio.to_thread(learning.wait, PATIENCE)
+    await asyncio.to_thread(learning.wait, MAX_WAIT)
     starting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await starting

@@ -10,7 +10,7 @@ from sqlalchemy import event
 
 from tests.support.outbox import execute, make_due, meanwhile, record, when
 from tests.support.streams import outbox_rows, statuses
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay import Status
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.database.leases import LeaseStore
@@ -97,7 +97,7 @@ def test_cleanup_pauses_between_batches_and_can_be_stopped_meanwhile(producer, e
         cleaning = pool.submit(worker.cleanup)
         facts.wait_for(CleanedUp)
         worker.stop()
-        assert cleaning.result(PATIENCE) == 4
+        assert cleaning.result(MAX_WAIT) == 4
     assert statuses(engine) == {"PUBLISHED": 6}
 
 
@@ -142,7 +142,7 @@ def test_a_transaction_that_is_refused_at_its_commit_runs_again(producer, worker
 
 
 def test_two_threads_may_write_the_first_heartbeat_at_once(database):
-    instances, together = InstanceStore(database), threading.Barrier(2, timeout=PATIENCE)
+    instances, together = InstanceStore(database), threading.Barrier(2, timeout=MAX_WAIT)
 
     @event.listens_for(database.engine, "before_cursor_execute")
     def insert_together(connection: Any, cursor: Any, statement: str, *rest: Any) -> None:

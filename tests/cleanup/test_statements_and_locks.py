@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import DateTime, Integer, event, func, select, text
 
 from tests.support.databases import ON_MARIADB_11_TOO, TABLES
-from tests.support.patience import SHORT
 from tests.support.rows import add_published, rows_read
+from tests.support.timeouts import SHORT
 from zzol_relay.core.telemetry import DeadlockRetried
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO]

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.cli import WORKER, run_cli
 from tests.support.dashboard import PASSWORD, READONLY, Visitor
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 
 
 @pytest.mark.extended
@@ -39,7 +39,7 @@ def test_without_a_password_it_answers_only_this_machine(sqlite_engine, cli_env,
     assert visitor.get("/").status == 200
     assert visitor.get("/", Host="evil.example").status == 421
     assert visitor.get("/", **{"X-Login": "x" * 60_000}).status == 200
-    with socket.create_connection(("127.0.0.1", port), timeout=PATIENCE) as too_long:
+    with socket.create_connection(("127.0.0.1", port), timeout=MAX_WAIT) as too_long:
         too_long.sendall(b"GET / HTTP/1.1\r\nCookie: ".ljust(65_537, b"x"))
         assert too_long.recv(12) == b"HTTP/1.1 400"
     child.kill(signal.SIGINT)

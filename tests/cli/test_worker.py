@@ -11,7 +11,7 @@ from tests.support.cli import WORKER, run_cli_process
 from tests.support.outbox import STREAMS, record
 from tests.support.processes import Child
 from tests.support.streams import entries
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import Event, migrate
 from zzol_relay.embedded import free_port
 
@@ -28,7 +28,7 @@ def test_it_publishes_until_a_signal(number, event, cli_env, redis_client, run_c
     child = run_child(WORKER, "--log-json", "worker", **cli_env)
     wait_until(lambda: [entry.event_id for entry in entries(redis_client)] == [str(event.event_id)], 20)
     child.signal_a_thread(number)
-    assert child.wait(PATIENCE) == 0
+    assert child.wait(MAX_WAIT) == 0
     lines = [json.loads(line) for line in child.lines]
     assert [line["signal"] for line in lines if line["message"] == "stopping"] == [number.name]
     assert lines[-1]["message"] == "relay stopped"
@@ -42,7 +42,7 @@ def test_it_waits_for_the_database_and_for_redis(run_child):
     child = run_child(WORKER, "worker", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_url)
     wait_for_text(child, "relay started")
     child.kill(signal.SIGTERM)
-    assert child.wait(PATIENCE) == 0
+    assert child.wait(MAX_WAIT) == 0
     assert "the database does not answer yet" in "\n".join(child.lines)
     assert "s3cret" not in "\n".join(child.lines)
 

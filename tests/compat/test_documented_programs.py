@@ -426,7 +426,7 @@ async def test_the_websockets_server(manual, relay_tables, run_child, port):
     server = run_child(manual.directory / "server.py", PYTHONWARNINGS="error::DeprecationWarning:__main__")
     await asyncio.to_thread(answers, server, port, 60)
     client = await join(port, "/", Tokens({"2026-01": KEY}).issue("ann", allow=["room:ABCD"]))
-    await client.subscribe_patiently("ABCD")
+    await client.subscribe_retrying("ABCD")
     await client.ask("publish", channel="room:ABCD", data="hello")
     await client.has({"player": "ann", "text": "hello"})
     server.kill(signal.SIGTERM)
@@ -441,7 +441,7 @@ async def test_the_fastapi_server(manual, engine, relay_tables, run_child, port)
     await asyncio.to_thread(answers, server, port, 60)
     request(port, "/rooms/ABCD/goals")
     client = await join(port, "/ws", request(port, "/rooms/ABCD/token")[1])
-    assert (await client.subscribe_patiently("ABCD"))["data"] == {"goals": 1}
+    assert (await client.subscribe_retrying("ABCD"))["data"] == {"goals": 1}
     request(port, "/rooms/ABCD/goals")
     await client.has({"goals": 1})
     server.kill(signal.SIGTERM)

@@ -17,7 +17,7 @@ from sqlalchemy.event import listens_for
 from sqlalchemy.orm import Session
 
 from tests.support.consumers import FAST, ORDERS, write
-from tests.support.patience import patient_settings
+from tests.support.timeouts import relaxed_settings
 from zzol_relay import InboundEvent, Relay
 
 
@@ -29,7 +29,7 @@ def reach(point: str) -> None:
 def main(point: str) -> None:
     options = {name: value for name, value in FAST.items() if name != "worker"}
     options["max_attempts"] = int(os.environ.get("MAX_ATTEMPTS", "10"))
-    settings = patient_settings(redis_url=os.environ["REDIS_URL"], consumer_lease=1.0, **options)
+    settings = relaxed_settings(redis_url=os.environ["REDIS_URL"], consumer_lease=1.0, **options)
     engine = create_engine(os.environ["DATABASE_URL"], pool_size=8)
     relay = Relay(engine, [ORDERS], settings=settings, worker=False)
 

@@ -10,7 +10,7 @@ from sqlalchemy import event as events
 
 from tests.support.consumers import ORDERS, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import ConfigurationError, Relay
 from zzol_relay.consumers.scheduling import batching
 
@@ -109,7 +109,7 @@ def test_handlers_that_suddenly_hang_still_get_all_workers(start_consumer, redis
 
     def hang(session, event):
         hanging.add(event.key)
-        assert may_go_on.wait(PATIENCE)
+        assert may_go_on.wait(MAX_WAIT)
         write(session, event)
 
     for channel in "ABCD":

@@ -17,9 +17,9 @@ from tests.support.consumers import KEY, entry_ids, order, record
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import Facts
 from tests.support.outbox import add_consumer_dead_letter, column, execute
-from tests.support.patience import patient_settings
 from tests.support.redis_kinds import ON_EACH
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.timeouts import relaxed_settings
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Stream
 from zzol_relay.app.internals import process_of
 from zzol_relay.consumers.redis.group import Group, Trimmed
@@ -42,7 +42,7 @@ def exact(redis_client: redis.Redis) -> redis.Redis:
 
 @pytest.fixture
 async def group(redis_server: RedisServer) -> AsyncIterator[Group]:
-    made = Group(patient_settings(redis_url=redis_server.url), KEY, "any")
+    made = Group(relaxed_settings(redis_url=redis_server.url), KEY, "any")
     yield made
     await made.close()
 
@@ -116,7 +116,7 @@ async def test_trimmed_entries_can_be_told_from_lost_ones(exact, group, redis_se
     await group.trim(60)
     assert entry_ids(exact) == [third]
     asked = [("5-5", "of before"), (first, "1"), (second, "2"), (third, "3"), ("9999999999999-1", "of later")]
-    publisher = OutboxPublisher(patient_settings(redis_url=redis_server.url))
+    publisher = OutboxPublisher(relaxed_settings(redis_url=redis_server.url))
     assert Verifier(publisher.servers).states_by_age(KEY, [Witness(*each) for each in asked]) == [
         EntryState.ABSENT, EntryState.TRIMMED, EntryState.TRIMMED, EntryState.PRESENT, EntryState.ABSENT,
     ]  # fmt: skip
@@ -249,7 +249,7 @@ def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
     def hold_up(fact: Any) -> None:
         """Observers are called on the event loop of the consumers."""
         if isinstance(fact, ConsumerBehind):
-            go_on.wait(PATIENCE)
+            go_on.wait(MAX_WAIT)
 
     relay: Relay = make_relay(sqlite_engine, [ORDERS], start=False, worker=False, mode="polling", liveness_grace=0.3,
                               consumer_capacity=1, heartbeat_interval=60.0, observers=[hold_up])  # fmt: skip
@@ -269,7 +269,7 @@ def test_a_consumer_that_hangs_is_not_live_and_one_that_waits_is(
         facts.wait_for(lambda fact, first=first: isinstance(fact, LoopSucceeded) and fact.loop == first)
     for _ in range(2):
         relay.publish_sync(Event("orders", "t"))
-    assert began.wait(PATIENCE)
+    assert began.wait(MAX_WAIT)
     facts.wait_for_beats(loop, 3)
     wait_until(lambda: relay.health().reasons == ())
     go_on.clear()

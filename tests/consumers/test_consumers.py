@@ -25,7 +25,7 @@ from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE, change_user
 from tests.support.facts import failure_of
 from tests.support.outbox import column, execute
 from tests.support.timing import within
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import InboundEvent, Stream
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.core.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled, GroupRestored
@@ -76,7 +76,7 @@ def test_each_consumer_gets_every_event(engine, redis_client, effects, make_shop
     relay.start()
     with gate:
         record(relay, engine, [order("A", n) for n in range(5)])
-        assert gate.entered.wait(PATIENCE)
+        assert gate.entered.wait(MAX_WAIT)
         # When "shipping" gets to these, "billing" has already noted them in the inbox.
         record(relay, engine, [order("A", n) for n in range(5, 10)])
         wait_until(lambda: effects.of("A") == list(range(10)))
@@ -103,9 +103,9 @@ def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, redis_cl
     for channel in channels:
         assert effects.of(channel) == list(range(1, 31))
     assert inbox(engine) == {"applied": 360}
-    # The first process hands its shards over when their blocking reads end. A turn is "<process>:<number>".
-    turns = [f"{key}:group:billing:turn" for key in keys]
-    wait_until(lambda: len({turn.partition(":")[0] for turn in redis_client.mget(turns) if turn}) == 2)
+    # The first process hands its shards over when their blocking reads end. A lease is "<process>:<number>".
+    leases = [f"{key}:group:billing:turn" for key in keys]
+    wait_until(lambda: len({lease.partition(":")[0] for lease in redis_client.mget(leases) if lease}) == 2)
 
 
 @ON_ONE_DATABASE
@@ -129,7 +129,7 @@ def test_a_slow_channel_stops_no_other(engine, start_consumer, redis_client, eff
     relay = start_consumer(gate, consumer_channel_capacity=4, consumer_capacity=20, consumer_batch=3)
     with gate:
         record(relay, engine, [order("slow", n) for n in range(100)])
-        assert gate.entered.wait(PATIENCE)
+        assert gate.entered.wait(MAX_WAIT)
         record(relay, engine, [order("quick", n) for n in range(50)])
         wait_until(lambda: effects.of("quick") == list(range(50)))
         assert effects.of("slow") == []
@@ -217,7 +217,7 @@ def test_a_deadlock_is_not_a_failure(engine, start_consumer, redis_client, effec
         rows = (1, 2) if event.key == "A" else (2, 1)
         session.execute(text("UPDATE hot SET number = number + 1 WHERE id = :id"), {"id": rows[0]})
         if not crossed.is_set():
-            both.wait(PATIENCE)
+            both.wait(MAX_WAIT)
             crossed.set()
         session.execute(text("UPDATE hot SET number = number + 1 WHERE id = :id"), {"id": rows[1]})
         write(session, event)
@@ -231,7 +231,7 @@ def test_a_deadlock_is_not_a_failure(engine, start_consumer, redis_client, effec
 
 
 @ON_MYSQLDB_TOO
-def test_while_the_database_is_away_entries_wait(start_consumer, redis_client, effects, database_server):
+def test_while_the_database_is_unavailable_entries_wait(start_consumer, redis_client, effects, database_server):
     """An outage counts no attempt and makes no dead letter."""
     relay = start_consumer(max_attempts=1)
     wait_until_reading(redis_client)
@@ -272,7 +272,7 @@ def test_a_graceful_stop_finishes_what_is_being_handled(engine, start_consumer, 
     first = start_consumer(gate, consumer_lease=60.0, consumer_batch=1)
     with gate:
         record(first, engine, [order("A", n) for n in range(1, 11)])
-        assert gate.entered.wait(PATIENCE)
+        assert gate.entered.wait(MAX_WAIT)
         wait_until(lambda: len(pending(redis_client)) == 10)
         (runner,) = first._process.consumers._running.values()
         stopping = threading.Thread(target=first.stop)
@@ -280,7 +280,7 @@ def test_a_graceful_stop_finishes_what_is_being_handled(engine, start_consumer, 
         wait_until(lambda: runner._stopping)
         stopping.join(0.1)
         assert stopping.is_alive()
-    stopping.join(PATIENCE)
+    stopping.join(MAX_WAIT)
     assert not stopping.is_alive()
     assert effects.of("A") == [1]
     assert len(pending(redis_client)) == 9, "the finished entry is still pending"

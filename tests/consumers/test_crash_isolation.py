@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.consumers import FAST, KEY, ORDERS, add_numbers, group_is_done, pending, write
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -27,7 +27,7 @@ def test_a_crash_would_cost_only_one_suspect_of_all_consumers_an_attempt(make_re
     def handler(session, event):
         if event.key != "new":
             running.append(event.key)
-            assert may_end.wait(PATIENCE)
+            assert may_end.wait(MAX_WAIT)
         write(session, event)
 
     relay = make_relay(engine, [ORDERS], start=False, **FAST)
@@ -54,7 +54,7 @@ def test_a_suspect_that_hangs_blocks_the_others_only_until_a_timeout(
 
     def handler(session, event):
         if event.key == "A":
-            assert may_end.wait(PATIENCE)
+            assert may_end.wait(MAX_WAIT)
         write(session, event)
 
     start_consumer(handler)
@@ -71,7 +71,7 @@ def test_ordinary_retries_run_concurrently(start_consumer, redis_client, effects
     def handler(session, event):
         if event.deliveries < 4:
             raise ValueError("not yet")
-        both_run.wait(PATIENCE / 2)
+        both_run.wait(MAX_WAIT / 2)
         write(session, event)
 
     after_two_crashes(redis_client, "AB")

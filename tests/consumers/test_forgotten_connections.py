@@ -15,7 +15,7 @@ from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended, ON_ONE_DATABASE]
 
-IMPATIENT = {"database_timeout": 2.0, "max_attempts": 1}
+SHORT_TIMEOUT = {"database_timeout": 2.0, "max_attempts": 1}
 
 
 @ON_MYSQLDB_TOO
@@ -27,7 +27,7 @@ def test_idle_connections(pings, network, engine, make_engine, start_consumer, r
     for connection in [own.connect() for _ in range(20)]:
         connection.close()
     network.forget_connections(engine.url.port)
-    relay = start_consumer(on=own, consumer_concurrency=1, **IMPATIENT)
+    relay = start_consumer(on=own, consumer_concurrency=1, **SHORT_TIMEOUT)
     add_numbers(redis_client, "A", [1])
     relay.facts.wait_for(ConsumerHandled, timeout=15)
     assert (effects.of("A"), relay.facts.of(ConsumerFailed)) == ([1], [])
@@ -40,7 +40,7 @@ async def test_idle_connections_of_asyncio(driver, pings, effects, network, engi
     for connection in [await own.connect() for _ in range(5)]:
         await connection.close()
     network.forget_connections(engine.url.port)
-    relay = make_shop(on=own, **IMPATIENT)
+    relay = make_shop(on=own, **SHORT_TIMEOUT)
 
     @relay.consumer("billing", stream="orders")
     async def handler(session, event):
@@ -68,7 +68,7 @@ def test_while_a_handler_waits_for_an_answer(effects, network, engine, make_engi
             asleep = text("SELECT 1 FROM information_schema.processlist WHERE info = 'DO SLEEP(60)' AND time >= 1")
             return connection.execute(asleep).first()
 
-    relay = start_consumer(handler, on=make_engine(engine.url), **IMPATIENT)
+    relay = start_consumer(handler, on=make_engine(engine.url), **SHORT_TIMEOUT)
     add_numbers(redis_client, "A", [1])
     wait_until(has_slept)
     engine.dispose()
@@ -86,7 +86,7 @@ async def test_a_snapshot(network, engine, make_engine, make_shop):  # noqa: F81
     own.connect().close()
     network.forget_connections(engine.url.port)
     async with asyncio.timeout(25):
-        snapshot = await make_shop(on=own, **IMPATIENT).snapshot("orders:A", lambda session: "state")
+        snapshot = await make_shop(on=own, **SHORT_TIMEOUT).snapshot("orders:A", lambda session: "state")
     assert snapshot.data == "state"
 
 
@@ -100,7 +100,7 @@ def test_a_slow_statement_is_not_cut_off(start_consumer, redis_client, effects):
         write(session, event)
 
     add_numbers(redis_client, "A", [1])
-    start_consumer(handler, **IMPATIENT)
+    start_consumer(handler, **SHORT_TIMEOUT)
     effects.wait_for(1)
     assert calls == [1]
 

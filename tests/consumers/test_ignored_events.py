@@ -63,7 +63,7 @@ def test_no_event_waits_for_one_that_was_ignored(start_consumer, redis_client, s
     assert seen == {"whole": [(2, False), (4, False)], "mixed": [(1, False), (2, False), (4, False)]}
 
 
-def test_after_a_wait_in_vain_a_gap_is_still_reported_and_a_new_channel_goes_on(start_consumer, redis_client, send):
+def test_after_a_wait_times_out_a_gap_is_still_reported_and_a_new_channel_goes_on(start_consumer, redis_client, send):
     start_consumer(seen := Seen(), declare={**KNOWN, "on_gap": "wait"}, consumer_gap_wait=0.1)
     send("hole", 1, -3)
     send("new", -5)

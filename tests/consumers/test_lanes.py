@@ -94,11 +94,11 @@ def failing_lanes(names, monkeypatch, *, slow):
     return lanes
 
 
-@pytest.mark.parametrize(("slow", "places"), [(False, 3), (True, 2)])
-def test_retries_take_turns_in_their_places(slow, places, monkeypatch):
+@pytest.mark.parametrize(("slow", "slots"), [(False, 3), (True, 2)])
+def test_retries_take_turns_in_their_slots(slow, slots, monkeypatch):
     lanes = failing_lanes("abcde", monkeypatch, slow=slow)
     running = list(iter(lanes.take, None))
-    assert (len(running), lanes.next_in()) == (places, None)
+    assert (len(running), lanes.next_in()) == (slots, None)
     lanes.add("new", Received("k", "2-0", Entry("2-0", ())))
     assert lanes.take().lane == "new"
     turns = [batch.lane for batch in running]
@@ -110,7 +110,7 @@ def test_retries_take_turns_in_their_places(slow, places, monkeypatch):
     assert "".join(turns) == "abcdeabcde"
 
 
-def test_a_dropped_shard_frees_the_places_of_its_retries(monkeypatch):
+def test_a_dropped_shard_frees_the_slots_of_its_retries(monkeypatch):
     lanes = failing_lanes("abcde", monkeypatch, slow=True)
     running = list(iter(lanes.take, None))
     lanes.drop_shard("k")

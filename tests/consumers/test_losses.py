@@ -179,7 +179,7 @@ def test_a_repair_brings_no_events_from_before_the_consumers_start(shop, effects
 
 @pytest.mark.extended
 def test_an_older_copy_takes_the_backlog_away_and_no_entry_counts_as_lost(engine, make_relay, effects):
-    """The copy has the consumer's turn and pending list. The process has only the ids of most entries."""
+    """The copy has the shard lease and pending list. The process has only the ids of most entries."""
     with older_redis() as older, older.client() as client:
         here, held = Shop(engine, make_relay, client, redis_url=older.server.url), Held()
         billing = here.consume(held, consumer_channel_capacity=2, consumer_lease=60)
@@ -252,11 +252,11 @@ def test_a_dead_letter_with_the_entry_id_of_an_earlier_one_is_kept(shop):
 
 
 def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, effects):
-    here, mended, calls = shop(), threading.Event(), []
+    here, fixed, calls = shop(), threading.Event(), []
 
     def handle(session, event):
         calls.append((event.key, event.data))
-        if event.key != "applied" and event.data == 1 and not mended.is_set():
+        if event.key != "applied" and event.data == 1 and not fixed.is_set():
             raise ValueError("not yet")
         write(session, event)
 
@@ -274,7 +274,7 @@ def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, eff
     billing.facts.wait_for(ConsumerFailed)
     here.work()
     calls.clear()
-    mended.set()
+    fixed.set()
     here.redis.flushall()
     here.finish()
     assert calls == [("retried", 1), ("retried", 2)]

@@ -60,10 +60,10 @@ def test_channels_that_wait_for_a_gap_hold_up_neither_others_nor_the_missing_eve
 @pytest.mark.extended
 def test_what_was_left_in_redis_is_handled_once_and_in_order(engine, start_consumer, redis_client, effects):
     """Far more entries wait than the process remembers, and another process takes over meanwhile."""
-    mended = threading.Event()
+    fixed = threading.Event()
 
     def handler(session, event):
-        (write if mended.is_set() else fail_unless_healthy)(session, event)
+        (write if fixed.is_set() else fail_unless_healthy)(session, event)
 
     options = {"consumer_capacity": 10, "max_attempts": 10_000, "consumer_concurrency": 1, "retry_delay_max": 0.1}
     add_many(redis_client, "ABC", range(1, 151))
@@ -74,7 +74,7 @@ def test_what_was_left_in_redis_is_handled_once_and_in_order(engine, start_consu
     add_numbers(redis_client, "healthy", [2])
     start_consumer(handler, **options)
     effects.wait_for(2)
-    mended.set()
+    fixed.set()
     add_many(redis_client, "ABC", range(151, 171))
     wait_until(lambda: group_is_done(redis_client), timeout=60)
     assert effects.of("A") == effects.of("B") == effects.of("C") == list(range(1, 171))

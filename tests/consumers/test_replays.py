@@ -11,7 +11,7 @@ from tests.support.cli import run_cli
 from tests.support.consumers import WRITE, add_entry, add_numbers, group_is_done, inbox, order, pending, record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import InboundEvent, Relay, StateMachine
 from zzol_relay.core.telemetry import ConsumerHandled
 
@@ -97,10 +97,10 @@ def test_a_consumer_can_decline_replayed_events_that_are_old(engine, start_consu
 
 def test_two_replays_at_the_same_time_have_one_effect(engine, start_consumer, redis_client, effects):
     """One operator replays the consumer's dead letter while another republishes the event."""
-    mended, entered, go_on = threading.Event(), threading.Event(), threading.Event()
+    fixed, entered, go_on = threading.Event(), threading.Event(), threading.Event()
 
     def handle(session: Session, event: InboundEvent) -> None:
-        if not mended.is_set():
+        if not fixed.is_set():
             raise ValueError("not yet")
         entered.set()
         assert go_on.wait(20)
@@ -109,10 +109,10 @@ def test_two_replays_at_the_same_time_have_one_effect(engine, start_consumer, re
     relay = start_consumer(handle, max_attempts=1)
     (event,) = record(relay, engine, [order("A", 1)])
     wait_until(relay.consumer_dead_letters.count)
-    mended.set()
+    fixed.set()
     (dead,) = relay.consumer_dead_letters.list()
     relay.consumer_dead_letters.replay([dead.id])
-    assert entered.wait(PATIENCE)
+    assert entered.wait(MAX_WAIT)
     add_entry(redis_client, "A", 1, sequence=1, id=str(event.event_id), restored="true")
     wait_until(lambda: pending(redis_client))
     go_on.set()

@@ -53,7 +53,7 @@ def statements_for(engine, distant, make_relay, start_consumer, redis_client, ef
     async def no_replays(runner):
         await asyncio.Event().wait()
 
-    # The look for replays comes once a second, with events or without.
+    # The poll for replays comes once a second, with events or without.
     monkeypatch.setattr("zzol_relay.consumers.runner.ConsumerRunner._replay", no_replays)
 
     def so_far():
@@ -107,7 +107,7 @@ def test_only_the_time_of_a_handler_keeps_channels_apart(
 
     for channel in "AB":
         add_numbers(redis_client, channel, [1, 2])
-    # The look for replays moves the clock too, but the pool has no connection for it during a transaction.
+    # The poll for replays moves the clock too, but the pool has no connection for it during a transaction.
     start_consumer(handler, on=distant, consumer_concurrency=1, consumer_batch=1)
     effects.wait_for(4)
     assert list(Counter(sessions).values()) == shared

@@ -1,4 +1,4 @@
-"""The database goes back: a consumer applies again what it has lost, skips what is undone, and takes reused numbers."""
+"""A lossy failover: a consumer applies again what it has lost, skips what is undone, and takes reused numbers."""
 
 from contextlib import closing
 

@@ -392,7 +392,7 @@ def test_a_listener_that_never_ends_fails_the_event(transactions, engine):
 
 
 @pytest.mark.extended
-def test_no_handler_begins_that_would_outlast_the_turn(transactions, monkeypatch):
+def test_no_handler_begins_that_would_outlast_the_time_limit(transactions, monkeypatch):
     class Clock:
         now = 0.0
 

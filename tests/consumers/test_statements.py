@@ -29,7 +29,7 @@ def statements_so_far(connection):
 
 
 @ON_MYSQLDB_TOO
-def test_the_inbox_needs_four_statements_for_a_page_of_any_size(engine):
+def test_the_inbox_needs_four_statements_for_a_batch_of_any_size(engine):
     statements = Inbox(Tables("zzol_", None), "billing")
     for channels, numbers in (("A", range(1, 3)), ("ABCD", range(3, 15))):
         lanes = [f"orders:{channel}" for channel in channels]
@@ -40,30 +40,30 @@ def test_the_inbox_needs_four_statements_for_a_page_of_any_size(engine):
         ]
         with engine.begin() as connection:
             before = statements_so_far(connection)
-            books = InboxState()
-            statements.open(connection, books, lanes, [each.event_id for each in events])
-            assert books.lanes["orders:A"].last == numbers[0] - 1
+            inbox_state = InboxState()
+            statements.open(connection, inbox_state, lanes, [each.event_id for each in events])
+            assert inbox_state.lanes["orders:A"].last == numbers[0] - 1
             for each in events:
-                books.lanes[each.channel].record(each, "applied")
-            for place, lane in enumerate(lanes):
-                books.lanes[lane].last = numbers[-1] + place
-            statements.close(connection, books)
+                inbox_state.lanes[each.channel].record(each, "applied")
+            for index, lane in enumerate(lanes):
+                inbox_state.lanes[lane].last = numbers[-1] + index
+            statements.close(connection, inbox_state)
             assert statements_so_far(connection) - before - 1 == 4
     assert inbox(engine) == {"applied": 50}
     assert column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint ORDER BY channel") == [14, 15, 16, 17]
 
 
 def test_an_event_is_noted_with_the_time_at_which_its_transaction_ends(engine):
-    statements, books = Inbox(Tables("zzol_", None), "billing"), InboxState()
+    statements, inbox_state = Inbox(Tables("zzol_", None), "billing"), InboxState()
     paid = InboundEvent(channel="orders:A", type="paid", event_id=uuid.uuid4(), entry_id="1-0")
     with engine.begin() as connection:
-        statements.open(connection, books, ["orders:A"], [paid.event_id])
+        statements.open(connection, inbox_state, ["orders:A"], [paid.event_id])
         connection.execute(text("DO SLEEP(0.05)"))
-        books.lanes["orders:A"].record(paid, "applied")
-        statements.close(connection, books)
+        inbox_state.lanes["orders:A"].record(paid, "applied")
+        statements.close(connection, inbox_state)
     (noted,) = column(engine, "SELECT processed_at FROM zzol_inbox_event")
     (now,) = column(engine, "SELECT UTC_TIMESTAMP(6)")
-    assert books.lanes["orders:A"].entered + timedelta(seconds=0.04) < noted <= now
+    assert inbox_state.lanes["orders:A"].entered + timedelta(seconds=0.04) < noted <= now
 
 
 @ON_ONE_DATABASE

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from tests.support.consumers import KEY, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, RetryLater
 from zzol_relay.core.telemetry import ConsumerDeadLettered, EntriesTakenOver
 
@@ -51,14 +51,14 @@ def test_a_redis_that_hangs_beyond_the_lease_makes_no_dead_letters(
 
     def slow(session, event):
         runs.set()
-        may_end.wait(PATIENCE)
+        may_end.wait(MAX_WAIT)
         write(session, event)
 
     for number in range(40):
         add_numbers(redis_client, f"C{number}", [1])
     first = start_consumer(slow, redis_url=proxied_url, max_attempts=1, consumer_lease=1.0)
     try:
-        assert runs.wait(PATIENCE)
+        assert runs.wait(MAX_WAIT)
         redis_proxy.stall()
         start_consumer(max_attempts=1, consumer_lease=1.0).facts.wait_for(EntriesTakenOver)
         wait_until(lambda: effects.count() + first.consumer_dead_letters.count() >= 20)
@@ -125,7 +125,7 @@ def test_a_replay_that_waits_survives_any_number_of_restarts(replayed, start_con
             raise RetryLater("not yet", after=3600)
 
         relay = start_consumer(wait)
-        assert has_run.wait(PATIENCE)
+        assert has_run.wait(MAX_WAIT)
         relay.stop()
     start_consumer()
     effects.wait_for(1)
@@ -205,6 +205,6 @@ async def test_a_stop_gives_a_handler_nearly_all_of_its_time(
 
     add_numbers(redis_client, "A", [1])
     async with relay:
-        await asyncio.wait_for(runs.wait(), PATIENCE)
+        await asyncio.wait_for(runs.wait(), MAX_WAIT)
     await on.dispose()
     assert (effects.count(), "has not ended in time" in caplog.text) == (int(is_committed), not is_committed)

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from tests.support.direct import AsyncPublisher, SyncPublisher, tap
-from tests.support.patience import SHORT
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.streams import entries, entries_in_order
+from tests.support.timeouts import SHORT
 from tests.support.timing import within
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import (
     BrokerError,
     BrokerUnavailableError,
@@ -109,11 +109,11 @@ async def test_the_stream_is_trimmed_by_redis_clock(either, redis_client):
 
 
 @pytest.mark.parametrize("once", [False, True])
-@pytest.mark.parametrize("away", ["nobody listens", "nobody answers"])
-async def test_an_unreachable_redis_fails_calls_within_the_timeout(away, once, either, redis_server):
+@pytest.mark.parametrize("outage", ["nobody listens", "nobody answers"])
+async def test_an_unreachable_redis_fails_calls_within_the_timeout(outage, once, either, redis_server):
     """Also those that wait for an earlier one."""
     url = f"redis://:secret@127.0.0.1:{free_port()}/0"
-    if away == "nobody answers":
+    if outage == "nobody answers":
         redis_server.pause()
         # With a password, it waits for a reply before it sends anything.
         url = redis_server.url.replace("redis://", "redis://:secret@")
@@ -352,7 +352,7 @@ def test_too_many_threads_are_refused_within_the_timeout(
 ):
     monkeypatch.setattr(direct_publisher, "MAX_CONNECTIONS", 2)
     sender = sync_publisher(url=proxied_url, redis_timeout=SHORT)
-    held = threading.Barrier(3, timeout=PATIENCE)
+    held = threading.Barrier(3, timeout=MAX_WAIT)
 
     def held_exchange(*arguments: Any) -> list[Any]:
         held.wait()
@@ -366,7 +366,7 @@ def test_too_many_threads_are_refused_within_the_timeout(
         with within(SHORT + 1, at_least=SHORT - 0.1), pytest.raises(BrokerUnavailableError, match="too many"):
             sender.publish(tap(9))
         held.wait()
-        assert all(call.result(PATIENCE) for call in under_way)
+        assert all(call.result(MAX_WAIT) for call in under_way)
     assert redis_proxy.open <= 2
     assert sender.facts.of(DirectFailed) == [DirectFailed("full", 1)]
     assert sorted(numbers(redis_client)) == [0, 1]
@@ -382,7 +382,7 @@ def test_stop_finishes_running_calls_and_refuses_later_ones(
         under_way = pool.submit(slow.publish_sync, tap(1))
         wait_until(lambda: len(entries(redis_client)) == 2)
         slow.stop()
-        assert under_way.result(PATIENCE) == entries(redis_client)[1].entry_id
+        assert under_way.result(MAX_WAIT) == entries(redis_client)[1].entry_id
     with pytest.raises(BrokerUnavailableError, match="closed"):
         slow.publish_sync(tap(2))
     assert len(entries(redis_client)) == 2

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from tests.support.direct import tap
-from tests.support.patience import SHORT
 from tests.support.streams import entries
+from tests.support.timeouts import SHORT
 from tests.support.timing import within
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay import BrokerError, BrokerUnavailableError, PublishUncertainError, Stream
 from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed
 from zzol_relay.embedded import free_port
@@ -94,7 +94,7 @@ async def test_a_cut_in_the_middle_of_the_replies(seed, publisher, redis_proxy, 
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     behind = [asyncio.create_task(sender.publish(tap(n))) for n in range(40, count)]
-    answers = await asyncio.wait_for(asyncio.gather(*first, *behind, return_exceptions=True), PATIENCE)
+    answers = await asyncio.wait_for(asyncio.gather(*first, *behind, return_exceptions=True), MAX_WAIT)
     assert redis_proxy.cuts == 1
     found = by_entry(redis_client)
     # The second pipeline may be lost with the connection if it is under way.
@@ -125,7 +125,7 @@ async def test_after_cancellations_every_call_gets_its_own_answer(seed, publishe
             calls[chance.randrange(n + 1)].cancel()
         if chance.random() < 0.03:
             cancel_sending()
-    _, hanging = await asyncio.wait(calls.values(), timeout=PATIENCE)
+    _, hanging = await asyncio.wait(calls.values(), timeout=MAX_WAIT)
     assert not hanging
     answers: dict[int, Any] = {
         n: None if call.cancelled() else call.exception() or call.result() for n, call in calls.items()
@@ -154,7 +154,7 @@ async def test_if_the_sending_task_is_cancelled_waiting_calls_fail(step, publish
     waiting = asyncio.create_task(sender.publish(tap(1)))
     await asyncio.sleep(0)
     cancel_sending()
-    (answer,) = await asyncio.wait_for(asyncio.gather(waiting, return_exceptions=True), PATIENCE)
+    (answer,) = await asyncio.wait_for(asyncio.gather(waiting, return_exceptions=True), MAX_WAIT)
     assert type(answer) is BrokerUnavailableError
     await sender.publish(tap(2))
 
@@ -186,7 +186,7 @@ async def test_closing_answers_every_call_even_if_it_is_cancelled(publisher, red
     await asyncio.sleep(0)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(sender.close(), 0.2)
-    answers = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), PATIENCE)
+    answers = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), MAX_WAIT)
     kinds = [PublishUncertainError, PublishUncertainError, BrokerUnavailableError]
     assert [type(answer) for answer in answers] == kinds
     await asyncio.sleep(0)

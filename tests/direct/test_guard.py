@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tests.support.facts import Facts
-from tests.support.patience import SHORT, patient_settings
+from tests.support.timeouts import SHORT, relaxed_settings
 from tests.support.timing import within
-from tests.support.waiting import PATIENCE, until, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import BrokerUnavailableError, GuardBusyError, InvalidEventError
 from zzol_relay.core.telemetry import GuardFinished
 from zzol_relay.direct.redis.guard import Guards
@@ -23,7 +23,7 @@ KEYS = f"zzol:{{guard:email:{ID}}}"
 @asynccontextmanager
 async def guards(url: str, **options: Any) -> AsyncIterator[tuple[Guards, Facts]]:
     facts = Facts()
-    made = Guards(patient_settings(redis_url=url, **options), facts)
+    made = Guards(relaxed_settings(redis_url=url, **options), facts)
     yield made, facts
     await made.close()
 
@@ -144,7 +144,7 @@ async def test_a_lock_is_freed_if_its_caller_never_learned_of_it(redis_proxy, pr
         with pytest.raises(BrokerUnavailableError):
             async with made.guard("email", ID):
                 raise AssertionError("unguarded")
-        assert await is_first(made.guard("email", ID, wait=PATIENCE))
+        assert await is_first(made.guard("email", ID, wait=MAX_WAIT))
         redis_proxy.stall("server")
         task = asyncio.create_task(made.guard("other", ID).__aenter__())
         await until(lambda: redis_client.keys("*other*"))

@@ -11,10 +11,10 @@ import redis
 from sqlalchemy import Engine
 
 from tests.support.direct import has_closed
-from tests.support.patience import SHORT
 from tests.support.streams import entries
+from tests.support.timeouts import SHORT
 from tests.support.timing import within
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import (
     BrokerUnavailableError,
     Entry,
@@ -69,7 +69,7 @@ async def test_many_requests_get_their_own_answers(relays, redis_client):
     asking, answering = relays()
     listener = Answering(answering)
     async with asking, answering, answering.subscribe("room", listener):
-        answers = await asyncio.gather(*(asking.request(ask(n, f"r{n % 7}"), timeout=PATIENCE) for n in range(200)))
+        answers = await asyncio.gather(*(asking.request(ask(n, f"r{n % 7}"), timeout=MAX_WAIT) for n in range(200)))
         assert [answer.json()["seat"] for answer in answers] == list(range(200))
         assert {answer.type for answer in answers} == {"room.entered"}
         own = await asking.request(ask(7, event_id=uuid.UUID(int=7)))
@@ -174,7 +174,7 @@ async def test_stopping_the_relay_ends_waiting_requests(relays):
         await asyncio.sleep(0.05)
         waiting.append(asyncio.create_task(asking.request(ask(9), timeout=30, reply_stream="answers")))
         await asyncio.sleep(0)
-    results = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), PATIENCE)
+    results = await asyncio.wait_for(asyncio.gather(*waiting, return_exceptions=True), MAX_WAIT)
     assert [type(result) for result in results] == [RequestError] * 4
     with pytest.raises(RequestError):
         await asking.request(ask(1))
@@ -188,10 +188,10 @@ async def test_a_request_survives_a_restart_of_redis(data, relays):
         asking, answering = relays(redis_url=server.url, redis_timeout=SHORT)
         listener = Answering(answering, silent=True)
         async with asking, answering, answering.subscribe("room", listener):
-            before = asyncio.create_task(asking.request(ask(1), timeout=2 * PATIENCE))
+            before = asyncio.create_task(asking.request(ask(1), timeout=2 * MAX_WAIT))
             await until(lambda: listener.heard)
             await asyncio.to_thread(server.kill)
-            during = asyncio.create_task(asking.request(ask(2), timeout=2 * PATIENCE))
+            during = asyncio.create_task(asking.request(ask(2), timeout=2 * MAX_WAIT))
             await asking.facts.until(DirectFailed)
             listener.silent = data == "kept"
             await asyncio.to_thread(server.start)
@@ -202,7 +202,7 @@ async def test_a_request_survives_a_restart_of_redis(data, relays):
                     for found in entries(client, shards=2):
                         request = Event("room", "t", event_id=uuid.UUID(found.event_id))
                         await answering.publish(request.reply("room.entered", {"seat": found.data["n"]}))
-            answers = await asyncio.wait_for(asyncio.gather(before, during), PATIENCE)
+            answers = await asyncio.wait_for(asyncio.gather(before, during), MAX_WAIT)
             assert [answer.json()["seat"] for answer in answers] == [1, 2]
             assert listener.heard[0] == 1
             if data == "kept":
@@ -219,7 +219,7 @@ async def test_a_request_whose_reply_was_lost_is_sent_again(relays, redis_proxy,
     async with asking, answering, answering.subscribe("room", listener):
         await asking.request(ask(1))
         redis_proxy.drop_replies()
-        answer = await asking.request(ask(2), timeout=PATIENCE)
+        answer = await asking.request(ask(2), timeout=MAX_WAIT)
         assert answer.json() == {"seat": 2}
         assert listener.heard == [1, 2]
 

@@ -14,7 +14,7 @@ from django.db import connections
 from loadtest.harness.django_setup import using_django
 from tests.conftest import FAST
 from tests.django.project import settings as project_settings
-from tests.support import patience
+from tests.support import timeouts
 
 if not settings.configured:
     # Unlike a module of settings, this leaves the time zone of the process alone.
@@ -30,7 +30,7 @@ def configure(redis_server, _relays):
 
     def apply(databases, *outboxes, **others):
         usual = {"streams": ["room"], "redis_url": redis_server.url, **FAST}
-        setting = [patience.settings_with(usual | each) for each in outboxes or [{}]]
+        setting = [timeouts.settings_with(usual | each) for each in outboxes or [{}]]
         current.close()
         current.enter_context(using_django(databases, ZZOL_RELAY=setting, **others))
 

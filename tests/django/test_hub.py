@@ -25,7 +25,7 @@ from tests.django.project.shop.models import Order
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import Peer
 from tests.support.outbox import execute
-from tests.support.waiting import PATIENCE, until, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from tests.support.web import answers
 from zzol_relay import ConfigurationError
 from zzol_relay.django import get_relay, publish, record, with_hub
@@ -72,7 +72,7 @@ class Served:
     async def enter(self, login):
         peer = await self.open(login)
         assert "client" in await peer.ask("connect")
-        result = await peer.subscribe_patiently()
+        result = await peer.subscribe_retrying()
         assert "epoch" in result, result
         peer.snapshot = result.get("data")
         return peer
@@ -326,7 +326,7 @@ async def test_logins_are_checked_if_a_view_has_started_the_hub(site, monkeypatc
     await sync_to_async(async_to_sync(application.hub))()
     try:
         checked.clear()
-        await until(lambda: len(checked) > 2, timeout=PATIENCE)
+        await until(lambda: len(checked) > 2, timeout=MAX_WAIT)
     finally:
         await application._stop()
 

@@ -25,7 +25,7 @@ from django.utils.safestring import mark_safe
 from tests.django.project.shop.models import Order
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import (
     BrokerError,
     Event,
@@ -121,7 +121,7 @@ def test_a_caught_deadlock_publishes_nothing(caught_in, engine):
     for table in ("channel", "event"):
         execute(engine, f"TRUNCATE TABLE zzol_outbox_{table}")
     Order.objects.bulk_create([Order(id=1, name="A"), Order(id=2, name="B")])
-    meet = threading.Barrier(2, timeout=PATIENCE).wait
+    meet = threading.Barrier(2, timeout=MAX_WAIT).wait
 
     def lock(number):
         if caught_in == "record":
@@ -309,14 +309,14 @@ def test_a_receiver_that_records_at_the_commit_does_not_deadlock():
     def save_both():
         with like_a_request(), transaction.atomic():
             one.save()
-            assert has_order_two.wait(PATIENCE)
+            assert has_order_two.wait(MAX_WAIT)
             two.save()
 
     post_save.connect(saved, sender=Order)
     try:
         with ThreadPoolExecutor() as threads:
             first = threads.submit(save_both)
-            assert has_recorded.wait(PATIENCE)
+            assert has_recorded.wait(MAX_WAIT)
             transaction.atomic(two.save)()
             first.result()
     finally:

@@ -19,7 +19,7 @@ def _database_kind() -> str:
 
 
 @pytest.fixture
-def patient() -> dict[str, str]:
+def long_timeouts() -> dict[str, str]:
     """Environment variables with which an event is in Redis when its commit returns, also on a busy machine."""
     return {"ZZOL_COMMIT_WAIT": "9", "ZZOL_POLLER_DELAY": "10", "ZZOL_REDIS_TIMEOUT": "10"}
 
@@ -37,7 +37,11 @@ def page(engine: Engine, redis_server: RedisServer, monkeypatch: pytest.MonkeyPa
 
 @pytest.fixture
 def run_program(
-    tmp_path: Path, engine: Engine, redis_server: RedisServer, run_child: Callable[..., Child], patient: dict[str, str]
+    tmp_path: Path,
+    engine: Engine,
+    redis_server: RedisServer,
+    run_child: Callable[..., Child],
+    long_timeouts: dict[str, str],
 ) -> Callable[..., Child]:
     """``run_program(page, "script.py", *arguments, **env)`` starts one of the page's programs.
 
@@ -49,6 +53,6 @@ def run_program(
         url = engine.url.set(drivername=f"mysql+{driver}").render_as_string(hide_password=False)
         servers = {"DATABASE_URL": url, "ZZOL_REDIS_URL": redis_server.url, "PYTHONPATH": f"{tmp_path}:{ROOT}"}
         script = tmp_path / program if program in page.programs else program
-        return run_child(script, *arguments, **(patient | servers | env))
+        return run_child(script, *arguments, **(long_timeouts | servers | env))
 
     return run

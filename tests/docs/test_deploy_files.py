@@ -65,7 +65,7 @@ def test_every_variable_exists():
 
 @pytest.mark.parametrize("name", ["kubernetes.yml", "kubernetes-serve.yml"])
 def test_kubernetes_restarts_nothing_for_an_outage(name):
-    """A worker is not ready while Redis is away, and a startup probe that fails restarts its container."""
+    """A worker is not ready while Redis is unavailable, and a startup probe that fails restarts its container."""
     manifests = yaml.safe_load_all((DOCS / "deploy" / name).read_text())
     (deployment,) = (each for each in manifests if each["kind"] == "Deployment")
     (container,) = deployment["spec"]["template"]["spec"]["containers"]

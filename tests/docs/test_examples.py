@@ -13,8 +13,8 @@ EXAMPLES = sorted((ROOT / "docs" / "examples").glob("*.py"))
 
 
 @pytest.mark.parametrize("program", EXAMPLES, ids=lambda program: program.stem)
-def test_an_example_prints_what_it_says(program, run_child, patient):
+def test_an_example_prints_what_it_says(program, run_child, long_timeouts):
     source = program.read_text(encoding="utf-8")
     expected = textwrap.dedent((ast.get_docstring(ast.parse(source)) or "").partition("It prints::\n")[2]).strip()
-    child = run_child(program, **patient)
+    child = run_child(program, **long_timeouts)
     assert "\n".join(child.output(60)) == expected, child.errors

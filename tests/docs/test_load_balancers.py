@@ -78,7 +78,7 @@ async def test_hubs_share_the_shards(name, tmp_path, run_child, redis_server, re
         peers.append(peer := await Peer.open(proxy.socket_url + (path or f"/ws?shard={shard(room)}"), ssl=proxy.trust))
         peer.positions, peer.data = (like.positions, like.data) if like else ({}, [])
         await peer.ask("connect")
-        assert bool((await peer.subscribe_patiently(room)).get("recovered")) == bool(like)
+        assert bool((await peer.subscribe_retrying(room)).get("recovered")) == bool(like)
         return peer
 
     with balancer(name, tmp_path, ports) as proxy:

@@ -195,7 +195,7 @@ async def test_websockets_server(page, run_program, relay_tables):
     server = run_program(websockets, "server.py", JOIN_KEY=KEY)
     await asyncio.to_thread(answers, server, port)
     client = await join(port, "/", Tokens({"2026-01": KEY}).issue("ann", allow=["room:ABCD"]))
-    await client.subscribe_patiently("ABCD")
+    await client.subscribe_retrying("ABCD")
     await client.ask("publish", channel="room:ABCD", data="hello")
     await client.has({"player": "ann", "text": "hello"})
     assert (await client.ask("publish", channel="room:ABCD", data=1))["message"] == "send a text"
@@ -214,7 +214,7 @@ async def test_fastapi_server(page, run_program, engine, relay_tables):
     execute(engine, "CREATE TABLE goal (room VARCHAR(8))")
     request(port, "/rooms/ABCD/goals")
     client = await join(port, "/ws", request(port, "/rooms/ABCD/token")[1])
-    assert (await client.subscribe_patiently("ABCD"))["data"] == {"goals": 1}
+    assert (await client.subscribe_retrying("ABCD"))["data"] == {"goals": 1}
     request(port, "/rooms/ABCD/goals")
     await client.has({"goals": 1})
     server.kill(signal.SIGTERM)

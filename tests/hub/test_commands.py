@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from sqlalchemy.orm import Session
 
 from tests.support.hub import TOKENS, add
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Event, InvalidEventError, PublishUncertainError
 from zzol_relay.cli.logs import TextFormatter

@@ -10,7 +10,7 @@ from loadtest.harness.proxy import TcpProxy
 from tests.hub.test_server_subscriptions import Sdk
 from tests.support.directives import Backend, player
 from tests.support.hub import TOKENS
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay.hub import RefusedError
 from zzol_relay.hub.control import directives

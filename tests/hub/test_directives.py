@@ -8,7 +8,7 @@ import uuid
 import pytest
 
 from tests.support.directives import Backend, player
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay.hub.control import directives
 from zzol_relay.hub.redis.announcements import Directive

@@ -426,7 +426,7 @@ async def test_a_new_epoch_and_each_switch_give_false(backend):
     for epoch in ("'db-restored'", "NULL", "'db-again'"):
         execute(backend.engine, f"UPDATE zzol_relay_stream SET durable_epoch = {epoch} WHERE name = 'room'")
         assert (await ann.push())["unsubscribe"]["code"] == 2500
-        reply = await ann.subscribe_patiently()
+        reply = await ann.subscribe_retrying()
         assert not reply["recovered"]
         assert (reply["offset"] == 1 and reply["epoch"] == backend.epoch) == (epoch != "NULL")
     assert not (await (await server.peer()).subscribe(recover=True, offset=0, epoch="_"))["recovered"]

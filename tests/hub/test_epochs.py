@@ -7,7 +7,7 @@ import pytest
 from tests.support.hub import add, key
 from tests.support.older import older_redis
 from tests.support.outbox import execute
-from tests.support.patience import patient_settings
+from tests.support.timeouts import relaxed_settings
 from zzol_relay import Stream
 from zzol_relay.hub.redis.history import HistoryReader
 
@@ -44,11 +44,11 @@ async def test_redis_returns_with_a_copy_that_has_the_epoch_of_the_client(crashe
     await asyncio.to_thread(older.come_back)
     publish(6)
     back = await (await serve(settings=settings)).peer(like=away)
-    assert ((await back.subscribe_patiently())["recovered"], back.data) == (False, [])
+    assert ((await back.subscribe_retrying())["recovered"], back.data) == (False, [])
 
 
 async def test_the_history_of_a_restarted_redis_is_in_a_new_epoch_before_anybody_else_asks(older):
-    settings = patient_settings(redis_url=older.server.url)
+    settings = relaxed_settings(redis_url=older.server.url)
     reader = HistoryReader(settings, key("A"), lambda entry: entry)
     epoch = await reader.epoch()
     older.save()

@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from tests.hub.test_crowds import connect  # noqa: F401
 from tests.support.hub import add, key
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError
 from zzol_relay.base.background.tasks import end_tasks

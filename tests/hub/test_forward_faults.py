@@ -11,7 +11,7 @@ import redis
 from loadtest.harness.cluster import start_cluster
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
-from tests.support.sentinel import patient_sentinel
+from tests.support.sentinel import relaxed_sentinel
 from tests.support.waiting import until
 from zzol_relay import Stream
 from zzol_relay.base.redis.keys import shard_of, stream_key, stream_keys
@@ -41,7 +41,7 @@ class Player:
     async def play(self, room):
         while not self.stops:
             if 103 in await asyncio.gather(*(self.tap(room) for _ in range(3))):
-                await self.peer.subscribe_patiently(room)
+                await self.peer.subscribe_retrying(room)
             await asyncio.sleep(0.02)
 
     async def gets_through(self):
@@ -86,7 +86,7 @@ async def test_when_sentinel_names_another_primary(sqlite_engine, make_relay):
     with (
         RedisServer() as old,
         RedisServer() as new,
-        patient_sentinel(old) as sentinel,
+        relaxed_sentinel(old) as sentinel,
         redis.Redis.from_url(sentinel.url) as watch,
         redis.Redis.from_url(old.url, decode_responses=True) as before,
         redis.Redis.from_url(new.url, decode_responses=True) as after,

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.support.hub import add, key
-from tests.support.patience import SHORT, patient_settings
+from tests.support.timeouts import SHORT, relaxed_settings
 from zzol_relay import BrokerUnavailableError, Entry
 from zzol_relay.hub.redis.history import HistoryReader
 from zzol_relay.hub.redis.quiet_channels import quiet_until, read_marker, write_markers
@@ -21,7 +21,7 @@ async def test_entries_that_are_trimmed_during_a_read_are_noticed(redis_server, 
             redis_client.xtrim(key("A"), minid=ids[40], approximate=False)
         return entry
 
-    reader = HistoryReader(patient_settings(redis_url=redis_server.url), key("A"), trim_meanwhile)
+    reader = HistoryReader(relaxed_settings(redis_url=redis_server.url), key("A"), trim_meanwhile)
     assert (await reader.read("A", ids[0])).verdict == "trimmed"
     whole = await reader.read("A", ids[40])
     assert (whole.verdict, [entry.id for entry in whole.items]) == ("complete", ids[41:])
@@ -30,7 +30,7 @@ async def test_entries_that_are_trimmed_during_a_read_are_noticed(redis_server, 
 
 async def test_reading_the_history_ends_when_redis_hangs(redis_proxy, proxied_url, redis_client):
     """All readers get an error within the timeout, and the next read works."""
-    settings = patient_settings(redis_url=proxied_url, redis_timeout=SHORT)
+    settings = relaxed_settings(redis_url=proxied_url, redis_timeout=SHORT)
     reader = HistoryReader(settings, key("A"), lambda entry: entry)
     ids = add(redis_client, "A", 1, 2, 3)
     assert [entry.id for entry in (await reader.read("A", ids[0])).items] == ids[1:]
@@ -55,7 +55,7 @@ async def test_reading_the_history_ends_when_redis_hangs(redis_proxy, proxied_ur
 
 async def test_the_history_of_an_empty_shard(redis_server):
     reader: HistoryReader[Entry] = HistoryReader(
-        patient_settings(redis_url=redis_server.url), "zzol:{room:0}", lambda entry: entry
+        relaxed_settings(redis_url=redis_server.url), "zzol:{room:0}", lambda entry: entry
     )
     history = await reader.read("A", "0-0")
     assert (history.epoch, history.verdict, list(history.items)) == (await reader.epoch(), "complete", [])

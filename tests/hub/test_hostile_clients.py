@@ -16,7 +16,7 @@ async def test_a_token_that_allows_less_also_stops_a_subscription_that_is_under_
         await peer.ask("refresh", token=TOKENS.issue("ann"))
 
     peer = await (await serve(snapshot=snapshot)).peer()
-    assert (await peer.subscribe_patiently()).get("code") == 103
+    assert (await peer.subscribe_retrying()).get("code") == 103
 
 
 async def test_a_flood_ends_also_if_its_client_has_closed_already(serve):

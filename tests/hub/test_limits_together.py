@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.hub import NEIGHBOUR, TOKENS, add
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay.hub import Limits, Snapshot
 

@@ -30,7 +30,7 @@ async def test_refused_inputs_have_no_effect_and_all_else_goes_on(serve, redis_c
     reader = await server.peer("A")
     assert not server.hub._overload.is_recent
     async with flooded(server) as greedy:
-        await greedy.subscribe_patiently("A")
+        await greedy.subscribe_retrying("A")
         answers = await asyncio.gather(*(greedy.ask("publish", channel="room:A", data=number) for number in range(100)))
         assert OVERLOADED in answers
         accepted = [number for number, answer in enumerate(answers) if answer != OVERLOADED]

@@ -77,7 +77,7 @@ async def test_the_members_of_a_killed_server_leave(serve, run_child, sqlite_url
     ann, doomed = await server.peer(), await Peer.open(f"ws://127.0.0.1:{port}")
     doomed.id = (await doomed.ask("connect"))["client"]
     await ann.subscribe(join_leave=True)
-    await doomed.subscribe_patiently()
+    await doomed.subscribe_retrying()
     await sees(server, "", "ann")
     child.kill()
     await doomed.closed()
@@ -103,7 +103,7 @@ async def test_a_killed_server_is_removed_from_a_shard_without_other_members(
     await asyncio.to_thread(answers, child, port)
     doomed = await Peer.open(f"ws://127.0.0.1:{port}")
     await doomed.ask("connect")
-    await doomed.subscribe_patiently(ELSEWHERE)
+    await doomed.subscribe_retrying(ELSEWHERE)
     await until(lambda: heard)
     child.kill()
     await doomed.closed()

@@ -12,7 +12,7 @@ import redis
 from loadtest.harness.cluster import start_cluster
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import Stream
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.redis.connections.async_client import AsyncClient
@@ -92,7 +92,7 @@ async def test_each_of_eight_hubs_reads_an_eighth_and_a_watcher_reads_all(serve_
 @pytest.mark.extended
 async def test_a_watcher_hears_of_streams_that_it_does_not_serve(serve_shards, monkeypatch):
     # On a slow machine, the heartbeat that tells it of the other stream comes late.
-    monkeypatch.setattr(hub_registry, "_LOOKBACK_SECONDS", PATIENCE)
+    monkeypatch.setattr(hub_registry, "_LOOKBACK_SECONDS", MAX_WAIT)
     heard = watch(await serve_shards(1, "chat"))
     await (await serve_shards(4)).peer("A")
     await until(lambda: heard)
@@ -168,7 +168,7 @@ async def test_members_of_a_durable_stream_stay_through_a_change_of_shards(
 
         async def visit():
             room = rooms[len(visits) // 2 % 3]
-            for joined, step in ((True, visitor.subscribe_patiently), (False, visitor.leave)):
+            for joined, step in ((True, visitor.subscribe_retrying), (False, visitor.leave)):
                 await step(room)
                 visits.append((f"room:{room}", joined, "cat"))
                 await until(lambda: len(ann.pushes) >= len(visits) <= len(heard))

@@ -91,7 +91,7 @@ async def test_a_loss_concerns_the_channels_of_its_shard_once(serve, redis_clien
     redis_client.delete(key("A"), key("A") + ":shard")
     add(redis_client, "A", "after the loss")
     assert await peer.push() == {"channel": "room:A", "unsubscribe": {"code": 2500, "reason": "insufficient state"}}
-    assert not (await peer.subscribe_patiently())["recovered"]
+    assert not (await peer.subscribe_retrying())["recovered"]
     add(redis_client, "A", 2)
     await peer.has(1, 2)
     add(redis_client, ELSEWHERE, 3)
@@ -123,7 +123,7 @@ async def test_entries_that_were_trimmed_before_the_hub_read_them_are_a_loss(
     redis_client.xtrim(key("A"), maxlen=left, approximate=False)
     redis_proxy.refuse(False)
     assert (await peer.push())["unsubscribe"]["code"] == 2500
-    assert not (await peer.subscribe_patiently())["recovered"]
+    assert not (await peer.subscribe_retrying())["recovered"]
     assert not peer.data
 
 
@@ -135,7 +135,7 @@ async def test_a_client_gets_no_entries_from_behind_a_gap(serve, redis_client):
         at_once.execute()
     assert (await peer.push())["unsubscribe"]["code"] == 2500
     assert not peer.data, "with their offsets it would recover at another server"
-    assert not (await peer.subscribe_patiently())["recovered"]
+    assert not (await peer.subscribe_retrying())["recovered"]
 
 
 async def test_a_client_recovers_many_channels_that_together_exceed_its_buffer(serve, redis_client):
@@ -145,7 +145,7 @@ async def test_a_client_recovers_many_channels_that_together_exceed_its_buffer(s
     for room in rooms:
         await server.has_read(add(redis_client, room, *["x" * 50_000] * 4)[-1])
     back = await server.peer(like=peer)
-    results = await asyncio.gather(*map(back.subscribe_patiently, rooms))
+    results = await asyncio.gather(*map(back.subscribe_retrying, rooms))
     assert ([each.get("recovered") for each in results], len(back.data)) == ([True] * 10, 40)
 
 
@@ -194,7 +194,7 @@ async def test_without_redis_clients_recover_from_memory_or_try_again(
     assert (await far.subscribe(ELSEWHERE))["temporary"]
     add(redis_client, "A", 3)
     redis_proxy.refuse(False)
-    assert (await far.subscribe_patiently())["recovered"]
+    assert (await far.subscribe_retrying())["recovered"]
     await asyncio.gather(inside.has(2, 3), near.has(2, 3), far.has(1, 2, 3))
 
 
@@ -216,7 +216,7 @@ async def test_a_server_that_is_behind_a_client_repeats_nothing(
 
     monkeypatch.setattr(Shard, "history", read_and_note)
     back = await lagging.peer(like=ann)
-    subscribing = asyncio.create_task(back.subscribe_patiently())
+    subscribing = asyncio.create_task(back.subscribe_retrying())
     await until(lambda: answers)
     assert not inside.data
     redis_proxy.cut()

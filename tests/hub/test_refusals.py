@@ -9,9 +9,9 @@ import jwt
 import pytest
 
 from tests.support.hub import TOKENS
-from tests.support.patience import SHORT
 from tests.support.site import Site
-from tests.support.waiting import PATIENCE, until
+from tests.support.timeouts import SHORT
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import BrokerUnavailableError
 from zzol_relay.hub import Backend, CloseCode, Forward, Grant, Hub, RefusedError, Rules, TokenError, Tokens, keepalive
 from zzol_relay.hub.wire.codes import try_again
@@ -160,17 +160,17 @@ def cancelled_result(*arguments):
 async def test_a_callback_whose_own_work_was_cancelled_has_failed(serve, work):
     for callback in ("subscribe", "snapshot"):
         peer = await (await serve(**{callback: work})).peer()
-        assert refusal(await asyncio.wait_for(peer.subscribe(), PATIENCE)) == (100, True)
+        assert refusal(await asyncio.wait_for(peer.subscribe(), MAX_WAIT)) == (100, True)
     peer = await (await serve(rpc=work, publish=work)).peer("A")
     for command in ("rpc", "publish"):
-        assert refusal(await asyncio.wait_for(peer.ask(command, channel="room:A"), PATIENCE)) == (100, False)
+        assert refusal(await asyncio.wait_for(peer.ask(command, channel="room:A"), MAX_WAIT)) == (100, False)
 
 
 async def test_a_cancellation_in_send_or_unsubscribe_costs_no_other_command(serve):
     peer = await (await serve(send=cancelled_result, unsubscribe=cancelled_result)).peer("A")
-    assert await asyncio.wait_for(peer.ask("unsubscribe", channel="room:A"), PATIENCE) == {}
+    assert await asyncio.wait_for(peer.ask("unsubscribe", channel="room:A"), MAX_WAIT) == {}
     await peer.websocket.send('{"send":{"data":1}}')
-    assert "epoch" in await asyncio.wait_for(peer.subscribe(), PATIENCE)
+    assert "epoch" in await asyncio.wait_for(peer.subscribe(), MAX_WAIT)
 
 
 async def test_an_admission_that_has_expired_lets_nobody_in(serve, site):

@@ -40,7 +40,7 @@ class Backend:
         await self.relay.publish("room:A", "t", "wakes the readers")
         for peer in peers:
             assert (await peer.push())["unsubscribe"]["code"] == SUBSCRIBE_AGAIN
-        results = [await peer.subscribe_patiently() for peer in peers]
+        results = [await peer.subscribe_retrying() for peer in peers]
         assert not any(each["recovered"] for each in results)
         return results
 
@@ -162,7 +162,7 @@ async def test_a_snapshot_from_memory_is_made_again_if_it_may_lack_a_repaired_ev
     moved = await elsewhere.peer("A", like=peer)
     await backend.repair()
     assert (await moved.push())["unsubscribe"]["code"] == SUBSCRIBE_AGAIN
-    result = await moved.subscribe_patiently()
+    result = await moved.subscribe_retrying()
     assert (result["recovered"], result["data"], moved.data) == (False, [1, 2], [])
 
 
@@ -185,7 +185,7 @@ async def test_a_projection_that_the_repair_builds_again_gives_new_snapshots(bac
             await until(lambda: peer.pushes or 3 in peer.data)
             if peer.pushes:
                 peer.pushes.clear()
-                state = (await peer.subscribe_patiently())["data"]
+                state = (await peer.subscribe_retrying())["data"]
         assert state + peer.data == [1, 2, 3]
     finally:
         await relay.__aexit__(None, None, None)

@@ -47,8 +47,8 @@ async def test_no_client_recovers_across_a_change_of_shards(before, after, engin
             async with asyncio.timeout(30):
                 while await server.hub.position(f"room:{room}", "0-0") != (0, last):
                     await asyncio.sleep(0.01)
-            assert not (await stays.subscribe_patiently(room))["recovered"]
-            assert not (await away.subscribe_patiently(room))["recovered"]
+            assert not (await stays.subscribe_retrying(room))["recovered"]
+            assert not (await away.subscribe_retrying(room))["recovered"]
         moves = await server.peer(like=stays)
         await record(3)
         await stays.has(*[1] * 6, *[2] * 6, *[3] * 6)
@@ -58,6 +58,6 @@ async def test_no_client_recovers_across_a_change_of_shards(before, after, engin
         async with relay_with(before) as late, serving(late, messages_per_second=1000) as other:
             moved, new = await other.peer(like=moves), await other.peer()
             for room in ROOMS:
-                assert (await moved.subscribe_patiently(room))["recovered"]
+                assert (await moved.subscribe_retrying(room))["recovered"]
                 assert (await new.subscribe(room, recover=True, flag=2)).get("recovered") is False
             assert moved.data == [3] * 6

@@ -17,7 +17,7 @@ from websockets.asyncio.server import serve as listen
 from websockets.frames import Frame, Opcode
 
 from tests.support.hub import TOKENS, Peer, add
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay.hub import CloseCode
 
 OLDER = tuple(map(int, version("websockets").split(".")[:2])) < (17, 4)
@@ -132,7 +132,7 @@ async def test_a_closed_connection_is_freed_without_a_garbage_collection(how, se
 async def test_an_unfinished_handshake_times_out(serve):
     server = await serve(handshake_timeout=0.2)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-    assert await asyncio.wait_for(reader.read(), PATIENCE) == b""
+    assert await asyncio.wait_for(reader.read(), MAX_WAIT) == b""
     writer.close()
 
 

@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.loadtest.own_game import PLAYERS, running
 from tests.support.cli import Answer, run_cli
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from zzol_relay import Stream
 from zzol_relay.hub import RefusedError, Snapshot
 

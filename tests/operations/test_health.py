@@ -13,7 +13,7 @@ from tests.support.cli import WORKER, run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import circuit_opened
 from tests.support.outbox import execute, record
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import wait_until
 from tests.support.web import request
 from zzol_relay import ConfigurationError, Health, Relay, Stream, migrate

@@ -17,9 +17,9 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import Facts, circuit_closed, circuit_opened, failure_of
 from tests.support.losses import wait_until_seen
 from tests.support.outbox import STREAMS, before_sending, execute
-from tests.support.patience import SHORT
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
-from tests.support.waiting import PATIENCE, until, wait_until
+from tests.support.timeouts import SHORT
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import Event, Relay
 from zzol_relay.core.telemetry import Deferred, LoopSucceeded, Published, Recorded
 from zzol_relay.outbox import after_commit
@@ -101,7 +101,7 @@ def test_a_stalled_redis_bounds_the_wait_and_takes_no_connection_hostage(engine,
 
     thread = threading.Thread(target=commit_while_stalled)
     thread.start()
-    assert recorded.wait(PATIENCE)
+    assert recorded.wait(MAX_WAIT)
     queries = 0
     while thread.is_alive():
         with small.connect() as connection:

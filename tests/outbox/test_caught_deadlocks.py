@@ -22,7 +22,7 @@ from tests.support.databases import ON_MYSQLDB_TOO
 from tests.support.facts import Facts
 from tests.support.outbox import execute
 from tests.support.streams import check_order, entries, outbox_rows, statuses
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay import Event, Relay
 from zzol_relay.base.database.connections.errors import error_code
 
@@ -62,7 +62,7 @@ def take_seat(room: str) -> Any:
 
 def clash(transact: Callable[[str, str, Meet], object]) -> None:
     """Run ``transact`` twice at the same time, the second time with the rooms in the opposite order."""
-    barrier = threading.Barrier(2, timeout=PATIENCE)
+    barrier = threading.Barrier(2, timeout=MAX_WAIT)
     with ThreadPoolExecutor(2) as threads:
         for done in [threads.submit(transact, *rooms, barrier.wait) for rooms in (("A", "B"), ("B", "A"))]:
             done.result(30)
@@ -97,7 +97,7 @@ def test_while_recording(relay, engine, redis_client, facts):
                 session.commit()
                 lost.set()
             else:
-                assert lost.wait(PATIENCE)
+                assert lost.wait(MAX_WAIT)
 
     clash(transact)
     # The deadlock, and not that the savepoint of record_all() is gone with it.

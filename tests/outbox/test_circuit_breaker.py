@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 
@@ -17,7 +17,7 @@ def test_the_circuit_breaker_stays_closed_if_its_thread_cannot_start():
     back, closed = threading.Event(), threading.Event()
 
     def probe() -> None:
-        assert back.wait(PATIENCE)
+        assert back.wait(MAX_WAIT)
 
     circuit = CircuitBreaker(probe, base=0.001, cap=0.001, observe=heard.append, on_close=closed.set)
     no_more_threads = RuntimeError("can't start new thread")
@@ -27,7 +27,7 @@ def test_the_circuit_breaker_stays_closed_if_its_thread_cannot_start():
     assert heard == []
     circuit.open("unavailable")
     back.set()
-    assert closed.wait(PATIENCE)
+    assert closed.wait(MAX_WAIT)
     circuit.stop()
     assert [event.open for event in heard if isinstance(event, CircuitChanged)] == [True, False]
 
@@ -39,13 +39,13 @@ def test_observers_hear_of_an_outage_before_they_hear_of_its_end():
 
     def observe(event: Any) -> None:
         if event.open:
-            assert probed.wait(PATIENCE)
+            assert probed.wait(MAX_WAIT)
             # Time to report the end too early.
             closed.wait(0.2)
         heard.append(event.open)
 
     circuit = CircuitBreaker(probed.set, base=0.001, cap=0.001, observe=observe, on_close=closed.set)
     circuit.open("unavailable")
-    assert closed.wait(PATIENCE)
+    assert closed.wait(MAX_WAIT)
     circuit.stop()
     assert heard == [True, False]

@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, execute, record, when
-from tests.support.patience import SHORT
 from tests.support.streams import entries, statuses
+from tests.support.timeouts import SHORT
 from tests.support.waiting import wait_until
 from zzol_relay.core.telemetry import CircuitChanged, Claimed, Published, Recorded
 

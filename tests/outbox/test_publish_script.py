@@ -11,9 +11,9 @@ import pytest
 
 from tests.support.facts import Facts
 from tests.support.outbox import KEY
-from tests.support.patience import patient_settings
 from tests.support.redis_kinds import ON_EACH
 from tests.support.streams import entries, values
+from tests.support.timeouts import relaxed_settings
 from zzol_relay import Event, Stream, stream_keys
 from zzol_relay.base.redis.epochs import epoch_command
 from zzol_relay.core.telemetry import DataLossDetected
@@ -28,7 +28,7 @@ ROOMS = Stream(name="room", retention=0)
 
 @pytest.fixture
 def make_publisher(redis_server: Any, facts: Facts) -> Iterator[Callable[..., OutboxPublisher]]:
-    settings = patient_settings(redis_url=redis_server.url)
+    settings = relaxed_settings(redis_url=redis_server.url)
     with ExitStack() as stack:
         yield lambda stream=ROOMS: stack.enter_context(closing(OutboxPublisher(settings, [stream], facts)))
 

@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, obje
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.streams import outbox_rows, values
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import Event, InvalidEventError, RecordingError, SequenceError, Settings, Stream, UnknownStreamError
 from zzol_relay.migrations import migrate
 from zzol_relay.testing import publish_uncommitted_for_tests, recorded_events
@@ -65,12 +65,12 @@ def test_a_listener_does_not_deadlock_with_the_rows_of_the_application(relay, en
             session.get(Order, 1).total = 1
             session.flush()
             has_recorded.set()
-            assert has_order_2.wait(PATIENCE)
+            assert has_order_2.wait(MAX_WAIT)
             session.execute(text("UPDATE shop_order SET total = 1 WHERE id = 2"))
 
     with ThreadPoolExecutor() as threads:
         first = threads.submit(both)
-        assert has_recorded.wait(PATIENCE)
+        assert has_recorded.wait(MAX_WAIT)
         with sessions.begin() as session:
             # The commit flushes this, so the listener is called after the Session's before_commit.
             session.get(Order, 2).total = 7
@@ -133,7 +133,7 @@ async def test_an_async_session(relay, engine, database_url, redis_client):
 
 
 def test_a_caught_deadlock_drops_the_events_before_it(relay, engine):
-    meet = threading.Barrier(2, timeout=PATIENCE).wait
+    meet = threading.Barrier(2, timeout=MAX_WAIT).wait
 
     def transact(first, second):
         with Session(engine) as session, session.begin():

@@ -14,8 +14,8 @@ from sqlalchemy import Engine
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import Facts, circuit_closed, circuit_opened
 from tests.support.outbox import record
-from tests.support.patience import SHORT
 from tests.support.streams import entries_in_order, outbox_rows, statuses
+from tests.support.timeouts import SHORT
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream
 from zzol_relay.core.telemetry import CircuitChanged, DataLossDetected, ShardUnusable

@@ -106,7 +106,7 @@ async def test_a_hub_and_a_consumer_get_both_through_a_loss_and_a_failover(
         await are_handled([1, 2, 3, 4], [1, 2, 3, -1, 4])
         assert (undone(engine), undone(west_engine)) == ([], [("room:B", 4, -1)])
         assert "unsubscribe" in await peer.push()
-        assert not (await peer.subscribe_patiently("B")).get("recovered")
+        assert not (await peer.subscribe_retrying("B")).get("recovered")
 
         peer = await served.peer("A", "B")
         send_in_both(5)

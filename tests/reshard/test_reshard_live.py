@@ -130,7 +130,7 @@ async def test_a_dead_letter_is_replayed_to_the_new_shard_and_clients_of_ordinar
         await peer.cut()
         again = await served.peer(like=peer)
         for room in WATCHED:
-            assert not (await again.subscribe_patiently(room)).get("recovered")
+            assert not (await again.subscribe_retrying(room)).get("recovered")
         app.dead_letters.replay([letter.event_id for letter in app.dead_letters.list()])
         await again.has(*[0] * len(WATCHED))
     assert len(set(column(engine, "SELECT stream_key FROM zzol_outbox_event"))) > 1

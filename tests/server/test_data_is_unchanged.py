@@ -48,7 +48,7 @@ room = {{shards = 2, groups = true, publish = "user"}}
 STREAMS = [Stream(name="room", shards=2, groups=True)]
 CHANNELS = [f"room:{key}" for key in KEYS]
 TYPES = ["said", "Said", "t" * 128]
-PATIENCE = 120
+MAX_WAIT = 120
 
 
 class RefusedError(Exception):
@@ -93,7 +93,7 @@ class Doors:
         self.relay.publish_sync(*event)
 
     async def request(self, *event):
-        answer = await self.relay.request(Event(*event, correlation_id="echo"), timeout=PATIENCE, reply_stream="echo")
+        answer = await self.relay.request(Event(*event, correlation_id="echo"), timeout=MAX_WAIT, reply_stream="echo")
         assert meaning_of(answer.json()) == meaning_of(event[2])
 
     async def call(self, *event, statement="CALL zzol_record(%s, %s, %s)"):
@@ -177,7 +177,7 @@ async def test_a_backend_may_send_huge_numbers_and_deep_data(serve, engine, make
         await wire.ask("subscribe", channel="room:a")
         for text in texts:
             assert "result" in server.post("publish", b'{"channel":"room:a","data":%b}' % text).json()
-        await until(lambda: len(consumed) == len(wire.live.get("room:a", ())) == len(texts), PATIENCE)
+        await until(lambda: len(consumed) == len(wire.live.get("room:a", ())) == len(texts), MAX_WAIT)
     assert [spelling(each.data) for each in wire.live["room:a"]] == list(map(spelling, texts))
     assert [event.raw_data for event in consumed] == texts
     assert [event.data for event in consumed[:3]] == [math.inf, [-math.inf], 10**309 - 1]
@@ -222,12 +222,12 @@ async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine
             reply = await wire.ask("subscribe", channel=channel)
             assert not reply.error.code, channel
             starts[channel] = {"recover": True, "epoch": reply.subscribe.epoch, "offset": reply.subscribe.offset}
-        await until(lambda: relay.clients.hubs() and relay.health().ready, PATIENCE)
+        await until(lambda: relay.clients.hubs() and relay.health().ready, MAX_WAIT)
         connection = stack.enter_context(connect(engine.url))
         sent = await send_everything(Doors(relay, engine, connection, server, wires, visitor))
 
         # The stream has the values of all doors, and the very text of those that take text.
-        await until(lambda: len(entries) >= len(sent), PATIENCE)
+        await until(lambda: len(entries) >= len(sent), MAX_WAIT)
         for same, of in ((meaning, Doors.OF_TEXT + Doors.OF_PYTHON), (spelling, Doors.OF_TEXT)):
             wanted = Counter((channel, type_, same(text)) for door, channel, type_, text in sent if door in of)
             assert not wanted - Counter((entry.channel, entry.type, same(entry.data)) for entry in entries)
@@ -243,19 +243,19 @@ async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine
             return {one.tags["id"]: (channel, one.tags["type"], spelling(one.data)) for channel, one in each}
 
         async def projected(states):
-            await until(lambda: sum(len(states.get(key, ())) for key in KEYS) == len(sent), PATIENCE)
+            await until(lambda: sum(len(states.get(key, ())) for key in KEYS) == len(sent), MAX_WAIT)
             return {id_: (*each[:2], meaning_of(each[2])) for key in KEYS for id_, each in states.get(key).items()}
 
         # Subscriptions, consumers and projections.
         assert {entry.event_id: (entry.channel, entry.type, meaning_of(entry.json())) for entry in entries} == values
-        await until(lambda: len(consumed) + relay.consumer_dead_letters.count() == len(sent), PATIENCE)
+        await until(lambda: len(consumed) + relay.consumer_dead_letters.count() == len(sent), MAX_WAIT)
         assert values_of(consumed) == values
         assert {id_: (each.channel, each.type, spelling(each.raw_data)) for id_, each in consumed.items()} == texts
         assert await projected(states) == values
 
         # Clients: live, in the history, and after a reconnect.
         for wire in wires:
-            await until(lambda: sum(map(len, wire.live.values())) == len(sent), PATIENCE)  # noqa: B023
+            await until(lambda: sum(map(len, wire.live.values())) == len(sent), MAX_WAIT)  # noqa: B023
             assert texts_of(wire.live) == texts
             history = {each: (await wire.ask("history", channel=each, limit=-1)).history for each in CHANNELS}
             assert texts_of({channel: each.publications for channel, each in history.items()}) == texts
@@ -295,17 +295,17 @@ async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine
         async with projection(later) as restored:
             assert await projected(restored) == values
         wanted = {id_: value for id_, value in values.items() if value[1] == "client"}
-        await until(lambda: later.consumer_dead_letters.count() == len(wanted), PATIENCE)
+        await until(lambda: later.consumer_dead_letters.count() == len(wanted), MAX_WAIT)
         for letter in later.consumer_dead_letters.list():
             text = shown(visitor.get(f"/consumer-dead-letters/{letter.id}"))
             assert (letter.channel, letter.event_type, spelling(text)) == texts[str(letter.event_id)]
         later.consumer_dead_letters.replay(DeadLetterFilter())
-        await until(lambda: len(replayed) == len(wanted), PATIENCE)
+        await until(lambda: len(replayed) == len(wanted), MAX_WAIT)
         assert values_of(replayed) == wanted
 
         # Dead letters of the outbox, and their replay.
         make_dead(engine)
         recorded = {entry.event_id: texts[entry.event_id] for entry in entries if entry.sequence}
         assert later.dead_letters.replay(DeadLetterFilter()) == len(recorded)
-        await until(lambda: len(again) == len(recorded), PATIENCE)
+        await until(lambda: len(again) == len(recorded), MAX_WAIT)
         assert {entry.event_id: (entry.channel, entry.type, spelling(entry.data)) for entry in again} == recorded

@@ -49,7 +49,7 @@ async def join(server, position):
     peer = await Peer.open(server.socket_url)
     await peer.ask("connect", token=token())
     peer.positions["room:A"] = position
-    return peer, (await peer.subscribe_patiently()).get("recovered", False)
+    return peer, (await peer.subscribe_retrying()).get("recovered", False)
 
 
 @pytest.mark.extended

@@ -28,7 +28,7 @@ BACKENDS = {
     "php": "-S 127.0.0.1:0 booking.php",
     "node": "booking.js",
 }
-PATIENCE = 60_000
+TIMEOUT_MS = 60_000
 
 
 @pytest.fixture(scope="module")
@@ -79,23 +79,23 @@ async def open_bookings(page, backend: Child, server: Server) -> str:
 
     await page.route("https://**/centrifuge.js", with_our_port)
     await page.goto(address)
-    await expect(page.get_by_role("status")).to_contain_text("Connected.", timeout=PATIENCE)
+    await expect(page.get_by_role("status")).to_contain_text("Connected.", timeout=TIMEOUT_MS)
     return address
 
 
 async def test_the_page_shows_what_its_commands_send(dev, page):
     await page.goto(dev.url)
-    await expect(page.get_by_role("status")).to_have_text("Connected", timeout=PATIENCE)
+    await expect(page.get_by_role("status")).to_have_text("Connected", timeout=TIMEOUT_MS)
     sql, _, _ = await page.locator("pre").all_inner_texts()
     subprocess.run(sql, shell=True, check=True)
     newest = page.locator("li").first
-    await expect(newest).to_contain_text(re.compile(r"room:lobby.*booked.*recorded.*ann"), timeout=PATIENCE)
+    await expect(newest).to_contain_text(re.compile(r"room:lobby.*booked.*recorded.*ann"), timeout=TIMEOUT_MS)
     await page.get_by_label("Channel").fill("chat:any")
     await page.get_by_label("Data (JSON)").fill('"<b>hi</b>"')
     await page.keyboard.press("Enter")
-    await expect(newest).to_contain_text("<b>hi</b>", timeout=PATIENCE)
+    await expect(newest).to_contain_text("<b>hi</b>", timeout=TIMEOUT_MS)
     await page.reload()
-    await expect(newest).to_contain_text("chat:any", timeout=PATIENCE)
+    await expect(newest).to_contain_text("chat:any", timeout=TIMEOUT_MS)
     for path in ("/dev/state", "/dashboard/"):
         assert (dev.get(path).status_code, dev.get(path, Host="evil.example").status_code) == (200, 421)
 
@@ -119,9 +119,9 @@ async def test_a_booking_appears_in_the_browser(dev, exported, database, page, r
             await page.get_by_label("Room").fill(str(number))
             await page.get_by_label("Guest").fill(guest)
             await page.keyboard.press("Enter")
-            await expect(page.get_by_role("status")).to_contain_text(answer, timeout=PATIENCE)
+            await expect(page.get_by_role("status")).to_contain_text(answer, timeout=TIMEOUT_MS)
         shown = [f"bob has booked room {room + 9}", f'민수 "🎲" has booked room {room}']
-        await expect(page.locator("li")).to_have_text(shown, timeout=PATIENCE)
+        await expect(page.locator("li")).to_have_text(shown, timeout=TIMEOUT_MS)
 
         async def book_between_state_and_subscription(route):
             state = await route.fetch()
@@ -130,10 +130,10 @@ async def test_a_booking_appears_in_the_browser(dev, exported, database, page, r
 
         await page.route("**/state", book_between_state_and_subscription, times=1)
         await page.reload()
-        await expect(page.get_by_role("status")).to_contain_text("Connected.", timeout=PATIENCE)
+        await expect(page.get_by_role("status")).to_contain_text("Connected.", timeout=TIMEOUT_MS)
         await page.request.put(f"{address}/rooms/201", data="last")
         shown = ["last has booked room 201", "late has booked room 200", *shown]
-        await expect(page.locator("li")).to_have_text(shown, timeout=PATIENCE)
+        await expect(page.locator("li")).to_have_text(shown, timeout=TIMEOUT_MS)
         with program("node", EXAMPLES / "measure.js", 3, address, dev.socket_url) as client:
             assert json.loads(client.wait_for_line("{", 60))["events"] == 3
 
@@ -144,7 +144,7 @@ async def test_the_plain_sql_client(dev, exported, database, page):
         await open_bookings(page, backend, dev)
         with program("sh", "-c", command, directory=EXAMPLES, **exported) as sql:
             assert sql.wait(60) == 0, sql.lines
-        await expect(page.locator("li")).to_have_text(["ann has booked room 7"], timeout=PATIENCE)
+        await expect(page.locator("li")).to_have_text(["ann has booked room 7"], timeout=TIMEOUT_MS)
 
 
 @ON_ONE_DATABASE

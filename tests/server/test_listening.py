@@ -10,7 +10,7 @@ import pytest
 from tests.support.cli import WORKER
 from tests.support.dashboard import PASSWORD
 from tests.support.server import KEYS, Server, line_with
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay import ConfigurationError
 from zzol_relay.base.listening import listen
 
@@ -26,7 +26,7 @@ def ipv6():
 
 
 def status(host, port, path):
-    with contextlib.closing(http.client.HTTPConnection(host, port, timeout=PATIENCE)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(host, port, timeout=MAX_WAIT)) as connection:
         connection.request("GET", path)
         with connection.getresponse() as response:
             return response.status

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 
 GAME = ROOT / "docs/examples/any-language/game"
 CDN = re.compile("^https:")
-PATIENCE = 60_000
+TIMEOUT_MS = 60_000
 
 
 def test_it_has_under_200_lines():
@@ -64,7 +64,7 @@ async def test_a_round_outlives_the_server_and_redis(server_env, engine, redis_c
         async def shows(selector, text, *pages):
             for page in pages:
                 try:
-                    await expect(page.locator(selector)).to_have_text(text, timeout=PATIENCE)
+                    await expect(page.locator(selector)).to_have_text(text, timeout=TIMEOUT_MS)
                 except AssertionError as error:
                     error.add_note(f"{await page.inner_text('body')}\n{errors}\n{backend.lines}\n{server.lines}")
                     raise
@@ -75,7 +75,7 @@ async def test_a_round_outlives_the_server_and_redis(server_env, engine, redis_c
         await shows("li span", ["ann: 0", "bob: 0"], ann, bob)
         await ann.get_by_role("button", name="Start").click()
         for page in (bob, ann, bob):
-            await page.get_by_role("button", name="Tap").click(timeout=PATIENCE)
+            await page.get_by_role("button", name="Tap").click(timeout=TIMEOUT_MS)
         await shows("li span", ["bob: 2", "ann: 1"], ann)
         cat = await player("cat", ann.url)
         await shows("li span", ["bob: 2", "ann: 1", "cat: 0"], ann, bob, cat)

@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 import redis
 
-from tests.support.patience import SHORT
 from tests.support.subscriptions import add
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Entry, Stream, Subscription
 from zzol_relay.base.redis.keys import stream_key, stream_keys

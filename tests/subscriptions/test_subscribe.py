@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.patience import SHORT
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.subscriptions import KEY, Heard, add
+from tests.support.timeouts import SHORT
 from tests.support.timing import within
 from tests.support.waiting import until
 from zzol_relay import Entry, Stream

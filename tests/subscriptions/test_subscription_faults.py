@@ -14,9 +14,9 @@ from loadtest.harness.proxy import TcpProxy
 from loadtest.harness.sentinel import QUICK, SentinelServer
 from tests.support.direct import tap
 from tests.support.older import Older, older_redis
-from tests.support.patience import SHORT, patient_settings
-from tests.support.sentinel import patient_sentinel
+from tests.support.sentinel import relaxed_sentinel
 from tests.support.subscriptions import KEY, add
+from tests.support.timeouts import SHORT, relaxed_settings
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Event, Stream
 from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
@@ -38,7 +38,7 @@ def client(older: Older) -> Iterator[redis.Redis]:
 
 def learn(url: str) -> OutboxPublisher:
     """Give the shard an epoch, as every relay does when it connects."""
-    publisher = OutboxPublisher(patient_settings(redis_url=url), [Stream(name="room", retention=0)], lambda event: None)
+    publisher = OutboxPublisher(relaxed_settings(redis_url=url), [Stream(name="room", retention=0)], lambda event: None)
     publisher.learn()
     return publisher
 
@@ -170,7 +170,7 @@ def replicated() -> Iterator[tuple[RedisServer, RedisServer, SentinelServer]]:
         with redis.Redis.from_url(replica.url) as client:
             client.execute_command("REPLICAOF", "127.0.0.1", str(primary.port))
             wait_until(lambda: client.info("replication")["master_link_status"] == "up")
-        with patient_sentinel(primary, down_after_ms=int(1000 * SHORT)) as sentinel:
+        with relaxed_sentinel(primary, down_after_ms=int(1000 * SHORT)) as sentinel:
             yield primary, replica, sentinel
 
 
@@ -224,7 +224,7 @@ async def test_a_primary_that_sentinel_has_replaced_is_left_though_it_accepts_wr
     with (
         RedisServer() as old,
         RedisServer() as new,
-        patient_sentinel(old) as sentinel,
+        relaxed_sentinel(old) as sentinel,
         redis.Redis.from_url(sentinel.url) as watch,
         redis.Redis.from_url(new.url) as client,
     ):

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.facts import Facts
-from tests.support.patience import patient_settings
+from tests.support.timeouts import relaxed_settings
 from zzol_relay import Event, Settings, Stream
 from zzol_relay.base.events.event_defaults import complete
 from zzol_relay.core.telemetry import DirectCircuitChanged
@@ -27,7 +27,7 @@ def has_closed(fact: Any) -> bool:
 
 def _settings(url: str, **options: Any) -> Settings:
     given = {"reconnect_delay": 0.02, "reconnect_delay_max": 0.1, **options}
-    return patient_settings(redis_url=url, **given)
+    return relaxed_settings(redis_url=url, **given)
 
 
 def _by_name(streams: tuple[Stream, ...]) -> dict[str, Stream]:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay.core.telemetry import CircuitChanged, LoopFailed, LoopSucceeded, TelemetryEvent
 
 T = TypeVar("T")
@@ -39,10 +39,10 @@ class Facts:
             self._facts.clear()
 
     @overload
-    def wait_for(self, wanted: type[T], timeout: float = PATIENCE, count: int = 1) -> list[T]: ...
+    def wait_for(self, wanted: type[T], timeout: float = MAX_WAIT, count: int = 1) -> list[T]: ...
     @overload
-    def wait_for(self, wanted: Callable[[Any], object], timeout: float = PATIENCE, count: int = 1) -> list[Any]: ...
-    def wait_for(self, wanted: Any, timeout: float = PATIENCE, count: int = 1) -> list[Any]:
+    def wait_for(self, wanted: Callable[[Any], object], timeout: float = MAX_WAIT, count: int = 1) -> list[Any]: ...
+    def wait_for(self, wanted: Any, timeout: float = MAX_WAIT, count: int = 1) -> list[Any]:
         """Wait for ``count`` events since the last ``clear()``; returns them. Fails the test after ``timeout`` seconds.
 
         ``wanted`` is their type, or a function that accepts them.
@@ -64,7 +64,7 @@ class Facts:
         """Like ``wait_for``, for asyncio."""
         return await asyncio.to_thread(self.wait_for, wanted, count=count)
 
-    def wait_until(self, condition: Callable[[], object], timeout: float = PATIENCE) -> None:
+    def wait_until(self, condition: Callable[[], object], timeout: float = MAX_WAIT) -> None:
         """Wait until ``condition()`` is true. It is called again after each event. Fails the test after a timeout."""
         deadline = time.monotonic() + timeout
         while True:

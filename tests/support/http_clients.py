@@ -120,7 +120,7 @@ async def http_peer(
     peer.id = stream.connected["client"]
     peer.positions = dict(like.positions) if like else {}
     for room in rooms:
-        result = await peer.subscribe_patiently(room)
+        result = await peer.subscribe_retrying(room)
         assert "epoch" in result, result
     return peer
 

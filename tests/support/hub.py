@@ -14,7 +14,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.asyncio.server import serve
 from websockets.exceptions import ConnectionClosed
 
-from tests.support import patience
+from tests.support import timeouts
 from tests.support.waiting import until
 from zzol_relay.base.redis.keys import shard_of, stream_key
 from zzol_relay.core.telemetry import HubClosed, HubRefused, HubSubscribed
@@ -76,7 +76,7 @@ class Peer:
         channel = f"room:{room}"
         return await self.ask("subscribe", channel=channel, **(self.positions.get(channel, {}) | request))
 
-    async def subscribe_patiently(self, room: str = "A") -> Any:
+    async def subscribe_retrying(self, room: str = "A") -> Any:
         """Try again after temporary errors, as the SDKs do."""
         async with asyncio.timeout(30):
             while (result := await self.subscribe(room)).get("temporary"):
@@ -154,7 +154,7 @@ class Served:
         peer.positions = dict(like.positions) if like else {}
         peer.id = (await peer.ask("connect", token=TOKENS.issue(user, allow=self.hub.streams)))["client"]
         for room in rooms:
-            assert "epoch" in (result := await peer.subscribe_patiently(room)), result
+            assert "epoch" in (result := await peer.subscribe_retrying(room)), result
         return peer
 
     async def deaf_peer(self, user: str = "ann") -> Peer:
@@ -183,7 +183,7 @@ class Served:
 async def serving(relay: Any, adapter: str = "websockets", **options: Any) -> AsyncIterator[Served]:
     """Serve all streams of a relay. ``options`` are limits, or arguments of ``relay.hub()``."""
     given = {name: options.pop(name) for name in Limits.__dataclass_fields__ if name in options}
-    limits = Limits(**patience.LIMITS | given)
+    limits = Limits(**timeouts.LIMITS | given)
     hub = relay.hub(*relay.streams, limits=limits, **{"tokens": TOKENS, **options})
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener:
         # So that a client which does not read is noticed soon.

@@ -12,7 +12,7 @@ _LONG_TIMEOUT_MS = 60_000
 
 
 @contextmanager
-def patient_sentinel(primary: RedisServer, down_after_ms: int = _LONG_TIMEOUT_MS) -> Iterator[SentinelServer]:
+def relaxed_sentinel(primary: RedisServer, down_after_ms: int = _LONG_TIMEOUT_MS) -> Iterator[SentinelServer]:
     """After a freeze of 2 s, an ordinary Sentinel distrusts its clock, and does nothing for 30 s. That is "TILT"."""
     with SentinelServer(primary, down_after_ms=down_after_ms) as sentinel:
         with redis.Redis.from_url(sentinel.url, socket_timeout=_LONG_TIMEOUT_MS / 1000) as client:

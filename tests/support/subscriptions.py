@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from tests.support.facts import Facts
-from tests.support.patience import patient_settings
-from tests.support.waiting import PATIENCE, until
+from tests.support.timeouts import relaxed_settings
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import Entry, Stream, Subscription
 from zzol_relay.embedded import RedisServer
 from zzol_relay.subscriptions.subscription import Feed, Loss
@@ -29,7 +29,7 @@ class Heard:
         self.entries += entries
         self.numbers += [int(entry.data) for entry in entries]
 
-    async def wait(self, count: int, timeout: float = PATIENCE) -> list[int]:
+    async def wait(self, count: int, timeout: float = MAX_WAIT) -> list[int]:
         await until(lambda: len(self.numbers) >= count, timeout)
         return self.numbers
 
@@ -68,7 +68,7 @@ def subscription(redis_server: RedisServer, heard: Heard, facts: Facts) -> Calla
         **options: Any,
     ) -> Reading:
         given = {"reconnect_delay": 0.02, "reconnect_delay_max": 0.1, **options}
-        settings = patient_settings(redis_url=url, **given)
+        settings = relaxed_settings(redis_url=url, **given)
         return Reading(Feed(settings, Stream(name="room", shards=shards), facts), listener, on_loss)
 
     return make

@@ -8,15 +8,15 @@ import asyncio
 import time
 from collections.abc import Callable
 
-__all__ = ["PATIENCE", "until", "wait_until"]
+__all__ = ["MAX_WAIT", "until", "wait_until"]
 
-PATIENCE = 25.0
-"""Seconds that a test waits for a fact. That is enough on a slow machine, and less than the limits of ``patience``."""
+MAX_WAIT = 25.0
+"""Seconds that a test waits for a fact. That is enough on a slow machine, and less than the limits of ``timeouts``."""
 
 _LONGEST_PAUSE = 0.05
 
 
-def wait_until(condition: Callable[[], object], timeout: float = PATIENCE) -> None:
+def wait_until(condition: Callable[[], object], timeout: float = MAX_WAIT) -> None:
     """Return when ``condition()`` is true. Raises ``AssertionError`` after ``timeout`` seconds."""
     began = time.monotonic()
     while not condition():
@@ -24,7 +24,7 @@ def wait_until(condition: Callable[[], object], timeout: float = PATIENCE) -> No
         time.sleep(_pause(began, shortest=0.01))
 
 
-async def until(condition: Callable[[], object], timeout: float = PATIENCE) -> None:
+async def until(condition: Callable[[], object], timeout: float = MAX_WAIT) -> None:
     """Like ``wait_until``, for asyncio."""
     began = time.monotonic()
     async with asyncio.timeout(timeout):

@@ -13,7 +13,7 @@ from zzol_relay.testing import pass_time, stream_entries
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
-PATIENT = 50
+TIMEOUT = 50
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_two_calls_of_20_fire_a_timer_of_30_once_although_it_renews_itself(relay
     schedule(30 * 60, "tick")
     counts = []
     for _ in range(3):
-        asyncio.run(pass_time(relay, 20 * 60, timeout=PATIENT))
+        asyncio.run(pass_time(relay, 20 * 60, timeout=TIMEOUT))
         counts.append(len(handled))
     assert counts == [0, 1, 2]
 
@@ -62,7 +62,7 @@ async def test_timers_fire_in_the_order_of_their_times_up_to_the_last_moment(rel
     schedule(250, "between", "room:B")
     schedule(100, "tick")
     schedule(400, "late", "room:B")
-    await pass_time(relay, 300, timeout=PATIENT)
+    await pass_time(relay, 300, timeout=TIMEOUT)
     assert handled == ["tick", "tick", "between", "tick"]
 
 
@@ -84,7 +84,7 @@ def test_time_stands_still_while_a_handler_works(relay, schedule, started):
     if started:
         relay.start()
     schedule(1000, "begin")
-    asyncio.run(pass_time(relay, 2000, timeout=PATIENT))
+    asyncio.run(pass_time(relay, 2000, timeout=TIMEOUT))
     assert handled == ["begin", "tick", "tick", "tick", "end", "tick"]
 
 
@@ -98,7 +98,7 @@ async def test_a_timer_that_renews_itself_without_a_delay_ends_in_the_timeout(re
 
 @pytest.mark.extended
 async def test_timers_fire_by_themselves_again_afterwards(relay, schedule):
-    await pass_time(relay, 1, timeout=PATIENT)
+    await pass_time(relay, 1, timeout=TIMEOUT)
     schedule(0.001, "later")
     await until(lambda: relay.run_once())
 
@@ -108,7 +108,7 @@ async def test_a_timer_that_a_handler_cancels_does_not_fire(relay, schedule):
     schedule(100, "answered")
     timeout = schedule(200, "expired")
     relay.consumer("rounds", stream="room")(lambda session, event: relay.cancel(session, timeout.event_id))
-    await pass_time(relay, 300, timeout=PATIENT)
+    await pass_time(relay, 300, timeout=TIMEOUT)
     assert [entry.type for entry in stream_entries(relay, "room")] == ["answered"]
 
 
@@ -116,7 +116,7 @@ async def test_a_timer_that_a_handler_cancels_does_not_fire(relay, schedule):
 async def test_it_needs_no_consumer(relay, schedule):
     schedule(100, "first")
     schedule(100, "second")
-    await pass_time(relay, 100, timeout=PATIENT)
+    await pass_time(relay, 100, timeout=TIMEOUT)
     assert [entry.type for entry in stream_entries(relay, "room")] == ["first", "second"]
 
 
@@ -124,7 +124,7 @@ async def test_a_handler_that_fails_fails_the_test(relay, schedule):
     relay.consumer("broken", stream="room")(lambda session, event: 1 / 0)
     schedule(100, "tick")
     with pytest.raises(AssertionError, match="ZeroDivisionError"):
-        await pass_time(relay, 100, timeout=PATIENT)
+        await pass_time(relay, 100, timeout=TIMEOUT)
 
 
 @pytest.mark.extended

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(600), pytest.mark.usefix
 RELEASE = "61feab7d"
 PEER = Path(__file__).with_name("consumer_peer.py")
 CHANNELS = 48
-PATIENCE = 120
+MAX_WAIT = 120
 FOR_EVER = 99
 
 PLAIN: dict[str, Any] = {}
@@ -142,7 +142,7 @@ class Script:
         choices: list[list[int | None]]
         if self._scenario.on_gap == "apply":
             choices = [[1, 2, 4, 3, 5], [3, 4, None, 4, 7], [1, None, 2, 1, 5]]
-        elif self._scenario.gap_wait < PATIENCE:
+        elif self._scenario.gap_wait < MAX_WAIT:
             choices = [[1, 2, 1, 4, 5], [3, 4, 6], [1, 1, 2, 5]]
         else:
             choices = [[1, 2, 1, 4, 3], [2, 1, 3], [1, 4, 3, 2, 5]]
@@ -167,7 +167,7 @@ class Sender:
         elif step.way == "recorded":
             length = self._client.xlen(KEY)
             record(self._relay, self._engine, [order(step.channel, data, step.type, event_id=event_id)])
-            wait_until(lambda: self._client.xlen(KEY) > length, PATIENCE)
+            wait_until(lambda: self._client.xlen(KEY) > length, MAX_WAIT)
         else:
             payload = json.dumps(data).encode()
             add_entry(self._client, step.channel, payload, sequence=step.sequence, id=str(event_id), type=step.type)
@@ -226,20 +226,20 @@ def play(
         url = engine.url.render_as_string(hide_password=False)
         options = json.dumps(dataclasses.asdict(scenario))
         peer = run_child(PEER, url, redis_server.url, options, PYTHONPATH=str(code))
-        assert str(code) in peer.wait_for_line("ready", PATIENCE)
+        assert str(code) in peer.wait_for_line("ready", MAX_WAIT)
         for step in steps[backlog:]:
             sender.send(step)
-        wait_until(lambda: has_finished_all_but(sender.blocked), PATIENCE)
+        wait_until(lambda: has_finished_all_but(sender.blocked), MAX_WAIT)
         results = {f"{name} before the replay": rows for name, rows in tables_by_channel(engine).items()}
 
         replay = "UPDATE zzol_inbox_dead_letter SET status = 'PENDING', replays = 1 WHERE event_id IS NOT NULL"
         execute(engine, replay)
-        wait_until(lambda: "PENDING" not in column(engine, "SELECT status FROM zzol_inbox_dead_letter"), PATIENCE)
-        wait_until(lambda: has_finished_all_but(set()), PATIENCE)
+        wait_until(lambda: "PENDING" not in column(engine, "SELECT status FROM zzol_inbox_dead_letter"), MAX_WAIT)
+        wait_until(lambda: has_finished_all_but(set()), MAX_WAIT)
         sender.send_all_again(steps)
-        wait_until(lambda: has_finished_all_but(set()), PATIENCE)
+        wait_until(lambda: has_finished_all_but(set()), MAX_WAIT)
         peer.send("stop")
-        counters = json.loads(peer.wait_for_line("counters", PATIENCE).removeprefix("counters"))
+        counters = json.loads(peer.wait_for_line("counters", MAX_WAIT).removeprefix("counters"))
         peer.close()
         producer.stop()
         return results | tables_by_channel(engine) | {"counters": counters}

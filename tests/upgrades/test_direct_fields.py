@@ -42,7 +42,7 @@ async def test_they_get_json(commit, tmp_path, run_child, make_relay, sqlite_eng
     await asyncio.to_thread(answers, child, port)
     old = await Peer.open(f"ws://127.0.0.1:{port}")
     await old.ask("connect")
-    await old.subscribe_patiently()
+    await old.subscribe_retrying()
     relay.publish_sync(Event("room:A", "t", b"\xff\x00", tags={"a": "b"}, sender=ClientInfo("c", "ann", {"seat": 1})))
     await old.has({"b64data": "/wA="})
     line = await asyncio.to_thread(child.wait_for_line, "got", 60)

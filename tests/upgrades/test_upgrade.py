@@ -165,7 +165,7 @@ def _check_projections_and_clients(old, new, relay):
         peer = await Peer.open(f"ws://127.0.0.1:{port}/")
         peer.positions = positions
         await peer.ask("connect")
-        result = await peer.subscribe_patiently("A")
+        result = await peer.subscribe_retrying("A")
         await peer.has(*missed)
         await peer.cut()
         return result.get("recovered", False)

@@ -14,7 +14,7 @@ from zzol_relay.base import background
 from zzol_relay.base.background.jobs import DailyJob, Job, Scheduler
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
 
-_PATIENCE = 20.0
+_TIMEOUT_SECONDS = 20.0
 
 
 class Run:
@@ -26,7 +26,7 @@ class Run:
 
     def __call__(self) -> None:
         self.began.release()
-        assert self.turns.acquire(timeout=_PATIENCE)
+        assert self.turns.acquire(timeout=_TIMEOUT_SECONDS)
 
 
 @pytest.fixture
@@ -45,31 +45,31 @@ def start(run: Run) -> Iterator[Callable[..., Scheduler]]:
 
     yield start
     run.turns.release(100)
-    schedulers[0].stop(_PATIENCE)
+    schedulers[0].stop(_TIMEOUT_SECONDS)
 
 
 def test_a_job_runs_again_after_its_interval(start, run):
     start(Job("poller", run, 0.01))
     for _ in range(3):
-        assert run.began.acquire(timeout=_PATIENCE)
+        assert run.began.acquire(timeout=_TIMEOUT_SECONDS)
         run.turns.release()
 
 
 def test_a_job_that_is_woken_during_a_run_runs_once_more(start, run):
     scheduler = start(Job("poller", run, 3600.0))
-    assert run.began.acquire(timeout=_PATIENCE)
+    assert run.began.acquire(timeout=_TIMEOUT_SECONDS)
     scheduler.wake("poller")
     scheduler.wake("poller")
     assert not run.began.acquire(timeout=0.05), "two runs at the same time"
     run.turns.release()
-    assert run.began.acquire(timeout=_PATIENCE)
+    assert run.began.acquire(timeout=_TIMEOUT_SECONDS)
     run.turns.release()
     assert not run.began.acquire(timeout=0.05)
 
 
 def test_a_job_that_raises_runs_again(start, facts):
     start(Job("poller", mock.Mock(side_effect=[ValueError, None]), 3600.0), facts)
-    facts.wait_for(LoopSucceeded, _PATIENCE)
+    facts.wait_for(LoopSucceeded, _TIMEOUT_SECONDS)
     assert [type(event) for event in facts.all()] == [LoopFailed, LoopSucceeded]
 
 
@@ -77,7 +77,7 @@ def test_a_daily_job_does_not_run_at_the_start(start, run):
     scheduler = start(DailyJob("cleanup", run, "04:00", "UTC"))
     assert not run.began.acquire(timeout=0.05)
     scheduler.wake("cleanup")
-    assert run.began.acquire(timeout=_PATIENCE)
+    assert run.began.acquire(timeout=_TIMEOUT_SECONDS)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_a_daily_job_runs_once_on_each_day_of_a_year(timezone, at):
 def test_a_daily_job_runs_at_its_time(start, run, monkeypatch):
     monkeypatch.setattr(DailyJob, "trigger", lambda job: CronTrigger(second="*"))
     start(DailyJob("cleanup", run, "04:00", "UTC"))
-    assert run.began.acquire(timeout=_PATIENCE)
+    assert run.began.acquire(timeout=_TIMEOUT_SECONDS)
 
 
 def test_a_process_that_exits_without_a_stop_prints_no_traceback(run_child):
@@ -147,7 +147,7 @@ def test_jobs_keep_their_names_and_their_own_pace():
         facts.wait_for(lambda fact: fact.loop == "rare", count=2)
         facts.wait_for_beats("often", 5)
     finally:
-        scheduler.stop(_PATIENCE)
+        scheduler.stop(_TIMEOUT_SECONDS)
     assert {fact.loop for fact in facts.of(LoopFailed)} == {"failing"}
     assert [fact.loop for fact in facts.all()].count("rare") == 2
 
@@ -185,4 +185,4 @@ def test_a_stuck_job_does_not_starve_the_others():
         facts.wait_for_beats("stuck", 3)
     finally:
         release.set()
-        scheduler.stop(_PATIENCE)
+        scheduler.stop(_TIMEOUT_SECONDS)

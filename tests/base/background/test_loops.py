@@ -26,7 +26,7 @@ def health(facts, caplog, clock):
     caplog.set_level(logging.INFO, "zzol_relay.test")
 
     def explain(error):
-        return "the database is away" if isinstance(error, ConnectionError) else None
+        return "the database is unavailable" if isinstance(error, ConnectionError) else None
 
     return LoopHealth("poller", get_logger("zzol_relay.test"), facts, retry_delays=(0.001, 0.004), explain=explain)
 
@@ -59,7 +59,7 @@ def test_each_new_kind_of_error_is_logged_and_only_a_bug_has_a_traceback(health,
     for error in (ConnectionError(), BrokerUnavailableError("no Redis"), KeyError("bug"), KeyError("again"), "a text"):
         health.failed(error, rows=3)
     assert [(record.levelname, record.error, bool(record.exc_info)) for record in caplog.records] == [
-        ("WARNING", "the database is away", False),
+        ("WARNING", "the database is unavailable", False),
         ("WARNING", "no Redis", False),
         ("ERROR", "KeyError('bug')", True),
         ("WARNING", "a text", False),

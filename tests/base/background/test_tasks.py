@@ -4,7 +4,7 @@ import asyncio
 
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import MAX_WAIT
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, wait_for_event
 from zzol_relay.core.telemetry import TelemetryEvent
 from zzol_relay.direct.circuit_breaker import DirectCircuitBreaker
@@ -28,7 +28,7 @@ async def test_a_test_write_that_turns_its_cancellation_into_an_error_ends():
     circuit = DirectCircuitBreaker(probe, delay=0.01, delay_max=0.02, observe=facts.append)
     circuit.open("gone")
     await begun.wait()
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(MAX_WAIT):
         await circuit.close()
     assert circuit.is_open
 
@@ -52,7 +52,7 @@ async def test_a_task_that_swallows_its_cancellation_is_cancelled_again():
 
     tasks = [asyncio.create_task(deaf()), asyncio.create_task(failing())]
     await asyncio.sleep(0)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(MAX_WAIT):
         await end_tasks(tasks)
     assert tasks[0].cancelled()
     assert isinstance(tasks[1].exception(), RedisConnectionError)
@@ -75,7 +75,7 @@ async def test_a_set_forgets_tasks_that_are_done_reports_their_errors_and_ends_t
 
 async def test_a_wait_ends_with_its_time_or_with_the_event():
     event = asyncio.Event()
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(MAX_WAIT):
         await wait_for_event(event, 0.001)
         await wait_for_event(event, -1)
         asyncio.get_running_loop().call_soon(event.set)

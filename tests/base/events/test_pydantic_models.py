@@ -146,7 +146,7 @@ async def test_each_way_to_send_takes_a_model(sqlite_engine, make_relay, redis_c
     async with relay, serving(relay, presence=True, rpc=lambda *arguments: seats[6]) as server:
         peer = await server.open()
         await peer.ask("connect", token=TOKENS.issue("ann", allow=["room"], info=seats[7]))
-        await peer.subscribe_patiently("A")
+        await peer.subscribe_retrying("A")
         with Session(sqlite_engine) as session, session.begin():
             relay.record(session, "room:A", "recorded", seats[0])
             relay.record(session, "room:A", "later", seats[0], at=timedelta(hours=1))

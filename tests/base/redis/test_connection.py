@@ -13,7 +13,7 @@ from sqlalchemy import create_engine
 
 from tests.support.databases import change_user, create_user
 from tests.support.redis_kinds import ON_VALKEY_TOO
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import BrokerUnavailableError
 from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Connection, Connector
@@ -24,7 +24,7 @@ KEY = "room"
 
 @pytest.fixture
 async def connection(redis_server: RedisServer) -> AsyncIterator[Connection]:
-    with closing(await Connector(redis_server.url, timeout=PATIENCE).open()) as opened:
+    with closing(await Connector(redis_server.url, timeout=MAX_WAIT).open()) as opened:
         yield opened
 
 
@@ -62,7 +62,7 @@ async def test_replies_that_came_before_a_timeout_are_kept(connection):
 
 
 async def test_a_cancelled_command_leaves_its_reply_to_nobody(redis_server):
-    client = AsyncClient(redis_server.url, timeout=PATIENCE)
+    client = AsyncClient(redis_server.url, timeout=MAX_WAIT)
     waiting = asyncio.create_task(client.execute(("XREAD", "BLOCK", 0, "STREAMS", KEY, "$")))
     await asyncio.sleep(0.05)
     waiting.cancel()

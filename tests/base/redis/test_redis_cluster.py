@@ -16,8 +16,8 @@ from loadtest.harness.cluster import Cluster, start_cluster
 from tests.support.consumers import record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.direct import has_closed
-from tests.support.patience import patient_settings
 from tests.support.streams import statuses
+from tests.support.timeouts import relaxed_settings
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerUnavailableError, Entry, Event, Stream
 from zzol_relay.base.errors import BrokerError
@@ -197,7 +197,7 @@ async def test_moving_slots_lose_repeat_and_reorder_nothing(engine, cluster, pre
 
 @pytest.mark.extended
 async def test_connections_to_a_node_that_has_no_slots_any_more_are_closed(cluster, options):
-    guards = Guards(patient_settings(**options), lambda event: None)
+    guards = Guards(relaxed_settings(**options), lambda event: None)
     event_id = str(uuid.uuid4())
     old = cluster.owner(f"{options['key_prefix']}:{{guard:email:{event_id}}}")
     with redis.Redis.from_url(old.url) as client:
@@ -294,7 +294,7 @@ async def test_the_first_node_is_cut_off_and_the_others_fail_over(engine, prefix
         urls = (url, cluster_url(victim), cluster_url(victim, login="few:word@"))
         of_threads = [closing(Servers(each, timeout=10)) for each in urls]
         of_one_key = closing(AsyncClient(url, timeout=10, key=key))
-        of_nodes = closing(NodeClients(patient_settings(redis_url=url)))
+        of_nodes = closing(NodeClients(relaxed_settings(redis_url=url)))
         of_asyncio = (of_one_key.run, partial(of_nodes.run_at, key))
 
         relay = make_shop(
@@ -340,7 +340,7 @@ def test_a_first_node_that_has_left_the_cluster_is_passed_over(cluster, prefix):
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_check_reports_the_worst_node(database_url, cluster, options):
-    settings = patient_settings(database_url=database_url, **options)
+    settings = relaxed_settings(database_url=database_url, **options)
     findings = {finding.name: finding for finding in check(settings)}
     assert findings["redis commands"].verdict == findings["publish script"].verdict == "ok", findings
     assert findings["redis role"].verdict == "ok"

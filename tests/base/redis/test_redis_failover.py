@@ -151,7 +151,7 @@ async def test_a_hub_follows_also_with_the_connections_that_only_read(service, s
         await asyncio.to_thread(service.fail_over)
         # The new primary may lack direct events.
         assert (await ann.push())["unsubscribe"]["code"] == 2500
-        assert not (await ann.subscribe_patiently())["recovered"]
+        assert not (await ann.subscribe_retrying())["recovered"]
         await publish_with_retries(relay, 2)
         await ann.has(1, 2)
         await other.peer("A", user="bob")

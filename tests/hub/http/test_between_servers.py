@@ -10,7 +10,7 @@ from loadtest.harness.cluster import start_cluster
 from tests.base.database.test_grants import acl
 from tests.support.http_clients import http_peer
 from tests.support.hub import add
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import Settings
 from zzol_relay.hub import CloseCode

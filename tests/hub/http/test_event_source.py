@@ -10,8 +10,8 @@ from sqlalchemy.orm import Session
 
 from tests.support import event_source
 from tests.support.hub import ELSEWHERE, TOKENS, add
-from tests.support.patience import SHORT
 from tests.support.site import Site
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import Event, Stream
 from zzol_relay.hub import Backend, RefusedError, Rules, Snapshot

@@ -12,7 +12,7 @@ from starlette.middleware.gzip import GZipMiddleware
 
 from tests.support.http_clients import connect_command, http_peer, open_stream, raw_post
 from tests.support.hub import TOKENS, add
-from tests.support.patience import SHORT
+from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay.hub import CloseCode, Forward
 from zzol_relay.hub.http.response import AsgiResponse

@@ -11,7 +11,7 @@ from tests.support.http_clients import connect_command, http_peer, open_stream, 
 from tests.support.hub import Served
 from tests.support.pages import Page
 from tests.support.site import Site
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay.hub import Backend, Grant
 
 PAGE = "https://game.example"
@@ -83,7 +83,7 @@ async def test_cookies_count_only_if_the_browser_names_our_page(serve_http, http
     everything = {"Cookie": "session=1", "Authorization": "Basic YTpi", "X-User": "ann"}
     async with Site().running() as site:
         site.answers["connect"] = {"result": {"user": "ann"}}
-        backend = Backend(secret="s" * 20, connect=site.url("connect"), headers=list(everything), timeout=PATIENCE)
+        backend = Backend(secret="s" * 20, connect=site.url("connect"), headers=list(everything), timeout=MAX_WAIT)
         server = await serve_http(backend=backend, tokens=None, origins=[PAGE])
         for sent, passed in (
             ({"Origin": PAGE, "Sec-Fetch-Site": "cross-site"}, list(everything)),

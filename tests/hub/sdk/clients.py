@@ -11,7 +11,7 @@ from websockets.sync.server import ServerConnection
 
 from tests.hub.sdk.server import TOKENS
 
-PATIENCE = 60
+MAX_WAIT = 60
 """Seconds to wait for anything."""
 
 
@@ -57,7 +57,7 @@ class Clients(list[Client]):
         for client in self:
             for command in commands:
                 client.control.send(json.dumps([_of(client, part) for part in command]))
-        return [[client.results.get(timeout=PATIENCE) for client in self] for _ in commands]
+        return [[client.results.get(timeout=MAX_WAIT) for client in self] for _ in commands]
 
     def check(self, *command: Any, gives: Any = None) -> None:
         results = {client.name: result for client, result in zip(self, self.do(*command), strict=True)}
@@ -73,7 +73,7 @@ class Clients(list[Client]):
 
     def wait(self, value: Callable[[Client], Any], expected: Any = True) -> None:
         """Wait until ``value(client) == expected`` for all of them."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + MAX_WAIT
         while wrong := [client for client in self if value(client) != _of(client, expected)]:
             assert time.monotonic() < deadline, (
                 f"{[client.name for client in wrong]}: {value(wrong[0])} instead of {_of(wrong[0], expected)}; "

@@ -14,7 +14,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.server import serve
 
 from loadtest.harness.proxy import TcpProxy
-from tests.hub.sdk.clients import PATIENCE, Client, Clients
+from tests.hub.sdk.clients import MAX_WAIT, Client, Clients
 from tests.hub.sdk.server import STREAMS
 from tests.support.browser import launch_options
 from tests.support.node import installed, node_env
@@ -66,7 +66,7 @@ def _drivers() -> Iterator[tuple[Clients, str]]:
                 page.add_script_tag(path=installed(f"node_modules/{library}/dist/{bundle}"))
                 page.add_script_tag(path=HERE / "driver.js")
                 page.evaluate("url => drive(Centrifuge, WebSocket, url)", f"ws://{address}/chromium-{age}-{kind}")
-        wait_until(lambda: len(clients) == 12, PATIENCE)
+        wait_until(lambda: len(clients) == 12, MAX_WAIT)
         yield Clients(sorted(clients, key=lambda client: client.name)), f"http://{address}"
 
 
@@ -101,7 +101,7 @@ def start(_drivers, port, database_url, relay_tables, redis_server, run_child) -
     def start(**options) -> Child:
         given = {"port": port, "database_url": database_url, "redis_url": redis_server.url, "origin": _drivers[1]}
         servers.append(run_child(HERE / "server.py", json.dumps(given | options)))
-        servers[-1].wait_for_line("ready", PATIENCE)
+        servers[-1].wait_for_line("ready", MAX_WAIT)
         return servers[-1]
 
     yield start

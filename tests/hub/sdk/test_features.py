@@ -8,7 +8,7 @@ import pytest
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from tests.hub.sdk.clients import PATIENCE, Client, Clients
+from tests.hub.sdk.clients import MAX_WAIT, Client, Clients
 from tests.hub.sdk.server import SECRET, TOKENS
 from tests.support.server import API_KEY, Server
 from zzol_relay.embedded import free_port
@@ -136,7 +136,7 @@ def test_tokens_are_refreshed_while_connected(clients, start, port, record):
     with connect(f"ws://127.0.0.1:{port}/", proxy=None) as lazy, pytest.raises(ConnectionClosed, match="3005"):
         lazy.send(json.dumps({"id": 1, "connect": {"token": TOKENS.issue("lazy", lifetime=4)}}))
         while True:
-            lazy.recv(PATIENCE)
+            lazy.recv(MAX_WAIT)
     for channel in ("chat:A", "room:A"):
         record(channel, 1)
     clients.wait(lambda client: client.data("chat:A") + client.data("room:A"), [1, 1])

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.hub.sdk.clients import PATIENCE, Clients
+from tests.hub.sdk.clients import MAX_WAIT, Clients
 
 pytestmark = pytest.mark.browsers
 
@@ -67,7 +67,7 @@ def test_random_cuts_a_killed_instance_and_a_drained_one(clients, start, proxy, 
             start()
             catch_up()
             second.kill(signal.SIGTERM)
-            assert second.wait(PATIENCE) == 0
+            assert second.wait(MAX_WAIT) == 0
             catch_up()
         finally:
             done.set()
@@ -124,9 +124,9 @@ def test_a_drain_that_arrives_together_with_many_messages(clients, start, port, 
         add("chat:A", [number])
         witness.wait(lambda client: len(client.data("chat:A")), number + 1)
     server.kill(signal.SIGTERM)
-    server.wait_for_line("closed shutdown", PATIENCE)
+    server.wait_for_line("closed shutdown", MAX_WAIT)
     proxy.resume()
-    assert server.wait(PATIENCE) == 0
+    assert server.wait(MAX_WAIT) == 0
     start(presence=False)
     clients.wait(lambda client: everything(client)[2], ([False, True], [*range(40)]))
 
@@ -139,7 +139,7 @@ def test_a_quiet_room_is_recovered_after_its_last_entry_was_trimmed(clients, sta
     clients.wait(lambda client: len(client.data("chat:busy")), 20)
     redis_client.xtrim(CHAT, 5, approximate=False)
     server.kill(signal.SIGTERM)
-    assert server.wait(PATIENCE) == 0
+    assert server.wait(MAX_WAIT) == 0
     add("chat:quiet", [2])
     server = start()
     clients.wait(lambda client: (client.recovered("chat:quiet"), client.data("chat:quiet")), ([False, True], [1, 2]))
@@ -200,7 +200,7 @@ def test_clients_without_a_pong_are_closed_and_come_back(clients, start, proxy, 
     server = start(ping_interval=1, ping_timeout=2)
     clients.connect(proxy.port, "chat:A")
     proxy.stall("client")
-    server.wait_for_line("closed no_pong", PATIENCE, count=len(clients))
+    server.wait_for_line("closed no_pong", MAX_WAIT, count=len(clients))
     add("chat:A", [1, 2])
     proxy.resume()
     clients.wait(lambda client: (set(client.recovered("chat:A")[1:]), client.data("chat:A")), ({True}, [1, 2]))

@@ -539,7 +539,7 @@ async def test_tables_that_are_made_anew_under_a_running_relay(engine, make_rela
         TABLES.metadata.create_all(engine)
         assert "unsubscribe" in await connected.push()
         back = await served.peer(like=away)
-        assert not (await back.subscribe_patiently()).get("recovered")
+        assert not (await back.subscribe_retrying()).get("recovered")
         send(relay, engine, "x", "y", "z")
         await back.has("x", "y", "z")
     await until(lambda: column(engine, "SELECT shards FROM zzol_relay_stream") == [2])

@@ -13,7 +13,7 @@ from tests.reshard.test_reshard_live import by_room, remember
 from tests.support.consumers import write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
-from tests.support.sentinel import patient_sentinel
+from tests.support.sentinel import relaxed_sentinel
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Stream
 from zzol_relay.core.telemetry import Restored
@@ -30,7 +30,7 @@ def behind_sentinel():
     with RedisServer(config=QUICK) as primary, RedisServer() as replica, redis.Redis.from_url(replica.url) as client:
         client.replicaof("127.0.0.1", primary.port)
         wait_until(lambda: client.info("replication")["master_link_status"] == "up")
-        with patient_sentinel(primary) as sentinel, redis.Redis(port=sentinel.port) as watcher:
+        with relaxed_sentinel(primary) as sentinel, redis.Redis(port=sentinel.port) as watcher:
 
             def take_over():
                 primary.kill()

@@ -13,7 +13,7 @@ import pytest
 
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings
 
-__all__ = ["LIMITS", "SETTINGS", "SHORT", "patient_settings", "settings_with"]
+__all__ = ["LIMITS", "SETTINGS", "SHORT", "relaxed_settings", "settings_with"]
 
 SETTINGS = {
     "redis_timeout": 30.0,
@@ -35,7 +35,7 @@ _AS_USERS_RUN_THEM = ("compat/", "docs/", "game_server/", "loadtest/", "package/
 
 
 def settings_with(given: dict[str, Any]) -> dict[str, Any]:
-    """The patient settings, and the given ones."""
+    """The long timeouts, and the given settings."""
     settings = SETTINGS | given
     if "commit_wait" not in given:
         # It must be shorter than poller_delay.
@@ -43,7 +43,7 @@ def settings_with(given: dict[str, Any]) -> dict[str, Any]:
     return settings
 
 
-def patient_settings(**given: Any) -> Settings:
+def relaxed_settings(**given: Any) -> Settings:
     """For parts of the library that a test makes without a relay."""
     return Settings.load({}, **settings_with(given))
 

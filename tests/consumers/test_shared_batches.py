@@ -1,4 +1,4 @@
-"""Pages: which channels share their books, and when the shards are read."""
+"""Batches: which channels share their inbox state, and when the shards are read."""
 
 import asyncio
 import threading
@@ -24,7 +24,7 @@ from tests.support.consumers import (
 )
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE, TABLES
 from tests.support.outbox import column, execute
-from tests.support.waiting import PATIENCE, wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import InboundEvent, RetryLater, Stream
 from zzol_relay.consumers.data_loss.bookmark import Bookmark
 from zzol_relay.consumers.redis.group import Received
@@ -44,7 +44,7 @@ def grown(size=None):
 
 
 @pytest.mark.extended
-def test_a_page_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
+def test_a_batch_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
     size, sizes = BatchSize(50, shares=True), []
     for _ in range(6):
         sizes.append(size.lanes)
@@ -57,7 +57,7 @@ def test_a_page_begins_with_one_lane_and_doubles_up_to_16(after_a_burst):
     ("lanes", "seconds", "per_handler", "is_cut_short", "expected"),
     [(4, 0.1, 0.001, False, 2), (1, 0.011, 0.011, False, 1), (3, 0.001, 0.0, True, 3), (1, 0.001, 0.0, True, 1)],
 )
-def test_a_page_shrinks_to_what_has_fitted(lanes, seconds, per_handler, is_cut_short, expected, after_a_burst):
+def test_a_batch_shrinks_to_what_has_fitted(lanes, seconds, per_handler, is_cut_short, expected, after_a_burst):
     size = grown()
     size.after_batch(lanes, seconds, per_handler, is_cut_short=is_cut_short)
     assert size.lanes == expected
@@ -95,7 +95,7 @@ async def test_only_an_entry_soon_after_another_waits(clock):
 
 @pytest.mark.extended
 @pytest.mark.product_defaults
-def test_pages_grow_only_while_the_load_is_heavy(clock):
+def test_batches_grow_only_while_the_load_is_heavy(clock):
     size = BatchSize(50, shares=True)
 
     def lanes_after(seconds, *, rate):
@@ -119,7 +119,7 @@ def test_with_little_traffic_a_handler_can_wait_for_that_of_another_channel(
 
     def handler(session, event):
         if event.key == "A":
-            assert has_run.wait(PATIENCE / 2)
+            assert has_run.wait(MAX_WAIT / 2)
         if event.key == "B":
             has_run.set()
         write(session, event)
@@ -172,13 +172,13 @@ def locked(batches, after_a_burst):
 
 @pytest.fixture
 def batches(monkeypatch, relay_tables):
-    """The channels of each page. No handler counts as slow, and no time ends a transaction."""
+    """The channels of each batch. No handler counts as slow, and no time ends a transaction."""
     found = []
     lock = Transaction.lock
 
-    def note(transaction, page):
-        found.append("".join(decoded.lane.partition(":")[2] for decoded in page))
-        lock(transaction, page)
+    def note(transaction, batch):
+        found.append("".join(decoded.lane.partition(":")[2] for decoded in batch))
+        lock(transaction, batch)
 
     monkeypatch.setattr(Transaction, "lock", note)
     for name in (
@@ -208,7 +208,7 @@ def handle_all(start_consumer, redis_client):
 
 @ON_MARIADB_11_TOO
 @ON_MYSQLDB_TOO
-def test_new_channels_share_a_page(locked, handle_all, effects, engine):
+def test_new_channels_share_a_batch(locked, handle_all, effects, engine):
     handle_all("ABCDEFG")
     assert locked == ["A", "BC", "DEFG"]
     assert (effects.count(), inbox(engine)) == (7, {"applied": 7})
@@ -216,7 +216,7 @@ def test_new_channels_share_a_page(locked, handle_all, effects, engine):
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_handlers_that_cannot_share_get_pages_of_one(locked, handle_all, effects):
+def test_handlers_that_cannot_share_get_batches_of_one(locked, handle_all, effects):
     handle_all("ABCD", declare={"own_transaction": True})
     assert locked == list("ABCD")
 
@@ -257,21 +257,21 @@ def test_an_engine_may_translate_the_schema(locked, handle_all, engine, make_eng
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_last_outcome_of_an_event_in_two_lanes_is_stored(relay_tables, engine):
-    statements, books = Inbox(TABLES, "billing"), InboxState()
+    statements, inbox_state = Inbox(TABLES, "billing"), InboxState()
     event_id = uuid.uuid4()
     with engine.begin() as connection:
-        statements.open(connection, books, ["orders:A", "orders:B"], [event_id])
+        statements.open(connection, inbox_state, ["orders:A", "orders:B"], [event_id])
         for lane, outcome in (("orders:B", "stale"), ("orders:A", "applied")):
-            books.lanes[lane].record(
+            inbox_state.lanes[lane].record(
                 InboundEvent(channel=lane, type="paid", event_id=event_id, entry_id="1-0"), outcome
             )
-        statements.close(connection, books)
+        statements.close(connection, inbox_state)
     assert inbox(engine) == {"applied": 1}
 
 
 @pytest.mark.extended
 @ON_MARIADB_11_TOO
-def test_a_held_channel_holds_up_no_other_of_its_page(locked, start_consumer, redis_client, effects, engine):
+def test_a_held_channel_holds_up_no_other_of_its_batch(locked, start_consumer, redis_client, effects, engine):
     with engine.connect().execution_options(isolation_level="READ COMMITTED") as vanished:
         hold(vanished, "E")
         for channel in "ABCDEFG":
@@ -285,7 +285,7 @@ def test_a_held_channel_holds_up_no_other_of_its_page(locked, start_consumer, re
 
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("fault", ["raises", "rolls back"])
-def test_a_failure_costs_the_rest_of_its_page_nothing(fault, locked, handle_all, effects):
+def test_a_failure_costs_the_rest_of_its_batch_nothing(fault, locked, handle_all, effects):
     calls = []
 
     def handler(session, event):
@@ -333,7 +333,7 @@ def test_with_linger_a_consumer_that_keeps_up_shares_transactions(
 
     async def sleep(seconds):
         gathers.set()
-        await asyncio.to_thread(may_read.wait, PATIENCE)
+        await asyncio.to_thread(may_read.wait, MAX_WAIT)
 
     monkeypatch.setattr(batching, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
     own, statements = make_engine(engine.url), []
@@ -342,7 +342,7 @@ def test_with_linger_a_consumer_that_keeps_up_shares_transactions(
     add_numbers(redis_client, "D", [1])
     effects.wait_for(4)
     add_numbers(redis_client, "E", [1])
-    assert gathers.wait(PATIENCE)
+    assert gathers.wait(MAX_WAIT)
     wait_until(lambda: not pending(redis_client))
     for channel in "FG":
         add_numbers(redis_client, channel, [1])
@@ -382,7 +382,7 @@ def test_status_names_a_consumer_that_waiting_channels_have_filled(start_consume
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_page_does_not_push_other_commits_out_of_the_proof(locked, handle_all, effects, monkeypatch):
+def test_a_batch_does_not_push_other_commits_out_of_the_proof(locked, handle_all, effects, monkeypatch):
     """A commit that was reported earlier may be the database's last, and so the only one that a failover loses."""
     sizes = []
     committed = Bookmark.committed
@@ -398,7 +398,7 @@ def test_a_page_does_not_push_other_commits_out_of_the_proof(locked, handle_all,
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_the_channels_of_several_shards_share_pages_and_stay_in_order(locked, make_relay, engine, effects):
+def test_the_channels_of_several_shards_share_batches_and_stay_in_order(locked, make_relay, engine, effects):
     relay = make_relay(engine, [Stream(name="orders", groups=True, shards=4)], start=False)
     relay.consumer("billing", stream="orders")(write)
     channels = "ABCDEFGHIJKLMNOPQRST"
@@ -415,11 +415,11 @@ def test_the_channels_of_several_shards_share_pages_and_stay_in_order(locked, ma
 def test_a_deadlock_of_a_shared_transaction_names_its_cure(locked, handle_all, effects, monkeypatch, caplog):
     close, deadlocks = Inbox.close, []
 
-    def lose_the_shared_one(inbox, connection, books):
-        if len(books.lanes) > 1:
-            deadlocks.append(list(books.lanes))
+    def lose_the_shared_one(inbox, connection, inbox_state):
+        if len(inbox_state.lanes) > 1:
+            deadlocks.append(list(inbox_state.lanes))
             connection.exec_driver_sql("SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213")
-        close(inbox, connection, books)
+        close(inbox, connection, inbox_state)
 
     monkeypatch.setattr(Inbox, "close", lose_the_shared_one)
     handle_all("ABC")

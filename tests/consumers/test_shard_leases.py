@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.consumers import KEY, ORDERS, add_numbers, entry_ids, write
 from tests.support.facts import Facts
-from tests.support.patience import patient_settings
 from tests.support.redis_kinds import ON_EACH
+from tests.support.timeouts import relaxed_settings
 from tests.support.waiting import until
 from zzol_relay import Settings
 from zzol_relay.consumers.consumer import Consumer
@@ -22,7 +22,7 @@ from zzol_relay.consumers.shard_reader import Shard, ShardReader
 from zzol_relay.core.telemetry import ConsumerBehind
 from zzol_relay.embedded import RedisServer
 
-TURN = f"{KEY}:group:billing:turn"
+LEASE_KEY = f"{KEY}:group:billing:turn"
 MEMBERS = f"{KEY}:group:billing:members"
 
 
@@ -46,9 +46,9 @@ class RecordedLanes(Lanes):
 
 @pytest.fixture
 def settings(redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> Settings:
-    """A turn ends only when a test deletes it."""
+    """A lease ends only when a test deletes it."""
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_POLL_SECONDS", 0.1)
-    return patient_settings(redis_url=redis_server.url, consumer_lease=60.0, consumer_idle=0.5)
+    return relaxed_settings(redis_url=redis_server.url, consumer_lease=60.0, consumer_idle=0.5)
 
 
 async def in_a_loop(run: Callable[[], Any]) -> None:
@@ -57,7 +57,7 @@ async def in_a_loop(run: Callable[[], Any]) -> None:
 
 
 @ON_EACH
-async def test_a_turn_that_has_ended_cannot_be_extended_and_reads_nothing(redis_client, settings):
+async def test_a_lease_that_has_ended_cannot_be_extended_and_reads_nothing(redis_client, settings):
     """Even if nobody else has taken it meanwhile."""
     add_numbers(redis_client, "A", range(3))
     group = Group(settings, KEY, "billing")
@@ -67,10 +67,10 @@ async def test_a_turn_that_has_ended_cannot_be_extended_and_reads_nothing(redis_
         assert (await group.take_lease("us", 1, 0)).ours
         assert (await group.keep_lease("us", 1, 0)).ours
         assert [one.deliveries for one in await group.read("us", 1, 1) or ()] == [1]
-        redis_client.delete(TURN)
+        redis_client.delete(LEASE_KEY)
         assert not (await group.keep_lease("us", 1, 0)).ours
         assert await group.read("us", 1, 1) is None
-        # A new turn does not wait for the old one of the same process.
+        # A new lease does not wait for the old one of the same process.
         assert (await group.take_lease("us", 2, 0)).ours
         assert (await group.take_lease("us", 3, 0)).ours
         assert await group.read("us", 2, 1) is None
@@ -82,7 +82,7 @@ async def test_a_turn_that_has_ended_cannot_be_extended_and_reads_nothing(redis_
 
 
 async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_reads_on(redis_client, settings):
-    """A process sleeps until its turn has ended. Another one reads on, and dies. If the first one read on at once,
+    """A process sleeps until its lease has ended. Another one reads on, and dies. If the first one read on at once,
     it would handle later entries first, and then ignore those of the dead process as stale."""
     first = add_numbers(redis_client, "A", range(3))
     ours, theirs = (Group(settings, KEY, "billing") for _ in range(2))
@@ -121,12 +121,12 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
         reader.clear()
         add_numbers(redis_client, "A", range(1))
         await until(lambda: len(lanes.ids) == 4)
-        redis_client.delete(TURN, MEMBERS)
+        redis_client.delete(LEASE_KEY, MEMBERS)
         theirs.member = "dead"
         assert (await theirs.take_lease("them", 1, 0)).ours
         second = add_numbers(redis_client, "A", range(3))
         assert [one.id for one in await theirs.read("them", 1, 9) or ()] == second
-        redis_client.delete(TURN, MEMBERS)
+        redis_client.delete(LEASE_KEY, MEMBERS)
         add_numbers(redis_client, "A", range(3))
         # The worst case: the lease is checked before anything is read.
         told = len(facts.of(ConsumerBehind))

@@ -91,7 +91,7 @@ def test_direct_events_of_a_relay_without_a_database_follow_the_deployment(start
 
 
 @pytest.mark.extended
-def test_a_program_with_a_wrong_database_trims_nothing_while_the_deployment_is_away(
+def test_a_program_with_a_wrong_database_trims_nothing_while_the_deployment_is_unavailable(
     start, make_relay, redis_client, tmp_path
 ):
     add_old_entries(redis_client)
