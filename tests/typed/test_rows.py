@@ -155,6 +155,16 @@ def test_the_model_writes_the_values_and_equal_ones_keep_their_bytes(annotation,
     assert sender(model)(row(value=value, email=SECRET)) == f'{{"value":{expected},"email":"h***"}}'
     assert not warnings_with("unmasked", caplog)
     assert not warnings_with("in clear", caplog)
+    assert not warnings_with("applied twice", caplog)
+
+
+def test_a_validator_that_handlers_apply_to_a_serialized_result_warns(caplog):
+    gross = Annotated[float, AfterValidator(lambda net: net * 1.19), PlainSerializer(lambda price: round(price, 2))]
+    send = sender(create_model("Shown", price=gross, email=Masked))
+    for _ in range(2):
+        assert send(row(price=2.13, email=SECRET)) == '{"price":2.53,"email":"h***"}'
+    (warning,) = warnings_with("applied twice", caplog)
+    assert "field=Shown.price" in warning
 
 
 def test_a_key_keeps_its_name():

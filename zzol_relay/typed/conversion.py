@@ -34,6 +34,8 @@ class Conversion:
         self._data = data
         self.unmasked: set[Key] = set()
         """The fields that keep the row's value, because their validator is not idempotent."""
+        self.validated_twice: set[Key] = set()
+        """Such fields that cannot keep the row's value, because their serializer may be a mask."""
         self.without_alias: set[Key] = set()
         self.failed: dict[Key, str] = {}
         """The fields that could not be built or written, each with the type of the exception."""
@@ -60,6 +62,7 @@ class Conversion:
             self.model = model
         self.failed |= converter.failed
         self.unmasked |= converter.unmasked
+        self.validated_twice |= converter.validated_twice
         self.without_alias |= converter.without_alias
         return text
 
@@ -97,6 +100,7 @@ class _RowConverter:
         self.failed: dict[Key, str] = {}
         self.unmasked: set[Key] = set()
         self.without_alias: set[Key] = set()
+        self.validated_twice: set[Key] = set()
 
     def convert(self, row: Node) -> tuple[Any, Raw]:
         given, model = self._build_with_columns(row) or self._build(row)
@@ -107,6 +111,8 @@ class _RowConverter:
         old = _Position(row.text, given, self._fallback(row) if self._unstable else None)
         new = Node(self._shape, model, Raw(written))
         merged = self._merged(new, old)
+        if self.validated_twice and self._reads_as(merged, written):
+            self.validated_twice.clear()
         if self._has_derived and merged != row.text and not self._reads_as(merged, written):
             # A validator has derived a field from a value that is masked now, such as the number of cards.
             with_derived = self._merged(new, old._replace(adds_derived=True))
@@ -193,6 +199,8 @@ class _RowConverter:
         if is_unstable and old.fallback is not None:
             self.unmasked.add(old.field)
             return old.fallback
+        if old.path in self._unstable:
+            self.validated_twice.add(old.field)
         parts = split(new.text)
         if parts is None:
             return new.text

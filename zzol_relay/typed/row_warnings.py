@@ -1,34 +1,92 @@
-"""What ``TypeWriter`` logs if a row cannot be sent as its declared model describes it."""
+"""What ``TypeWriter`` logs if a row or a subclass cannot be sent as its declared model describes it."""
 
-LEFT_OUT = (
-    "the relationships of a row were left out of an event, so handlers get their defaults. Correct the reason, or"
-    " remove the field from the declared model"
-)
-NOT_LOADED = (
-    "a declared relationship is not loaded, so it was left out of an event. The relay runs no query: load it first,"
-    " for example with selectinload()"
-)
-WITHOUT_CLASS = (
-    "a relationship was left out of an event, because its field would take every column. Give the field a model, which"
-    " names the columns"
-)
-UNMASKED = (
-    "a field is sent unmasked, as the row has it, because its validator changes or refuses its own result, and handlers"
-    " validate the event again. Make the validator keep its own result, or mask the field with a field_serializer"
-)
-NOT_CONVERTED = (
-    "a field of a row may be sent unmasked, because its declared model has raised an exception. To see it, call"
-    " Model.model_validate(row, from_attributes=True).model_dump_json()"
-)
-WITHOUT_ALIAS = (
-    "a row bypassed the alias of a declared field, so the key is not that of the JSON Schema. Pass"
-    " Model.model_validate(row, from_attributes=True) as the data"
-)
-TOO_LARGE = (
-    "the declared model has made a row larger than max_payload_bytes. The event is still sent. Send less data, or raise"
-    " max_payload_bytes"
-)
-UNREADABLE = (
-    "typed handlers cannot read an event: its model refuses what it has written for a row. Make each serializer write a"
-    " value that its field accepts, and give a default to each field that is left out"
-)
+from collections.abc import Callable, Mapping
+
+from zzol_relay.base.log import get_logger
+
+_log = get_logger("zzol_relay.typed")
+
+LogFields = Mapping[str, object]
+Warn = Callable[[LogFields], None]
+
+
+def left_out(fields: LogFields) -> None:
+    _log.warning(
+        "the relationships of a row were left out of an event, so handlers get their defaults. Correct the reason, or"
+        " remove the field from the declared model",
+        extra=fields,
+    )
+
+
+def not_loaded(fields: LogFields) -> None:
+    _log.warning(
+        "a declared relationship is not loaded, so it was left out of an event. The relay runs no query: load it"
+        " first, for example with selectinload()",
+        extra=fields,
+    )
+
+
+def without_class(fields: LogFields) -> None:
+    _log.warning(
+        "a relationship was left out of an event, because its field would take every column. Give the field a model,"
+        " which names the columns",
+        extra=fields,
+    )
+
+
+def unmasked(fields: LogFields) -> None:
+    _log.warning(
+        "a field is sent unmasked, as the row has it, because its validator changes or refuses its own result, and"
+        " handlers validate the event again. Make the validator keep its own result, or mask the field with a"
+        " field_serializer",
+        extra=fields,
+    )
+
+
+def validated_twice(fields: LogFields) -> None:
+    _log.warning(
+        "typed handlers can get a wrong value, because the validator of a field is applied twice: to the row, and to"
+        " what the serializer has written. Make the validator keep its own result, or move its calculation into the"
+        " serializer",
+        extra=fields,
+    )
+
+
+def not_converted(fields: LogFields) -> None:
+    _log.warning(
+        "a field of a row may be sent unmasked, because its declared model has raised an exception. To see it, call"
+        " Model.model_validate(row, from_attributes=True).model_dump_json()",
+        extra=fields,
+    )
+
+
+def without_alias(fields: LogFields) -> None:
+    _log.warning(
+        "a row bypassed the alias of a declared field, so the key is not that of the JSON Schema. Pass"
+        " Model.model_validate(row, from_attributes=True) as the data",
+        extra=fields,
+    )
+
+
+def too_large(fields: LogFields) -> None:
+    _log.warning(
+        "the declared model has made a row larger than max_payload_bytes. The event is still sent. Send less data, or"
+        " raise max_payload_bytes",
+        extra=fields,
+    )
+
+
+def unreadable(fields: LogFields) -> None:
+    _log.warning(
+        "typed handlers cannot read an event: its model refuses what it has written for a row. Make each serializer"
+        " write a value that its field accepts, and give a default to each field that is left out",
+        extra=fields,
+    )
+
+
+def bypassed(fields: LogFields) -> None:
+    _log.warning(
+        "a subclass bypassed the serializer or the alias of a declared field, so every reader gets the field as the"
+        " subclass writes it. Pass an instance of the declared model as the data",
+        extra=fields,
+    )

@@ -31,10 +31,6 @@ _MAX_NAMES = 20
 _MAX_WARNED_KEYS = 50
 _MAX_NAME_LENGTH = 80
 _UNREADABLE = object()
-_BYPASSED = (
-    "a subclass bypassed the serializer or the alias of a declared field, so every reader gets the field as the"
-    " subclass writes it. Pass an instance of the declared model as the data"
-)
 
 _LARGE_EVENT_BYTES = 500
 _UNSAMPLED_EVENTS = 10
@@ -139,19 +135,20 @@ class TypeWriter:
         except Exception as error:
             # The application's validators may raise anything. Only the reasons that name no value are logged.
             reason = str(error) if isinstance(error, UnsendableError | PayloadTooLargeError) else type(error).__name__
-            self._warn_of_fields(row_warnings.LEFT_OUT, related.followed, reason=reason)
-        self._warn_of_fields(row_warnings.NOT_LOADED, related.not_loaded)
-        self._warn_of_fields(row_warnings.WITHOUT_CLASS, related.without_class)
+            self._warn_of_fields(row_warnings.left_out, related.followed, reason=reason)
+        self._warn_of_fields(row_warnings.not_loaded, related.not_loaded)
+        self._warn_of_fields(row_warnings.without_class, related.without_class)
         result, conversion = converted or self._convert(data, text, self._data_type.read(text))
-        self._warn_of_fields(row_warnings.UNMASKED, conversion.unmasked)
-        self._warn_of_fields(row_warnings.WITHOUT_ALIAS, conversion.without_alias)
+        self._warn_of_fields(row_warnings.unmasked, conversion.unmasked)
+        self._warn_of_fields(row_warnings.validated_twice, conversion.validated_twice)
+        self._warn_of_fields(row_warnings.without_alias, conversion.without_alias)
         for field, reason in conversion.failed.items():
-            self._warn_of_fields(row_warnings.NOT_CONVERTED, [field], reason=reason)
+            self._warn_of_fields(row_warnings.not_converted, [field], reason=reason)
         whole = [(self._data_type.name, "*")]
         if len(result.text) > max_bytes:
-            self._warn_of_fields(row_warnings.TOO_LARGE, whole)
+            self._warn_of_fields(row_warnings.too_large, whole)
         if result.read is _UNREADABLE:
-            self._warn_of_fields(row_warnings.UNREADABLE, whole)
+            self._warn_of_fields(row_warnings.unreadable, whole)
         if not conversion.failed:
             self._warn_of_changes(text, result.read, data, result.built)
         return result.text
@@ -212,7 +209,7 @@ class TypeWriter:
         self._warn_of_keys(pruning)
         if rewritten:
             return _Result(rewritten, read, is_rewritten=True)
-        self._warn_of_fields(_BYPASSED, pruning.bypassed)
+        self._warn_of_fields(row_warnings.bypassed, pruning.bypassed)
         return _Result(pruned, read)
 
     def decoded(self, pruned: bytes) -> Any:
@@ -402,10 +399,10 @@ class TypeWriter:
                 extra=self._where | {"keys": _listed(keys)},
             )
 
-    def _warn_of_fields(self, message: str, fields: Collection[Key], **details: str) -> None:
+    def _warn_of_fields(self, warn: row_warnings.Warn, fields: Collection[Key], **details: str) -> None:
         for model, field in fields:
-            if self._is_first((message, model, field)):
-                _log.warning(message, extra=self._where | {"field": f"{model}.{field}"} | details)
+            if self._is_first((warn, model, field)):
+                warn(self._where | {"field": f"{model}.{field}"} | details)
 
     def _warn_of_keys(self, pruning: Pruning) -> None:
         if pruning.removed and self._is_first("removed"):
