@@ -1,11 +1,13 @@
 """The nightly cleanup runs unless one has ended since this night's ``cleanup_at``."""
 
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute
+from zzol_relay import Relay, Settings
 from zzol_relay.cleanup import job as cleanup_job
 from zzol_relay.core.telemetry import CleanedUp
 
@@ -60,3 +62,12 @@ def test_a_cleanup_that_ends_during_a_slow_loss_check_counts(worker, engine, clo
 
     monkeypatch.setattr(worker._process.cleanup, "_check_for_losses", check_slowly)
     assert not cleans_tonight(worker, engine, minutes_since_last=5)
+
+
+@pytest.mark.parametrize("at", [" 4:00", "04:00\n", "4,16:00", "*/4:00"])
+def test_the_constructor_of_settings_takes_cron_fields(engine, redis_server, at):
+    with Relay(engine, settings=Settings(redis_url=redis_server.url, cleanup_at=at)) as relay:
+        nightly: Any = relay._process.cleanup.worker_jobs()[0]
+        now = datetime(2026, 1, 1, 3, tzinfo=UTC)
+        assert nightly.trigger().get_next_fire_time(None, now) == now + timedelta(hours=1)
+        nightly.run()

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from zzol_relay.base.background.jobs import DailyJob, Job
+from zzol_relay.base.background.jobs import DailyJob, DailyTrigger, Job
 from zzol_relay.base.background.liveness import LivenessTracker
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
@@ -80,7 +80,9 @@ class Cleanup(Part):
             self._check_for_losses()
             if not_within is None:
                 # A duration, because the database has its own clock. Measured last: the loss check can take minutes.
-                not_within = self._nightly.trigger().seconds_since_due(datetime.now(UTC))
+                trigger = self._nightly.trigger()
+                is_daily = isinstance(trigger, DailyTrigger)
+                not_within = trigger.seconds_since_due(datetime.now(UTC)) if is_daily else 12 * _HOUR
             self.run_once(not_within=not_within)
 
     def run_once(self, *, not_within: float, is_manual: bool = False) -> int | None:

@@ -20,6 +20,7 @@ from zoneinfo import ZoneInfo
 from apscheduler.executors.debug import DebugExecutor
 from apscheduler.schedulers.blocking import BlockingScheduler
 from apscheduler.triggers.base import BaseTrigger
+from apscheduler.triggers.cron import CronTrigger
 
 from zzol_relay.base.background.loops import Explain, LoopHealth
 from zzol_relay.base.log import get_logger
@@ -51,8 +52,13 @@ class DailyJob:
     at: str
     timezone: str
 
-    def trigger(self) -> DailyTrigger:
-        return DailyTrigger(self.at, self.timezone)
+    def trigger(self) -> BaseTrigger:
+        try:
+            return DailyTrigger(self.at, self.timezone)
+        except ValueError:
+            # The constructor of Settings does not check the time, so it may have cron fields, as in "4,16:00".
+            hour, minute = self.at.split(":")
+            return CronTrigger(hour=hour, minute=minute, timezone=self.timezone)
 
 
 class DailyTrigger(BaseTrigger):  # type: ignore[misc]
