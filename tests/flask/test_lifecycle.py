@@ -67,6 +67,9 @@ print("in a listener", *statuses())
 may_return.set()
 relay.current.publish_soon("room:A", "second")  # Any greenlet may use the relay's loop.
 print(received.get(timeout=20))
+# Also while another greenlet runs a loop of its own.
+asyncio.run(asyncio.to_thread(relay.current.publish_soon, "room:A", "third"))
+print(received.get(timeout=20))
 """
 
 
@@ -84,4 +87,4 @@ def test_a_server_that_outlives_the_main_thread_is_reported(earlier, run_child, 
 def test_async_views_work_beside_a_listener_under_gevent(run_child, child_env):
     program = "from gevent import monkey; monkey.patch_all()" + APPLICATION + ASYNC_VIEWS
     lines = run_child(program, **child_env).output()
-    assert lines[-3:] == ["idle 200 200", "in a listener 200 200", "second"]
+    assert lines[-4:] == ["idle 200 200", "in a listener 200 200", "second", "third"]

@@ -34,7 +34,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 def call_with_loop(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call ``work``, which schedules on the running loop. A greenlet without one uses its thread's background loop."""
-    if not _running or asyncio._get_running_loop():
+    if not _running or _runs_a_loop():
         return work(*args, **kwargs)
     loops = [loop for loop, thread in tuple(_running.items()) if thread == threading.get_native_id()]
     if not loops:
@@ -47,6 +47,13 @@ def call_with_loop(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -
         isolation.leave()
         # Wakes the loop, which may be waiting for I/O.
         loops[0].call_soon_threadsafe(lambda: None)
+
+
+def _runs_a_loop() -> bool:
+    """Whether the calling greenlet runs a loop. That of an async view seems to run in all other greenlets too."""
+    loop = asyncio._get_running_loop()
+    caller = threading.get_ident()
+    return loop is not None and getattr(loop, "_thread_id", caller) == caller
 
 
 def has_greenlets_for_threads() -> bool:
