@@ -143,6 +143,21 @@ def test_a_hub_may_start_before_its_stopped_relay_but_not_on_a_second_event_loop
     assert [each for each in events if isinstance(each, LoopFailed)] == []
 
 
+def test_a_hub_starts_on_a_second_event_loop_until_its_relay_restarts(relay):
+    hub = relay.hub("orders", tokens=None)
+
+    async def lifespan(meanwhile):
+        async with hub:
+            meanwhile()
+
+    for _ in range(2):
+        asyncio.run(lifespan(relay.stop))
+    with pytest.raises(ConfigurationError, match="another event loop"):
+        asyncio.run(lifespan(relay.start))
+    with relay, pytest.raises(ConfigurationError, match="another event loop"):
+        asyncio.run(hub.start())
+
+
 def test_tools_probes_and_the_dashboard_follow_the_restart(relay, engine, visit, redis_client):
     pauses = relay.pauses
     republish = relay.republish
@@ -254,6 +269,22 @@ def test_background_listeners_go_on(relay):
     assert [each.json() for each in heard] == [1, 2]
 
 
+def test_a_background_listener_publishes_after_each_start(relay):
+    heard = []
+
+    def answer(stream, entries):
+        heard.extend(each.type for each in entries)
+        if heard[-1] == "ping":
+            relay.publish_soon("orders:A", "pong")
+
+    process_of(relay).subscribe_in_background("orders", answer, print)
+    for number in (1, 2):
+        with relay:
+            relay.publish_sync("orders:A", "ping")
+            wait_until(lambda number=number: heard.count("ping") == number)
+        assert [each.type for each in stream_entries(relay, "orders")] == ["ping", "pong"] * number
+
+
 def test_it_does_not_start_while_it_stops(relay, monkeypatch):
     reached = threading.Event()
     go_on = threading.Event()
@@ -273,6 +304,26 @@ def test_it_does_not_start_while_it_stops(relay, monkeypatch):
     finally:
         go_on.set()
         stopping.join()
+    relay.start()
+
+
+def test_a_stop_during_a_start_leaves_no_consumer_running(relay, monkeypatch):
+    consume(relay)
+    consumers = process_of(relay).consumers
+    start_thread = consumers.start_thread
+    stopping = threading.Thread(target=relay.stop)
+
+    def start_late():
+        stopping.start()
+        wait_until(lambda: process_of(relay)._stopping)
+        # A correct stop waits for this call, so there is no fact to wait for.
+        stopping.join(0.1)
+        start_thread()
+
+    monkeypatch.setattr(consumers, "start_thread", start_late)
+    relay.start()
+    stopping.join()
+    assert not consumers.are_running
     relay.start()
 
 

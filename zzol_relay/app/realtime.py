@@ -42,6 +42,24 @@ from zzol_relay.typed.private_names import MissedFieldError, warning_may_clear
 if TYPE_CHECKING:
     from zzol_relay.hub.forwarding import PublishJson
 
+_SECOND_LOOP = (
+    "a hub has run on another event loop; call relay.hub() in your lifespan, so that each start has a new hub. Or put"
+    ' "with TestClient(app)" into a fixture with scope="session"'
+)
+
+
+@dataclasses.dataclass(slots=True)
+class _HubLoops:
+    """A restarted relay refuses a hub on its second event loop, whichever of the two starts first."""
+
+    has_relay_restarted: bool = False
+    on_second_loop: set[_HubLifecycle] = dataclasses.field(default_factory=set)
+
+    def on_relay_restart(self) -> None:
+        if self.on_second_loop:
+            raise ConfigurationError(_SECOND_LOOP)
+        self.has_relay_restarted = True
+
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _HubLifecycle:
@@ -50,26 +68,23 @@ class _HubLifecycle:
     per_user: Mapping[str, str]
     follow_hub: Callable[[object, Mapping[str, str], bool], None]
     draining: set[_HubLifecycle]
-    count_relay_stops: Callable[[], int]
-    _loop: asyncio.AbstractEventLoop | None = None
-    _relay_stops: int = 0
+    loops: _HubLoops
+    _first_loop: asyncio.AbstractEventLoop | None = None
 
     def on_start(self) -> None:
         loop = asyncio.get_running_loop()
-        relay_stops = self.count_relay_stops()
-        if self._loop not in (None, loop) and relay_stops != self._relay_stops:
-            raise ConfigurationError(
-                "this hub has run on another event loop; call relay.hub() in your lifespan, so that each start has a"
-                ' new hub. Or put "with TestClient(app)" into a fixture with scope="session"'
-            )
-        self._loop = loop
-        self._relay_stops = relay_stops
+        self._first_loop = self._first_loop or loop
+        if loop is not self._first_loop:
+            if self.loops.has_relay_restarted:
+                raise ConfigurationError(_SECOND_LOOP)
+            self.loops.on_second_loop.add(self)
         self.follow_hub(self, self.per_user, True)
 
     def on_drain(self) -> None:
         self.draining.add(self)
 
     def on_stop(self) -> None:
+        self.loops.on_second_loop.discard(self)
         self.draining.discard(self)
         self.follow_hub(self, self.per_user, False)
 
@@ -106,7 +121,7 @@ class RealTime(Part):
         self._event_types = event_types
         self._follow_hub = follow_hub
         self._complete = complete
-        self._stops = 0
+        self.hub_loops = _HubLoops()
         self._is_closed = False
         self.callback_durations: dict[str, Histogram] = {}
         self.direct = DirectPublisher(settings, streams, complete, observe, admit, event_types.check)
@@ -216,7 +231,7 @@ class RealTime(Part):
             channel_log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
             durable_streams=durable,
             visits=hubs.Visits(VisitStore(self._database, self._key_of)),
-            lifecycle=_HubLifecycle(per_user, self._follow_hub, self.draining_hubs, lambda: self._stops),
+            lifecycle=_HubLifecycle(per_user, self._follow_hub, self.draining_hubs, self.hub_loops),
         )
         hub = hubs.Hub(feeds, authenticator, callbacks, context=context, **options)
         for stream, warning in warnings.items():
@@ -277,13 +292,8 @@ class RealTime(Part):
         await self.direct.close()
         await self.guards.close(deadline)
 
-    def close_sync(self) -> None:
-        """Close what needs no event loop. Each stop of the relay calls this."""
-        self._stops += 1
-        self.direct_sync.close()
-
     def reopen(self, pauses: KnownPauses) -> None:
-        """Undo ``close`` and ``close_sync``, for a restart on any event loop."""
+        """Undo a stop, for a restart on any event loop."""
         self._pauses = pauses
         # The synchronous stop() leaves readers running. If their event loop has ended, they deliver nothing more.
         has_dead_readers = any(feed.shards and feed.loop and feed.loop.is_closed() for feed in self._feeds.values())

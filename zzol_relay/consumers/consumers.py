@@ -260,13 +260,15 @@ class Consumers(Part):
             self._thread.start()
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
-    def stop_thread(self, deadline: float) -> None:
+    def stop_thread(self, deadline: float, last_step: Callable[[float], Coroutine[Any, Any, None]]) -> None:
+        """Stop the consumers, run ``last_step(deadline)`` on their loop, and close that loop."""
         thread = self._thread
         loop = self._loop
         if thread is None or loop is None:
             return
         self._thread = None
         asyncio.run_coroutine_threadsafe(self.stop(deadline), loop).result()
+        asyncio.run_coroutine_threadsafe(last_step(deadline), loop).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()

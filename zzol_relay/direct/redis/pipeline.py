@@ -135,6 +135,10 @@ class DirectPipeline:
     def is_circuit_open(self) -> bool:
         return self._circuit.is_open
 
+    @property
+    def is_on_running_loop(self) -> bool:
+        return self._loop is asyncio.get_running_loop()
+
     async def close(self) -> None:
         """Send what is queued, for up to ``redis_timeout`` seconds, and refuse the rest."""
         self._closed = True

@@ -11,6 +11,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from redis.exceptions import RedisError
@@ -26,6 +27,8 @@ from zzol_relay.base.redis.connections.sync_client import MAX_CONNECTIONS, NotCo
 from zzol_relay.base.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished, Observer
 from zzol_relay.direct.redis.commands import Completion, DirectCommands, Prepared, refusal
 from zzol_relay.direct.redis.pipeline import DirectPipeline, QueueBudget
+
+_MIN_FLUSH_SECONDS = 0.05
 
 
 class DirectPublisher:
@@ -95,11 +98,22 @@ class DirectPublisher:
         """Accept events again after ``close``, with new connections and closed circuits."""
         if not self._closed:
             return
-        for pipeline in self._pipelines.values():
+        self._drop_pipelines(list(self._pipelines))
+        self._closed = False
+
+    async def leave_loop(self, deadline: float) -> None:
+        """Close the pipelines of the running loop, which is about to end. They may send until ``deadline``."""
+        own = {name: each for name, each in self._pipelines.copy().items() if each.is_on_running_loop}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(_MIN_FLUSH_SECONDS, deadline - time.monotonic())):
+                await asyncio.gather(*(pipeline.close() for pipeline in own.values()))
+        self._drop_pipelines(list(own))
+
+    def _drop_pipelines(self, names: list[str]) -> None:
+        for name in names:
+            pipeline = self._pipelines.pop(name)
             if pipeline.is_circuit_open:
                 self._observe(DirectCircuitChanged(False, ""))
-        self._closed = False
-        self._pipelines = {}
 
     def _pipeline(self, prepared: Prepared) -> DirectPipeline:
         name = prepared.key if self._one_per_shard else ""
