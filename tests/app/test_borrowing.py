@@ -60,7 +60,6 @@ async def test_a_silent_database_takes_no_thread_of_the_application(
     assert executor.calls == 0
 
 
-@pytest.mark.extended
 def test_no_module_uses_the_default_executor():
     uses = re.compile(r"asyncio\.to_thread\(|run_in_executor\(\s*None")
     # The helpers for tests run in no application.
@@ -270,7 +269,6 @@ def test_the_first_snapshot_breaks_no_listener_that_is_running(
     assert (own.pool.checkedout(), broken) == (0, [])
 
 
-@pytest.mark.extended
 async def test_cancelled_calls_take_no_further_threads_and_leave_the_queue():
     threads = ThreadPool("test", 2)
     go_on = threading.Event()

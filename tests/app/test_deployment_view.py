@@ -72,6 +72,7 @@ def freeze(relay):
     relay._process.instances.leave(relay._process.id)
 
 
+@pytest.mark.extended
 def test_a_process_that_declares_another_number_follows_and_says_so(make, engine, redis_client, caplog):
     first = make(1)
     record_in_all(first, engine)

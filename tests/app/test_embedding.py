@@ -74,6 +74,7 @@ def test_relays_add_no_listeners_of_their_own(engine, make_relay):
     assert class_listeners() == before
 
 
+@pytest.mark.extended
 def test_two_relays_share_a_transaction_and_nothing_else(
     engine, make_relay, redis_client, own_redis, own_client, session
 ):

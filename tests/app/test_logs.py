@@ -191,6 +191,7 @@ async def test_errors_of_publish_and_subscribe(secret_engine, make_relay, own_re
     check(shown)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_errors_of_the_database(secret_engine, make_relay, database_server, facts, caplog):
     relay: Relay = make_relay(secret_engine, STREAMS, poller_delay=0.4)
@@ -222,6 +223,7 @@ def test_errors_of_the_database(secret_engine, make_relay, database_server, fact
     check(repr(facts.all()))
 
 
+@pytest.mark.extended
 def test_errors_of_wrong_settings(secret_engine, make_relay, facts, caplog, sqlite_engine):
     url = secret_engine.url
     relay: Relay = make_relay(secret_engine, STREAMS)

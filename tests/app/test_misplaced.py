@@ -76,6 +76,7 @@ use("again")
 """
 
 
+@pytest.mark.extended
 def test_publishing_uncommitted_events_outside_tests(run_child, sqlite_url):
     lines = run_child(PUBLISH_UNCOMMITTED, sqlite_url).output(60)
     said = ["WARNING" if OUTSIDE_TESTS in line else line for line in lines]

@@ -62,6 +62,7 @@ def test_consumers_observers_and_metrics_go_on(relay, engine):
     assert registry.get_sample_value("zzol_consumer_handler_seconds_count", {"consumer": "billing"}) == 4
 
 
+@pytest.mark.extended
 def test_declared_types_stay(relay):
     relay.declare("orders", paid=None)
     relay.start().stop()
@@ -69,6 +70,7 @@ def test_declared_types_stay(relay):
         relay.publish_sync("orders:A", "unknown")
 
 
+@pytest.mark.extended
 def test_a_running_relay_refuses_a_start_and_goes_on(relay):
     for _ in range(2):
         with relay:
@@ -77,6 +79,7 @@ def test_a_running_relay_refuses_a_start_and_goes_on(relay):
             wait_until(lambda: relay.health().ready)
 
 
+@pytest.mark.extended
 def test_async_consumers_subscriptions_and_projections_go_on_in_another_event_loop(engine, make_relay):
     theirs = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     relay = make_relay(theirs, [ORDERS], start=False)
@@ -102,6 +105,7 @@ def test_async_consumers_subscriptions_and_projections_go_on_in_another_event_lo
 
 
 # The synchronous stop() cannot close the sockets of an event loop.
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_requests_and_guards_go_on_in_another_event_loop(relay):
     async def work(name):
@@ -127,6 +131,7 @@ def test_requests_and_guards_go_on_in_another_event_loop(relay):
     gc.collect()
 
 
+@pytest.mark.extended
 def test_a_hub_may_start_before_its_stopped_relay_but_not_on_a_second_event_loop(relay):
     events = []
     relay.observe(events.append)
@@ -158,6 +163,7 @@ def test_a_hub_starts_on_a_second_event_loop_until_its_relay_restarts(relay):
         asyncio.run(hub.start())
 
 
+@pytest.mark.extended
 def test_tools_probes_and_the_dashboard_follow_the_restart(relay, engine, visit, redis_client):
     pauses = relay.pauses
     republish = relay.republish
@@ -199,6 +205,7 @@ def test_the_dashboard_streams_on_another_event_loop():
         asyncio.run(watch())
 
 
+@pytest.mark.extended
 async def test_metrics_show_no_open_circuit_of_an_earlier_start(engine, make_relay, own_redis):
     relay = make_relay(engine, [ORDERS], start=False, redis_url=own_redis.url)
     registry = Metrics(CollectorRegistry()).attach(relay).registry
@@ -217,6 +224,7 @@ async def test_metrics_show_no_open_circuit_of_an_earlier_start(engine, make_rel
         assert circuits() == [0, 0]
 
 
+@pytest.mark.extended
 def test_a_transaction_may_span_a_restart(make_relay, engine):
     # Its events are left to the poller.
     relay = make_relay(engine, [ORDERS], start=False, poller_delay=0.05)
@@ -229,6 +237,7 @@ def test_a_transaction_may_span_a_restart(make_relay, engine):
     wait_until(lambda: [each.json() for each in stream_entries(relay, "orders")] == [1, 2])
 
 
+@pytest.mark.extended
 async def test_the_test_helpers_work_on_a_stopped_relay(relay, engine):
     relay.start().stop()
     handled = consume(relay)
@@ -249,6 +258,7 @@ async def test_the_test_helpers_work_on_a_stopped_relay(relay, engine):
     assert sorted(handled) == [1, 2, 3]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("meanwhile", [lambda relay: None, run_relay_once])
 def test_an_automatic_start_leaves_a_stopped_relay_alone(relay, meanwhile):
     relay.start().stop()
@@ -258,6 +268,7 @@ def test_an_automatic_start_leaves_a_stopped_relay_alone(relay, meanwhile):
         process_of(relay).start(restart=False)
 
 
+@pytest.mark.extended
 def test_background_listeners_go_on(relay):
     heard = []
     with relay:
@@ -285,6 +296,7 @@ def test_a_background_listener_publishes_after_each_start(relay):
         assert [each.type for each in stream_entries(relay, "orders")] == ["ping", "pong"] * number
 
 
+@pytest.mark.extended
 def test_it_does_not_start_while_it_stops(relay, monkeypatch):
     reached = threading.Event()
     go_on = threading.Event()

@@ -54,6 +54,7 @@ def restore_backup_from_before_the_raise(engine):
     execute(engine, "UPDATE zzol_relay_stream SET retention_ms = 600000, has_groups = 0")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("stream", "lifetime", "is_killed"),
     [(ENDLESS, 300, False), (ENDLESS, 300, True), (GROUPS, 300, False), (GROUPS, 3000, False)],
@@ -85,6 +86,7 @@ def test_pending_settings_hold_unless_a_process_sets_lower_ones(start, redis_cli
     assert holding() == (2, "skip", "60000")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("retention", "gap", "stored"), [(0, 0, 0), (0, 20, None), (60, 0, None)])
 def test_only_a_raise_without_gaps_adds_up(start, wait, database, retention, gap, stored):
     for _ in range(3):
@@ -95,6 +97,7 @@ def test_only_a_raise_without_gaps_adds_up(start, wait, database, retention, gap
     assert read_effective_settings(database, Settings()).stored.get("streams.room.retention") == stored
 
 
+@pytest.mark.extended
 def test_a_stored_raise_is_not_renewed(start, wait, engine):
     app = start(ENDLESS)
     versions = []
@@ -105,6 +108,7 @@ def test_a_stored_raise_is_not_renewed(start, wait, engine):
     assert versions[1] == versions[2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_group", [False, True])
 def test_a_plain_worker_trims_nothing_after_a_restore(start, wait, engine, redis_client, has_group):
     add_old_entries(redis_client)
@@ -119,6 +123,7 @@ def test_a_plain_worker_trims_nothing_after_a_restore(start, wait, engine, redis
     assert (trimmed_after(redis_client), redis_client.xlen(KEY)) == ("0", OLD_ENTRIES)
 
 
+@pytest.mark.extended
 def test_after_a_restore_the_application_has_ten_minutes_to_start(start, wait, engine, redis_client, caplog):
     stop(start(ENDLESS))
     restore_backup_from_before_the_raise(engine)
@@ -132,6 +137,7 @@ def test_after_a_restore_the_application_has_ten_minutes_to_start(start, wait, e
     assert caplog.text.count("longer retention than the database") == 1
 
 
+@pytest.mark.extended
 def test_a_plain_worker_resumes_trimming_when_the_last_group_is_gone(start, wait, redis_client):
     redis_client.xgroup_create(KEY, "mail", "0", mkstream=True)
     app = start(PLAIN)
@@ -144,6 +150,7 @@ def test_a_plain_worker_resumes_trimming_when_the_last_group_is_gone(start, wait
     assert trimmed_after(redis_client) == "600000"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("longer", [0, 1e10])
 def test_a_program_without_tables_logs_how_to_lower_its_retention(
     start, make_relay, redis_client, tmp_path, caplog, longer

@@ -92,6 +92,7 @@ def test_a_schema_that_cannot_be_read_is_given_up(engine):
     assert is_outage(caught.value) or is_lock_timeout(caught.value)
 
 
+@pytest.mark.extended
 def test_a_relay_starts_and_stops_beside_a_silent_database(silent, make_relay, facts):
     relay = make_relay(silent_url(silent), start=False, shutdown_timeout=1.0)
     with within(4):

@@ -103,6 +103,7 @@ async def test_a_relay_stops_in_time_while_a_handler_and_the_database_hang(engin
         let_go.set()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 async def test_a_stop_lets_the_search_for_replays_give_its_connection_back(engine, make_relay):

@@ -37,6 +37,7 @@ def tracer(exporter: InMemorySpanExporter) -> Tracer:
     return provider.get_tracer("test")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", ["after the commit", "polling", "direct"])
 def test_a_consumers_span_is_the_child_of_the_request_that_published(
     path, engine, make_relay, redis_client, tracer, exporter
@@ -68,6 +69,7 @@ async def test_an_async_session_sees_the_span_of_its_task(engine, database_url, 
     assert f"{span.get_span_context().span_id:016x}" in event.traceparent
 
 
+@pytest.mark.extended
 def test_an_event_gets_a_parent_only_if_tracing_is_on_and_it_has_none(engine, make_relay, redis_client, tracer):
     on, off = make_relay(engine, tracing=True, worker=False), make_relay(engine, worker=False)
     with tracer.start_as_current_span("request"):
@@ -103,6 +105,7 @@ def relay_spans(exporter, monkeypatch):
     return lambda: [span for span in exporter.get_finished_spans() if span.kind is SpanKind.CONSUMER]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["def", "async def"])
 async def test_a_handler_runs_in_a_span_and_its_events_continue_the_trace(
     kind, engine, make_shop, redis_client, tracer, relay_spans
@@ -140,6 +143,7 @@ async def test_a_handler_runs_in_a_span_and_its_events_continue_the_trace(
     assert first.attributes["messaging.consumer.group.name"] == "billing"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tracing", [True, False])
 def test_each_attempt_has_a_span_without_the_data(tracing, start_consumer, redis_client, relay_spans):
     errors = [ValueError("no user ann@example.com"), RetryLater(after=0)]
@@ -157,6 +161,7 @@ def test_each_attempt_has_a_span_without_the_data(tracing, start_consumer, redis
     assert found == (expected if tracing else [])
 
 
+@pytest.mark.extended
 def test_the_snippets_of_the_manual(start_consumer, redis_client, tracer, exporter, relay_spans):
     section = Page("running/monitoring.md").text.partition("## Traces")[2].partition("\n##")[0]
     (snippet,) = re.findall(r"```python\n(.*?)```", section, re.DOTALL)

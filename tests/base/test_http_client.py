@@ -69,6 +69,7 @@ async def test_a_long_answer_is_cut(site):
     assert [(one.body, one.cut) for one in answers] == [(b"12345", False), (b"12345", True), (b"1", False)]
 
 
+@pytest.mark.extended
 async def test_an_error_says_whether_the_request_was_sent_and_keeps_secrets(site, closed_port):
     down = Endpoint("url", f"http://me:secret@127.0.0.1:{closed_port}/secret", timeout=30, connections=1)
     for endpoint, sent, text in (
@@ -159,6 +160,7 @@ async def test_the_status_counts_whatever_follows_it(raw, name, monkeypatch):
     assert [(await endpoint.notify(b"1", {})).status for _ in range(3)] == [status, 500, status]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_the_status_is_seen_through_tls_on_each_event_loop(loop, tmp_path, run_child):
     pytest.importorskip(loop)

@@ -88,6 +88,7 @@ def test_a_refusal_names_the_variable_and_the_spelling(name, text, said):
         Settings.load({f"ZZOL_{name.upper()}": text})
 
 
+@pytest.mark.extended
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(
     st.sampled_from(Settings.__struct_fields__),
@@ -207,6 +208,7 @@ PIECES = [
 ]  # fmt: skip
 
 
+@pytest.mark.extended
 def test_no_url_ends_in_another_error():
     """Neither of the two connects."""
     chance, accepted = random.Random(1), 0

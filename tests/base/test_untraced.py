@@ -221,6 +221,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_only_the_application_is_traced(name, run_child, engine, database_url, redis_server):
@@ -245,6 +246,7 @@ def test_the_datadog_filter_of_the_manual(run_child, engine, database_url, redis
     assert child.wait(60) == 0, child.errors
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "tracer",
     [SAMPLER, PROVIDER.format(sampler=None) + INSTRUMENTATIONS + OWN_INSTRUMENTATION],
@@ -265,6 +267,7 @@ print(spans())
     assert run_child(tracer + program, sqlite_url).output() == ["['SELECT 1']"]
 
 
+@pytest.mark.extended
 def test_no_tracer_is_imported(run_child):
     program = """
     import sys

@@ -48,6 +48,7 @@ def test_an_expired_claim_comes_back_in_front_and_costs_one_attempt(producer, ma
     assert sum(fact.count for fact in facts.of(Recovered)) == 5
 
 
+@pytest.mark.extended
 def test_cleanup_deletes_old_settled_rows_only(producer, worker, engine, redis_client):
     """It looks at the time of publishing, not at the age of the event."""
     record(producer, engine, "A", 3)
@@ -63,6 +64,7 @@ def test_cleanup_deletes_old_settled_rows_only(producer, worker, engine, redis_c
     assert worker.run_once() == 2, "the deleted rows are not missed"
 
 
+@pytest.mark.extended
 def test_cleanup_deletes_old_entries_of_the_audit_log(engine, facts, make_worker, database):
     worker = make_worker(cleanup_batch=3, audit_retention=90 * 86400.0)
     for n in range(10):
@@ -78,6 +80,7 @@ def test_cleanup_deletes_old_entries_of_the_audit_log(engine, facts, make_worker
     ]  # fmt: skip
 
 
+@pytest.mark.extended
 def test_only_one_process_cleans_at_a_time(worker, engine, database):
     other = LeaseStore(database)
     assert other.take("cleanup", b"o" * 16, 60) is not None
@@ -120,6 +123,7 @@ def test_heartbeats_older_than_a_day_are_deleted(worker, engine, make_worker):
     assert [instance.name for instance in worker.status().instances] == [worker.name]
 
 
+@pytest.mark.extended
 def test_a_transaction_that_is_refused_at_its_commit_runs_again(producer, worker, engine, facts, monkeypatch):
     """A Galera cluster refuses commits with the error of a deadlock."""
     record(producer, engine, "A", 3)

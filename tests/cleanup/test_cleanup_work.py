@@ -26,7 +26,6 @@ def ago(days):
     return BEGINNING if days is None else TODAY - timedelta(days=days)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("done", "wanted", "read"),
     [

@@ -57,6 +57,7 @@ def test_the_other_tables_are_cleaned_and_the_first_error_is_raised(engine, work
     assert worker._process.cleanup.run_once(not_within=3600.0) == 2, "a cleanup that has failed is still due"
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("old_rows")
 def test_a_row_that_stays_locked_holds_up_only_its_table(engine, make_worker, monkeypatch):
     monkeypatch.setattr("zzol_relay.base.database.connections.connection._MAX_ATTEMPTS", 1)
@@ -70,6 +71,7 @@ def test_a_row_that_stays_locked_holds_up_only_its_table(engine, make_worker, mo
     assert with_rows(engine) == {TABLES.outbox}
 
 
+@pytest.mark.extended
 def test_what_protects_the_events_of_a_failed_outbox_stays(engine, database, worker):
     """A repair could send them again. So consumers must still know what they have handled, and where they began."""
     add_published(engine, "room", 1, hours=100 * 24)
@@ -113,6 +115,7 @@ def test_it_does_not_go_on_if_another_process_has_taken_over_during_the_error(en
     assert with_rows(engine) == set(CLEANED)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("old_rows")
 def test_tables_that_fail_slowly_one_after_another_are_no_hang(engine, worker, monkeypatch):
     liveness = worker._process.cleanup._liveness

@@ -40,6 +40,7 @@ def by_a_worker_that_starts_while_redis_is_down(here):
     here.older.server.start()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clean", [after_a_check, by_hand, by_a_worker_that_starts_while_redis_is_down])
 def test_an_unhandled_event_stays_although_no_check_has_seen_it(deploy, clean):  # noqa: F811
     """The worker and its consumer have stopped three days ago, and the application has gone on."""

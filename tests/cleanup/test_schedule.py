@@ -38,6 +38,7 @@ def cleans_tonight(worker, engine, *, minutes_since_last):
     return bool(worker.facts.of(CleanedUp))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("at", "now", "minutes_late"),
     [

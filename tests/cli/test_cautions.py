@@ -103,6 +103,7 @@ def test_what_the_server_says_is_judged(changes, expected):
     assert [each.name for each in report if each.verdict != "ok"] == expected
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_deployment_without_a_worker_or_with_a_short_outbox(database_url, engine, make_relay, redis_server):
     migrate(database_url)

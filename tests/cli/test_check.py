@@ -73,6 +73,7 @@ def test_good_servers_pass_and_do_not_change(engine, migrated, durable_redis, da
         assert all(client.pttl(key) in (-2, *range(1001)) for key in left), "it is gone within a second"
 
 
+@pytest.mark.extended
 def test_unreachable_servers_fail_and_passwords_stay_hidden(migrated, redis_server):
     url = make_url(migrated).set(port=free_port(), password="s3cret")
     answer = check(url, f"redis://:s3cret@127.0.0.1:{free_port()}/0")

@@ -156,6 +156,7 @@ def test_the_notes_on_consumers_work_on_a_server(engine, database_url, redis_ser
     assert "These have some: billing." in operator.run("list", "--consumer", "Billing").err
 
 
+@pytest.mark.extended
 def test_show_prints_the_payload_only_on_request(operator):
     event_id = operator.events[0]
     plain = operator.run("show", event_id)
@@ -200,6 +201,7 @@ def test_replay_and_discard_ignore_rows_that_are_not_dead_letters(operator):
     assert audit[4][2:] == ["discard", "1", operator.events[1]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("command", "status"), [("replay", "PENDING"), ("discard", "DISCARDED")])
 @pytest.mark.parametrize(
     ("table", "filters", "rest"),

@@ -58,6 +58,7 @@ def keys_in(folder):
     return [key for text in texts for key in re.findall(r"\b[0-9a-f]{64}\b", text)]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_configuration_works_as_it_is(database_url, redis_server, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -87,6 +88,7 @@ def test_without_a_database_it_says_that_it_uses_sqlite(tmp_path):
     assert (os.listdir(tmp_path), (folder / "relay.db").exists()) == ([folder.name], True)
 
 
+@pytest.mark.extended
 def test_the_lines_that_are_comments_work_too(everything, tmp_path):
     text, count = re.subn(r"(?m)^# (\w+ = )", r"\1", (everything[0] / "relay.toml").read_text())
     (tmp_path / "relay.toml").write_text(text)
@@ -186,6 +188,7 @@ def test_kubernetes_has_a_file_for_each_secret(everything):
     assert api_keys(settings["zzol-relay"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["file", "folder", "link to a file", "link to a folder", "link to nothing"])
 def test_it_overwrites_nothing(tmp_path, kind):
     folder, other = tmp_path / "here", tmp_path / "other"
@@ -225,6 +228,7 @@ def test_of_several_runs_at_once_one_writes_all_of_a_folder(tmp_path):
             assert {(tmp_path / str(each) / name).read_text() for name in ("a", "in/b")} == {str(results.index(True))}
 
 
+@pytest.mark.extended
 def test_a_full_disk_leaves_no_half_folder(tmp_path, monkeypatch):
     def fchmod(descriptor, mode):
         if (tmp_path / "relay-compose/secrets/api_key").exists():

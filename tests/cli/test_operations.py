@@ -44,6 +44,7 @@ def test_migrate_sql_uses_the_dialect_of_the_database():
     assert "MEDIUMBLOB" in answer.out
 
 
+@pytest.mark.extended
 def test_status_of_an_outbox(relay, cli_env):
     relay.beat()
     answer = run_cli("status", "--json", **cli_env)
@@ -60,6 +61,7 @@ def test_status_of_an_outbox(relay, cli_env):
     assert plain.rows[-1][0] == "box:1"
 
 
+@pytest.mark.extended
 def test_status_counts_consumer_dead_letters(relay, sqlite_engine, cli_env):
     add_consumer_dead_letter(sqlite_engine, 1)
     add_consumer_dead_letter(sqlite_engine, 2, consumer="mail")
@@ -67,6 +69,7 @@ def test_status_counts_consumer_dead_letters(relay, sqlite_engine, cli_env):
     assert rows[rows.index(["dead_letter", "0"]) + 1] == ["consumer_dead_letters", "2"]
 
 
+@pytest.mark.extended
 def test_status_gives_the_advice_for_like_problems_once(relay, sqlite_engine, make_relay, cli_env):
     for name in "abc":
         make_relay(sqlite_engine, STREAMS, start=False, mode="polling", name=name).beat()
@@ -114,6 +117,7 @@ def test_recover_returns_expired_claims(relay, sqlite_engine, cli_env):
     assert statuses(sqlite_engine) == {"PENDING": 3}
 
 
+@pytest.mark.extended
 def test_cleanup_deletes_only_old_published_rows(relay, sqlite_engine, cli_env):
     execute(sqlite_engine, "UPDATE zzol_outbox_event SET due_at = '2020-01-01 00:00:00.000000' WHERE sequence <= 2")
     execute(sqlite_engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED' WHERE sequence <> 2")
@@ -122,6 +126,7 @@ def test_cleanup_deletes_only_old_published_rows(relay, sqlite_engine, cli_env):
     assert statuses(sqlite_engine) == {"PENDING": 1, "PUBLISHED": 1}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("sqlite_engine")
 @pytest.mark.parametrize("command", ["status", "dead-letters list", "check"])
 def test_tables_are_drawn_on_a_terminal_only(command, cli_env):

@@ -18,6 +18,7 @@ def run(cli_env):
     return lambda command: run_cli(*command.split(), **cli_env)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["dead-letters replay --consumers", "retries now"])
 def test_wait_prints_the_result_of_a_real_consumer(run, sqlite_engine, make_relay, redis_client, command):
     broken = {"A", "B", "C"}
@@ -54,6 +55,7 @@ def test_the_wait_for_a_stopped_consumer_ends(run, sqlite_engine):
     assert answer.err.count("no process runs the consumer billing") == 1
 
 
+@pytest.mark.extended
 def test_find_knows_the_entry_id_of_a_dead_letter(run, sqlite_engine):
     add_consumer_dead_letter(sqlite_engine, 1, entry_id="17-0")
     add_consumer_dead_letter(sqlite_engine, 2, entry_id="17-00", consumer="mail", event_id=None)
@@ -64,6 +66,7 @@ def test_find_knows_the_entry_id_of_a_dead_letter(run, sqlite_engine):
     assert run("find 17-2").code == 1
 
 
+@pytest.mark.extended
 def test_lists_say_what_they_leave_out(run, sqlite_engine):
     for number, letter in enumerate(string.ascii_uppercase[:23], 1):
         add_consumer_dead_letter(sqlite_engine, number, last_error=f"Wrong{letter}Thing: no")
@@ -74,6 +77,7 @@ def test_lists_say_what_they_leave_out(run, sqlite_engine):
     assert run("dead-letters list --consumers --limit 23").err == ""
 
 
+@pytest.mark.extended
 def test_a_list_has_payloads_only_on_request(run, sqlite_engine):
     add_consumer_dead_letter(sqlite_engine, 1, fields=msgspec.msgpack.encode({"data": b"iban\x1b"}))
     header, row = run("dead-letters list --consumers").rows

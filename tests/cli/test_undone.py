@@ -51,6 +51,7 @@ def test_no_data_breaks_a_line_of_the_export_or_commands_the_terminal(run, sqlit
     assert (json.loads(shown)["payload"], shown.replace("\n", "").isprintable()) == (text, True)
 
 
+@pytest.mark.extended
 def test_a_discard_needs_a_confirmation_and_ends_the_finding(run):
     assert "Undone events: 2" in run("status", "--health").out
     assert run("undone", "discard", "--all").code == 2

@@ -145,6 +145,7 @@ def test_status_without_redis_prints_the_rest_and_ends_with_3(sqlite_url):
     assert "s3cret" not in answer.out + answer.err
 
 
+@pytest.mark.extended
 def test_shell_completion_knows_all_commands():
     env = {"_ZZOL_RELAY_COMPLETE": "complete_bash", "COMP_CWORD": "2"}
     assert run_cli("", **env, COMP_WORDS="zzol-relay dead-letters re").out.split() == ["replay"]

@@ -117,7 +117,6 @@ def test_a_signal_ends_the_children_of_a_handler(start):
 RELAY = "from zzol_relay import Relay\nbus = Relay('sqlite:///game.db')\n"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "source", "code", "text"),
     [
@@ -143,6 +142,5 @@ def test_a_wrong_application_is_explained(arguments, source, code, text, tmp_pat
     assert text in answer.err
 
 
-@pytest.mark.extended
 def test_the_help_names_the_fallback_scheduler():
     assert "fallback scheduler" in run_cli("worker", "--help").out

@@ -17,6 +17,7 @@ from zzol_relay.consumers.scheduling import batching
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("declare", "longest_wait"), [({}, 0), ({"linger": 0.025}, 0.025)])
 def test_only_linger_makes_a_busy_consumer_wait(
     declare, longest_wait, start_consumer, redis_client, effects, monkeypatch
@@ -48,6 +49,7 @@ def test_linger_is_a_duration(linger, engine):
     assert relay._process.consumers.declared["billing"].linger == 0.025
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [*({"linger": each} for each in (-1, 25, float("nan"), True, "soon")), {"linger": 0.1, "own_transaction": True}],
@@ -58,6 +60,7 @@ def test_a_wrong_linger_is_refused(options, engine):
         Relay(engine, [ORDERS]).consumer("billing", stream="orders", **options)(write)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["new key", "existing key", "nested"])
 def test_no_handler_sees_the_connection_info_of_another(place, start_consumer, redis_client, engine, make_engine):
     own = make_engine(engine.url)
@@ -86,6 +89,7 @@ def test_no_handler_sees_the_connection_info_of_another(place, start_consumer, r
     assert seen == [None] * 20
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("use", ["constant", "empty list", "timestamp"])
 def test_instrumentation_in_connection_info_does_not_prevent_batching(
     use, start_consumer, redis_client, engine, make_engine, monkeypatch
@@ -104,6 +108,7 @@ def test_instrumentation_in_connection_info_does_not_prevent_batching(
     assert len(sessions) == 1
 
 
+@pytest.mark.extended
 def test_handlers_that_suddenly_hang_still_get_all_workers(start_consumer, redis_client, effects):
     hanging, may_go_on = set(), threading.Event()
 

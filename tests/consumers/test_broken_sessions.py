@@ -54,6 +54,7 @@ async def test_a_broken_session_class_ends_in_a_dead_letter(chosen, engine, make
     assert caplog.text.count("entry is a dead letter") == 1
 
 
+@pytest.mark.extended
 def test_a_dead_letter_is_logged_only_when_it_is_written(engine, start_consumer, redis_client, caplog):
     execute(engine, f"CREATE TRIGGER refuse BEFORE INSERT ON {TABLE} FOR EACH ROW SIGNAL SQLSTATE '45000'")
     try:

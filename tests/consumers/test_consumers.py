@@ -66,6 +66,7 @@ def test_each_event_once_and_in_order(engine, start_consumer, redis_client, effe
     assert {"orders:A 20", "orders:B 20"} <= set(checkpoints)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_each_consumer_gets_every_event(engine, redis_client, effects, make_shop):
     """And a slow consumer does not delay the others."""
@@ -85,6 +86,7 @@ def test_each_consumer_gets_every_event(engine, redis_client, effects, make_shop
     assert inbox(engine, "billing") == inbox(engine, "shipping") == {"applied": 10}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.slow
 def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, redis_client, effects, make_shop):
@@ -108,6 +110,7 @@ def test_members_of_a_group_share_the_shards_and_keep_the_order(engine, redis_cl
     wait_until(lambda: len({lease.partition(":")[0] for lease in redis_client.mget(leases) if lease}) == 2)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.slow
 def test_another_process_takes_over_a_shard(engine, start_consumer, redis_client, effects):
@@ -122,6 +125,7 @@ def test_another_process_takes_over_a_shard(engine, start_consumer, redis_client
     assert inbox(engine) == {"applied": 240}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_slow_channel_stops_no_other(engine, start_consumer, redis_client, effects):
     """The entries of the slow channel that do not fit into memory wait in Redis, and keep their order."""
@@ -137,6 +141,7 @@ def test_a_slow_channel_stops_no_other(engine, start_consumer, redis_client, eff
     assert effects.of("slow") == list(range(100))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_no_more_is_read_than_can_be_held(engine, start_consumer, redis_client, effects):
     """While the handlers wait, at most ``consumer_capacity`` entries are read."""
@@ -167,6 +172,7 @@ def test_a_resent_event_has_no_second_effect(start_consumer, redis_client, effec
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_a_handler_that_raises_leaves_nothing_behind(engine, start_consumer, redis_client, effects):
     """Its writes are rolled back. The other entries are handled, once."""
@@ -188,6 +194,7 @@ class Overdue(BaseException):
     """Some libraries derive their timeouts from BaseException, such as func_timeout and gevent."""
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("ends", [Overdue, SystemExit, KeyboardInterrupt, GeneratorExit, StopIteration])
 def test_a_handler_cannot_end_its_worker_thread(engine, start_consumer, redis_client, effects, ends):
@@ -205,6 +212,7 @@ def test_a_handler_cannot_end_its_worker_thread(engine, start_consumer, redis_cl
     assert inbox(engine).get("applied") == 2
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_a_deadlock_is_not_a_failure(engine, start_consumer, redis_client, effects):
     """The transaction that the server rolled back runs again, and no attempt is counted."""
@@ -230,6 +238,7 @@ def test_a_deadlock_is_not_a_failure(engine, start_consumer, redis_client, effec
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_while_the_database_is_unavailable_entries_wait(start_consumer, redis_client, effects, database_server):
     """An outage counts no attempt and makes no dead letter."""
@@ -247,6 +256,7 @@ def test_while_the_database_is_unavailable_entries_wait(start_consumer, redis_cl
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "undo"),
     [("IDENTIFIED BY 'another'", "IDENTIFIED BY 'Only-4-tests'"), ("ACCOUNT LOCK", "ACCOUNT UNLOCK")],
@@ -265,6 +275,7 @@ def test_a_refused_login_is_an_outage(change, undo, engine, start_consumer, redi
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_graceful_stop_finishes_what_is_being_handled(engine, start_consumer, redis_client, effects):
     """The running handler finishes. Another process takes over the rest at once, not after the lease."""
@@ -290,6 +301,7 @@ def test_a_graceful_stop_finishes_what_is_being_handled(engine, start_consumer, 
     assert effects.of("A") == list(range(1, 11))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_stop_does_not_wait_for_entries_that_are_tried_again_later(engine, start_consumer, redis_client, effects):
 
@@ -303,6 +315,7 @@ def test_a_stop_does_not_wait_for_entries_that_are_tried_again_later(engine, sta
         relay.stop()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_names_are_stable_and_leased(start_consumer, redis_client, effects):
     """The processes of a host are numbered, and a new one takes a free number. So names do not pile up in Redis."""
@@ -323,6 +336,7 @@ def test_names_are_stable_and_leased(start_consumer, redis_client, effects):
     assert names() == set()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_names_of_dead_processes_are_removed_after_their_entries_were_taken_over(
     start_consumer, redis_client, effects, monkeypatch
@@ -338,6 +352,7 @@ def test_names_of_dead_processes_are_removed_after_their_entries_were_taken_over
     wait_until(lambda: [one["name"][-2:] for one in redis_client.xinfo_consumers(KEY, "billing")] == [":0"])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_missing_group_is_created_again(engine, start_consumer, redis_client, effects):
     """The whole stream is read again, and the inbox recognises the events."""
@@ -352,6 +367,7 @@ def test_a_missing_group_is_created_again(engine, start_consumer, redis_client, 
     relay.facts.wait_for(lambda fact: isinstance(fact, ConsumerBehind) and fact.pending == 0 and fact.oldest_age == 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("created", "option", "switches"),
     [(None, None, False), ("READ COMMITTED", "REPEATABLE READ", True), ("READ COMMITTED", None, False)],

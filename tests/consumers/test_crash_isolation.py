@@ -45,6 +45,7 @@ def test_a_crash_would_cost_only_one_suspect_of_all_consumers_an_attempt(make_re
     effects.wait_for(14)
 
 
+@pytest.mark.extended
 def test_a_suspect_that_hangs_blocks_the_others_only_until_a_timeout(
     start_consumer, redis_client, effects, monkeypatch
 ):
@@ -65,6 +66,7 @@ def test_a_suspect_that_hangs_blocks_the_others_only_until_a_timeout(
     effects.wait_for(3)
 
 
+@pytest.mark.extended
 def test_ordinary_retries_run_concurrently(start_consumer, redis_client, effects):
     both_run = threading.Barrier(2)
 

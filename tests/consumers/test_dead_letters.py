@@ -74,6 +74,7 @@ def test_a_replayed_entry_is_handled_once_or_fails_again(engine, start_consumer,
     assert effects.of("A") == [2, 4, 1, 3], "the inbox knows that the event was handled"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("fields", [{"data": b'"\xff"'}, {"data": "1"}, {"type": "t" * 200, "data": "1"}])
 def test_an_entry_that_is_not_a_valid_event_is_not_tried_again(fields, start_consumer, effects, redis_client):
@@ -97,6 +98,7 @@ def test_an_event_that_has_ended_too_many_processes_is_not_tried_again(start_con
     assert "entry is a dead letter" in caplog.text
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(("action", "expected"), [("replay", [1, 2]), ("discard", [2])])
 def test_with_block_the_channel_goes_on_after_the_operator_acts(
@@ -115,6 +117,7 @@ def test_with_block_the_channel_goes_on_after_the_operator_acts(
     wait_until(lambda: effects.of("A") == expected and group_is_done(redis_client))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["the handler raises", "its table is missing"])
 def test_a_failing_consumer_is_reported_at_once(
     fault, engine, database_url, redis_server, start_consumer, effects, caplog
@@ -155,6 +158,7 @@ def test_a_failing_consumer_is_reported_at_once(
     wait_until(lambda: "failing:billing" not in [each.name for each in relay.diagnose()])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_with_skip_a_dead_letter_is_no_gap_to_wait_for(start_consumer, effects, redis_client):
     start_consumer(Handler(2), declare={"on_gap": "wait"}, max_attempts=2, consumer_gap_wait=60.0)

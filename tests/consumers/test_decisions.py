@@ -73,6 +73,7 @@ def test_late_events_are_ignored_and_gaps_are_marked(engine, start_consumer, red
     assert inbox(engine) == {"applied": 3, "stale": 1}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_unknown_types_and_newer_versions(engine, redis_client, effects, make_shop):
     """They are acknowledged and counted, or kept for a newer release while the channel waits."""
@@ -97,6 +98,7 @@ def test_unknown_types_and_newer_versions(engine, redis_client, effects, make_sh
     assert sum(unknown) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 async def test_async_handlers_get_an_async_session(driver, engine, redis_client, effects, make_shop):
     async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))

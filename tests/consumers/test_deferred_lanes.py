@@ -64,6 +64,7 @@ def test_they_share_one_transaction_when_their_time_is_over(start_consumer, redi
     assert (transactions, column(engine, CHECKPOINTS)) == ([[2, 2, 2]], [2, 2, 2])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("own_transaction", [False, True])
 def test_a_wanted_event_ends_the_wait_of_its_channel(own_transaction, start, ignore, redis_client, transactions):
     seen = []
@@ -84,6 +85,7 @@ def fails_in_commit(session):
     events.listen(session, "before_commit", raises)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fail", [raises, fails_in_commit])
 def test_a_failure_behind_them_counts_as_it_does_alone(fail, start, ignore, redis_client, engine):
     deliveries = []
@@ -110,6 +112,7 @@ def test_they_do_not_wait_with_a_later_event(start, ignore, redis_client):
     wait_until(lambda: [each["message_id"] for each in pending(redis_client)] == waiting)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channels", [1, 150])
 @pytest.mark.parametrize("capacity", [1, 10, 1000])
 def test_they_leave_room_for_wanted_events(capacity, channels, start, redis_client, effects):
@@ -121,6 +124,7 @@ def test_they_leave_room_for_wanted_events(capacity, channels, start, redis_clie
     wait_until(lambda: len(pending(redis_client)) < 64)
 
 
+@pytest.mark.extended
 def test_a_stop_refunds_them_and_the_next_process_does_not_wait(start, ignore, redis_client, effects, engine):
     relay = start()
     ignore("A", 1, 2)
@@ -142,6 +146,7 @@ def test_crashes_of_other_handlers_make_no_dead_letter_of_one(start, redis_clien
     assert (relay.consumer_dead_letters.list(), column(engine, CHECKPOINTS)) == ([], [1])
 
 
+@pytest.mark.extended
 def test_run_consumers_does_not_wait(start, ignore, engine):
     relay = start()
     ignore("A", 1)
@@ -149,6 +154,7 @@ def test_run_consumers_does_not_wait(start, ignore, engine):
     assert column(engine, CHECKPOINTS) == [1]
 
 
+@pytest.mark.extended
 def test_events_that_are_left_to_a_newer_release_are_listed_at_once(start, ignore):
     relay = start(declare={"unknown": "leave"})
     ignore("A", 1)
@@ -156,6 +162,7 @@ def test_events_that_are_left_to_a_newer_release_are_listed_at_once(start, ignor
     assert [each.channel for each in relay.retries.list()] == ["orders:A"]
 
 
+@pytest.mark.extended
 def test_their_wait_ends_under_a_frozen_clock(start_consumer, redis_client, monkeypatch):
     """Like ``freeze_time(real_asyncio=True)``, where only the event loop's clock runs."""
     monkeypatch.setattr("zzol_relay.consumers.scheduling.lanes.time", SimpleNamespace(monotonic=lambda: 0.0))

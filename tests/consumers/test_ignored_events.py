@@ -63,6 +63,7 @@ def test_no_event_waits_for_one_that_was_ignored(start_consumer, redis_client, s
     assert seen == {"whole": [(2, False), (4, False)], "mixed": [(1, False), (2, False), (4, False)]}
 
 
+@pytest.mark.extended
 def test_after_a_wait_times_out_a_gap_is_still_reported_and_a_new_channel_goes_on(start_consumer, redis_client, send):
     start_consumer(seen := Seen(), declare={**KNOWN, "on_gap": "wait"}, consumer_gap_wait=0.1)
     send("hole", 1, -3)
@@ -74,6 +75,7 @@ def test_after_a_wait_times_out_a_gap_is_still_reported_and_a_new_channel_goes_o
     assert seen == {"hole": [(1, False), (4, True)], "new": [(7, True)]}
 
 
+@pytest.mark.extended
 def test_an_ignored_event_waits_behind_a_dead_letter_that_blocks(start_consumer, redis_client, send):
     seen = Seen()
 

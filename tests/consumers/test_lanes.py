@@ -13,6 +13,7 @@ from zzol_relay.consumers.scheduling.lanes import Lanes
 PAGE = 20
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("ignored_share", [0, 0.8])
 def test_in_any_order_of_steps(ignored_share, seed, monkeypatch):

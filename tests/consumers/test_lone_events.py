@@ -93,6 +93,7 @@ def test_the_next_event_and_a_new_channel_need_no_query(engine, start, send, eff
     assert (effects.all(), column(engine, CHECKPOINT)) == ([("A", 1), ("A", 2), ("B", 3)], [2])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", [None, "REPEATABLE READ"])
 def test_it_neither_takes_nor_awaits_locks_on_other_rows(level, engine, make_engine, other, start, send, calls):
     def lock_them(session):
@@ -112,6 +113,7 @@ def test_it_neither_takes_nor_awaits_locks_on_other_rows(level, engine, make_eng
     assert calls == [(1, False), (2, False), (3, False)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["A", "new"])
 def test_a_held_channel_blocks_no_worker(channel, other, start, send, effects):
     start(consumer_concurrency=1)
@@ -124,6 +126,7 @@ def test_a_held_channel_blocks_no_worker(channel, other, start, send, effects):
     assert effects.all() == [("A", 1), ("B", 3), (channel, 2)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["A", "new"])
 def test_a_discarded_event_reaches_no_handler(channel, other, start, send, calls):
     start()
@@ -164,6 +167,7 @@ def test_a_dead_letter_in_the_middle_of_the_statement(sequence, engine, other):
         assert has_opened is not bool(theirs.lanes)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("channel", "expected"), [("A", [1, 2, 3]), ("new", [1, 2])])
 def test_a_lost_commit_is_noticed_first(channel, expected, other, start, send, effects, monkeypatch):
     monkeypatch.setattr(Bookmark, "keep", lambda bookmark: asyncio.sleep(0))
@@ -178,6 +182,7 @@ def test_a_lost_commit_is_noticed_first(channel, expected, other, start, send, e
     assert effects.of("A") == expected
 
 
+@pytest.mark.extended
 def test_a_listed_undone_event_reaches_no_handler(engine, start, redis_client, calls):
     """Its outbox row exists, because the application has recorded it again."""
     start()
@@ -192,6 +197,7 @@ def test_a_listed_undone_event_reaches_no_handler(engine, start, redis_client, c
     assert calls == [(1, False)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("channel", "sequence"), [("A", 2), ("new", 1)])
 def test_an_event_without_its_outbox_row_waits_for_the_scan(channel, sequence, engine, start, redis_client, calls):
     start()
@@ -204,6 +210,7 @@ def test_an_event_without_its_outbox_row_waits_for_the_scan(channel, sequence, e
     assert calls == [(1, False)]
 
 
+@pytest.mark.extended
 def test_it_needs_no_privilege_to_delete(engine, make_engine, start, send, effects):
     """If the server denies the fast path for that, it is tried only once."""
     url = create_user(engine, "USAGE")
@@ -220,6 +227,7 @@ def test_it_needs_no_privilege_to_delete(engine, make_engine, start, send, effec
     assert [each.args[0] for each in errors] in ([], [1142])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("days", [-1, 1])
 def test_a_wrong_estimate_of_the_clock_is_not_stored(days, engine, start, send, monkeypatch):
     """The cleanup would delete the inbox row too early, or too late."""
@@ -266,6 +274,7 @@ def reject(session):
     raise RejectedError("never")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("step", "tries"), [(commit_and_fail, 2), (catch_a_deadlock, 2), (roll_back, 2), (commit, 1)])
 def test_a_handler_that_ends_the_transaction(step, tries, engine, start, send, calls, effects):
     start(step)
@@ -275,6 +284,7 @@ def test_a_handler_that_ends_the_transaction(step, tries, engine, start, send, c
     assert (effects.of("A"), inbox(engine), column(engine, CHECKPOINT)) == ([1, 2, 3], {"applied": 3}, [3])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("step", "gap"), [(commit_and_fail, True), (reject, False)])
 def test_the_event_after_one_that_was_given_up(step, gap, start, send, calls, effects):
     start(step, max_attempts=1)
@@ -283,6 +293,7 @@ def test_the_event_after_one_that_was_given_up(step, gap, start, send, calls, ef
     assert (calls[-1], effects.of("A")) == ((3, gap), [1, 3])
 
 
+@pytest.mark.extended
 def test_a_replay_closes_the_gap(start, send, calls, effects):
     relay = start(fail, max_attempts=1)
     send("A", 2)

@@ -59,6 +59,7 @@ async def test_a_helper_without_await_gets_one_warning(handle_three):
     assert "write 'return await'" in warning.getMessage()
 
 
+@pytest.mark.extended
 async def test_a_task_that_still_runs_gets_one_warning(handle_three):
     async def handler(session, event):
         return asyncio.get_running_loop().create_future()
@@ -95,6 +96,7 @@ async def with_asynccontextmanager(session, event):
     yield
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("handler", "cure"),
     [
@@ -108,6 +110,7 @@ async def test_a_handler_that_certainly_never_runs_loses_no_event(handler, cure,
     assert (outcomes, cure in errors) == ({"dead": 3}, True)
 
 
+@pytest.mark.extended
 async def test_other_results_are_nothing_to_speak_of(handle_three):
     assert await handle_three(lambda session, event: session) == ({"applied": 3}, "", [])
 
@@ -120,6 +123,7 @@ class Text(enum.StrEnum):
     PAID = "order.paid"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "cure"),
     [

@@ -43,6 +43,7 @@ def test_each_counts_once_and_other_types_do_not(start_consumer, redis_client, c
     assert "hunter2" not in repr(vars(logged))
 
 
+@pytest.mark.extended
 def test_an_event_that_is_left_is_not_skipped(start_consumer, redis_client):
     add_numbers(redis_client, "A", [1], schemaversion="2")
     add_numbers(redis_client, "B", [1])
@@ -52,6 +53,7 @@ def test_an_event_that_is_left_is_not_skipped(start_consumer, redis_client):
     assert not skipped(relay)
 
 
+@pytest.mark.extended
 def test_a_count_that_cannot_be_kept_stops_nothing(start_consumer, redis_client):
     redis_client.set(SKIPPED, "of another program")
     add_numbers(redis_client, "A", [1], schemaversion="2")
@@ -60,6 +62,7 @@ def test_a_count_that_cannot_be_kept_stops_nothing(start_consumer, redis_client)
     assert not [each for each in relay.diagnose() if each.name.startswith(("redis", "skipped"))]
 
 
+@pytest.mark.extended
 def test_the_advice_gets_them_handled(engine, start_consumer, redis_client, redis_server, database_url):
     got = []
 

@@ -28,6 +28,7 @@ def consume(relay: Relay, *names: str) -> None:
         relay.consumer(name, stream="orders")(handle)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_after_a_loss_consumers_apply_what_they_missed_and_ignore_the_rest(
     engine, redis_client, redis_server, effects, database_url, make_shop
@@ -83,6 +84,7 @@ def test_a_replay_handles_events_again_unless_they_were_applied(engine, start_co
     assert column(engine, "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel = 'orders:A'") == [5]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_consumer_can_decline_replayed_events_that_are_old(engine, start_consumer, redis_client, effects):
     """So that old state does not overwrite new state. A replayed event that is the next one is handled."""
@@ -95,6 +97,7 @@ def test_a_consumer_can_decline_replayed_events_that_are_old(engine, start_consu
     assert sum(fact.declined for fact in relay.facts.of(ConsumerHandled)) == 1
 
 
+@pytest.mark.extended
 def test_two_replays_at_the_same_time_have_one_effect(engine, start_consumer, redis_client, effects):
     """One operator replays the consumer's dead letter while another republishes the event."""
     fixed, entered, go_on = threading.Event(), threading.Event(), threading.Event()
@@ -120,6 +123,7 @@ def test_two_replays_at_the_same_time_have_one_effect(engine, start_consumer, re
     assert effects.of("A") == [1]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("policy", ["skip", "block"])
 def test_a_state_machine_does_not_reject_events_that_came_after_a_gap(policy, engine, start_consumer, redis_client):

@@ -34,6 +34,7 @@ def test_the_page_counts_wins_with_sqlmodel(engine, redis_server):
     names["engine"].dispose()
 
 
+@pytest.mark.extended
 async def test_an_async_handler_gets_the_session_of_sqlmodel(engine, make_shop, effects, redis_client):
     chosen = pytest.importorskip("sqlmodel.ext.asyncio.session").AsyncSession
     async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
@@ -53,6 +54,7 @@ async def test_an_async_handler_gets_the_session_of_sqlmodel(engine, make_shop, 
     assert effects.of("A") == [1, 2]
 
 
+@pytest.mark.extended
 def test_the_class_keeps_its_listeners_and_cannot_commit(start_consumer, effects, redis_client):
     maker, begun = sessionmaker(), []
     events.listen(maker, "after_begin", lambda session, *_: begun.append(session))
@@ -69,6 +71,7 @@ def test_the_class_keeps_its_listeners_and_cannot_commit(start_consumer, effects
     assert effects.of("A") == [1, 2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("chosen", [AsyncSession, sessionmaker(), Session()], ids=["async", "maker", "instance"])
 def test_what_does_not_fit_the_handler_is_refused(make_shop, chosen):
     with pytest.raises(ConfigurationError, match="subclass of SQLAlchemy's Session"):

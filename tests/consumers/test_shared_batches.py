@@ -135,7 +135,6 @@ def test_with_little_traffic_a_handler_can_wait_for_that_of_another_channel(
     assert sorted(batches) == ["A", "B", "W"]
 
 
-@pytest.mark.extended
 def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
     lanes = Lanes(capacity=100, depth=10, batch=10)
     for number, name in enumerate("ABCDE", 1):
@@ -147,7 +146,6 @@ def test_lanes_whose_turn_has_not_come_are_idle_and_go_first():
     assert [batch.lane for batch in lanes.take_batch(16, max_entries=10)] == ["C", "D", "E"]
 
 
-@pytest.mark.extended
 def test_lanes_that_are_put_back_do_not_overtake_a_retry():
     lanes = Lanes(capacity=100, depth=10, batch=10)
     for number, name in enumerate(["A", "retry", "B", "C"], 1):
@@ -283,6 +281,7 @@ def test_a_held_channel_holds_up_no_other_of_its_batch(locked, start_consumer, r
     assert relay.facts.of(ConsumerFailed) == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("fault", ["raises", "rolls back"])
 def test_a_failure_costs_the_rest_of_its_batch_nothing(fault, locked, handle_all, effects):

@@ -66,6 +66,7 @@ def test_an_event_is_noted_with_the_time_at_which_its_transaction_ends(engine):
     assert inbox_state.lanes["orders:A"].entered + timedelta(seconds=0.04) < noted <= now
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_savepoints_do_not_go_through_sqlalchemy(engine, start_consumer, redis_client, effects):
     seen = []
@@ -77,6 +78,7 @@ def test_savepoints_do_not_go_through_sqlalchemy(engine, start_consumer, redis_c
     assert [statement for statement in seen if "SAVEPOINT" in statement] == []
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_a_connection_that_is_lost_behind_a_handler_costs_no_attempt(engine, start_consumer, redis_client, effects):
     killed = []
@@ -106,6 +108,7 @@ async def test_a_cancelled_statement_closes_its_connection(engine):
     await on.dispose()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_quick_channels_share_a_transaction_for_50_ms(
     after_a_burst, start_consumer, redis_client, effects, monkeypatch

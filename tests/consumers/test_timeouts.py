@@ -137,6 +137,7 @@ IN_HANDLER = [waits, queries, flushes, queries_in_savepoint, shields, swallows, 
 IN_COMMIT = [flushes_in_commit, flushes_in_open_savepoint, swallows_in_commit]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("hang", IN_HANDLER + IN_COMMIT)
 async def test_only_the_event_that_hangs_loses_attempts(declare, hang, engine, redis_client, effects, caplog):
@@ -204,6 +205,7 @@ async def test_the_kill_uses_the_pool_if_the_server_refuses_a_login(async_engine
             await hung.execute(text("SELECT 1"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("async_engine", ["asyncmy", "aiomysql"], indirect=True)
 @pytest.mark.parametrize("value", [b"\xf7\xff", "\N{GAME DIE}"], ids=["bytes", "emoji"])
 async def test_the_kill_works_whatever_the_running_statements_contain(engine, async_engine, value):
@@ -231,6 +233,7 @@ async def in_task_group(call):
         group.create_task(asyncio.to_thread(call))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     "run",
@@ -257,6 +260,7 @@ async def test_the_error_says_that_a_thread_may_still_run(async_engine, run):
     assert "a thread, which may still run" in str(raised.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("async_engine", ["asyncmy", "aiomysql"], indirect=True)
 async def test_a_replay_that_times_out_in_a_query_is_a_dead_letter_again(declare, engine, redis_client, effects):
     relay, _ = declare(queries)
@@ -270,6 +274,7 @@ async def test_a_replay_that_times_out_in_a_query_is_a_dead_letter_again(declare
     assert (len(calls), effects.all()) == (1, [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_the_error_has_the_line_where_the_handler_waited(declare, engine, redis_client):
     relay, _ = declare(waits, retry_delay=600.0, retry_delay_max=600.0)
@@ -292,6 +297,7 @@ async def test_a_handlers_own_timeout_error_stays_what_it_is(async_engine):
         assert not connection.invalidated
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_a_stop_ends_a_handler_that_cleans_up_after_its_timeout(declare, redis_client, effects, monkeypatch):
     monkeypatch.setattr(timeouts, "_CANCEL_AGAIN_SECONDS", 3600)
@@ -332,6 +338,7 @@ def test_a_timeout_that_cannot_work_is_refused(options, message):
         Consumer(name="billing", stream=ORDERS, **{"handler": waits} | options)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("seconds", [1.2, 0.3])

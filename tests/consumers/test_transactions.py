@@ -71,6 +71,7 @@ def lose_a_deadlock(engine, session):
             waits.join()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["in a savepoint", "bare", "raised as another error"])
 def test_a_caught_deadlock_loses_no_event(how, engine, handle_all, effects):
     execute(engine, "CREATE TABLE hot (id INT PRIMARY KEY, number INT)")
@@ -172,6 +173,7 @@ def test_an_entry_that_is_no_event_repeats_no_handler(after_a_burst, start_consu
     assert calls == [1, 2, 3]
 
 
+@pytest.mark.extended
 async def test_an_async_handler_that_fails_leaves_no_row_and_no_event(engine, make_shop, redis_client, effects):
     on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     relay, calls = make_shop(on=on, consumer_lease=30.0), []

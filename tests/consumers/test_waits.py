@@ -54,6 +54,7 @@ def findings(relay):
     return {finding.name: finding for finding in relay.diagnose()}
 
 
+@pytest.mark.extended
 def test_its_channel_waits_and_the_others_go_on(engine, start_consumer, redis_client, effects):
     mailer = Mailer()
     add_numbers(redis_client, "A", [1, 2])

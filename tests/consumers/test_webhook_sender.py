@@ -41,6 +41,7 @@ async def outcome(sender, number, data, *, is_input):
     return "stuck"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("status", [403, 500, 502, 503])
 @pytest.mark.parametrize(("servers", "sick"), [(2, 1), (3, 1), (4, 1), (4, 2), (7, 1), (12, 1)])
 async def test_in_turns(servers, sick, status):

@@ -63,6 +63,7 @@ def test_signed_batches_in_order_with_the_least_privileges(engine, relay_tables,
     assert inbox(engine) == {"applied": 121, "stale": 1}
 
 
+@pytest.mark.extended
 def test_channels_share_a_request_up_to_its_size_and_other_types_stay_out(sqlite_engine, start, backend, redis_client):
     backend.start()
     for channel in range(30):
@@ -75,6 +76,7 @@ def test_channels_share_a_request_up_to_its_size_and_other_types_stay_out(sqlite
     assert all(len(events) == 1 or len(str(events)) < 65_536 for _, events in backend.requests)
 
 
+@pytest.mark.extended
 def test_binary_data_is_marked(sqlite_engine, start, backend):
     backend.start()
     relay = start(sqlite_engine)
@@ -86,6 +88,7 @@ def test_binary_data_is_marked(sqlite_engine, start, backend):
     ]  # fmt: skip
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_backend_that_is_down_costs_no_attempts(relay_tables, start, backend, redis_client):
     add_numbers(redis_client, "A", [1, 2, 3])
@@ -108,6 +111,7 @@ def test_a_backend_that_is_down_costs_no_attempts(relay_tables, start, backend, 
     assert not relay.facts.of(ConsumerFailed) + relay.facts.of(ConsumerDeadLettered)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("status", [500, None])
 def test_a_rejected_event_alone_becomes_a_dead_letter_and_is_replayed(
@@ -136,6 +140,7 @@ def test_a_rejected_event_alone_becomes_a_dead_letter_and_is_replayed(
     assert (backend.of("orders:A"), backend.accepted[-1]["replayed"]) == ([1, 3, 2], True)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_player_cannot_hold_up_a_room_with_data_that_the_backend_refuses(relay_tables, start, backend, redis_client):
     backend.start().answer = refusing("bad", 400)
@@ -149,6 +154,7 @@ def test_a_player_cannot_hold_up_a_room_with_data_that_the_backend_refuses(relay
 DONE = "SELECT sequence FROM zzol_inbox_dead_letter WHERE status = 'DONE'"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("how", ["fails", "later", "crashes"])
 def test_an_event_that_waits_holds_up_only_its_channel_and_can_be_discarded(
@@ -169,6 +175,7 @@ def test_an_event_that_waits_holds_up_only_its_channel_and_can_be_discarded(
     assert (backend.of("orders:A"), relay.consumer_dead_letters.count()) == ([2], 0)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_dead_letter_can_block_its_channel(relay_tables, start, backend, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.webhooks.execution._BLOCKED_RETRY_SECONDS", 0.02)
@@ -184,6 +191,7 @@ def test_a_dead_letter_can_block_its_channel(relay_tables, start, backend, redis
     assert [event["data"] for event in backend.accepted] == [3, 1, 2]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_slow_backend_holds_no_connection_and_no_thread(relay_tables, start, backend, redis_client):
     go_on = threading.Event()
@@ -199,6 +207,7 @@ def test_a_slow_backend_holds_no_connection_and_no_thread(relay_tables, start, b
     assert len(backend.requests) == len(backend.accepted) == 8
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_retry_after_is_respected(relay_tables, start, backend, redis_client):
     times = []
@@ -234,6 +243,7 @@ def test_the_forms_of_retry_after(headers, seconds):
     assert retry_after(headers, now=1_000_000_000) == seconds
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_pause_a_loss_in_redis_and_two_processes(engine, relay_tables, start, backend, redis_client):
     backend.start()
@@ -255,6 +265,7 @@ def test_a_pause_a_loss_in_redis_and_two_processes(engine, relay_tables, start, 
         assert backend.of(f"orders:{channel}").count(1) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [

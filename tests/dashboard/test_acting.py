@@ -48,6 +48,7 @@ def test_only_dead_letters_that_match_are_discarded(producer, engine, admin):
     assert entry.detail["filter"] == {"error": "LARGE"}
 
 
+@pytest.mark.extended
 def test_no_more_move_than_the_preview_counted(producer, engine, admin):
     """A script can act with its token, too."""
     record(producer, engine, "A", 5)
@@ -62,6 +63,7 @@ def test_no_more_move_than_the_preview_counted(producer, engine, admin):
     assert producer.dead_letters.audit()[0].actor == "token (dashboard)"
 
 
+@pytest.mark.extended
 def test_the_page_of_a_job_that_is_just_ending_still_follows_its_events(producer, engine, admin, monkeypatch):
     """The job has its last state, but not yet the time of its end."""
     monkeypatch.setattr("zzol_relay.dashboard.jobs.time", mock.Mock(**{"time.side_effect": [time.time(), None]}))
@@ -71,6 +73,7 @@ def test_the_page_of_a_job_that_is_just_ending_still_follows_its_events(producer
     assert ('data-state="done"' in job.text, "data-poll" in job.text) == (True, True)
 
 
+@pytest.mark.extended
 def test_a_replay_is_done_only_when_its_events_have_gone_through(producer, worker, engine, admin):
     record(producer, engine)
     make_dead(engine)
@@ -88,6 +91,7 @@ def test_a_replay_is_done_only_when_its_events_have_gone_through(producer, worke
     assert state() == "Done."
 
 
+@pytest.mark.extended
 def test_reports_of_lost_data_are_not_called_losses(producer, engine, make_relay, admin):
     other = make_relay(engine, start=False)
     for shard in range(30):
@@ -97,6 +101,7 @@ def test_reports_of_lost_data_are_not_called_losses(producer, engine, make_relay
     assert "each process reports each shard" in admin.get("/").text
 
 
+@pytest.mark.extended
 def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, visit):
     (event,) = record(producer, engine)
     make_dead(engine)
@@ -113,6 +118,7 @@ def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, 
     assert producer.dead_letters.audit() == []
 
 
+@pytest.mark.extended
 def test_invalid_forms_are_refused(admin):
     for form, said in (
         ({"do": "delete-selected"}, "unknown action"),
@@ -125,6 +131,7 @@ def test_invalid_forms_are_refused(admin):
         assert (answer.status, said in answer.text) == (400, True), form
 
 
+@pytest.mark.extended
 def test_events_are_found(producer, engine, admin):
     producer.beat()
     (event,) = record(producer, engine, "A", correlation_id="round 7")
@@ -137,6 +144,7 @@ def test_events_are_found(producer, engine, admin):
     assert "/events/" not in admin.get("/find?q=round+8").text
 
 
+@pytest.mark.extended
 def test_a_slow_search_for_a_correlation_id_continues_where_it_stopped(producer, engine, admin, monkeypatch):
     monkeypatch.setattr("zzol_relay.dashboard.events._SEARCH_SECONDS", 0.0)
     monkeypatch.setattr("zzol_relay.operations.sql.find_events.SCAN_BATCH_ROWS", 2)
@@ -152,6 +160,7 @@ def test_a_slow_search_for_a_correlation_id_continues_where_it_stopped(producer,
 HIDING: list[dict[str, Any]] = [{"payloads": False}, {"hidden_types": ["u.*", "t*"]}]
 
 
+@pytest.mark.extended
 def test_payloads_can_be_hidden(producer, engine, admin, visit):
     (event,) = record(producer, engine)
     execute(engine, "UPDATE zzol_outbox_event SET payload = :data", data=orjson.dumps({"iban": "DE02"}))
@@ -164,6 +173,7 @@ def test_payloads_can_be_hidden(producer, engine, admin, visit):
         assert "settings of this dashboard hide it" in page
 
 
+@pytest.mark.extended
 def test_hidden_payloads_stay_hidden_in_entries_that_are_not_valid_events(start_consumer, redis_client, visit):
     """The type of such an entry is unknown, whatever its fields say."""
     relay = start_consumer(max_attempts=1)
@@ -179,6 +189,7 @@ def test_hidden_payloads_stay_hidden_in_entries_that_are_not_valid_events(start_
             assert ("DE02" in visitor.get(f"/consumer-dead-letters/{id}").text) is (options == {}), (id, options)
 
 
+@pytest.mark.extended
 def test_consumer_dead_letters(start_consumer, redis_client, visit):
     broken = True
 
@@ -205,6 +216,7 @@ def test_consumer_dead_letters(start_consumer, redis_client, visit):
     assert "consumer-replay" in visitor.get("/audit").text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("behind", "shown"), [(2, "2"), (5, "at least 3")])
 def test_the_page_of_an_event_says_when_it_has_stopped_counting(behind, shown, producer, engine, admin, monkeypatch):
     for module in ("formatting", "sql.find_events"):

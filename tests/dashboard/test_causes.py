@@ -55,6 +55,7 @@ def fail(engine, event_id, error, location="", consumer="billing"):
         record_attempts(connection, TABLES, consumer, [attempt])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("path", "action"), [(LIST, "replay"), ("/retries", "retry")])
 def test_the_largest_cause_comes_first_and_is_moved_alone(engine, admin, path, action):
     same = "HTTPError: 500 for cus_a"
@@ -102,6 +103,7 @@ def test_an_invalid_cause_is_refused(admin):
     assert admin.post(f"{LIST}/act", {"do": "discard-matching", "cause": "x", "expected": "9"}).status == 400
 
 
+@pytest.mark.extended
 def test_the_page_of_an_event_leads_with_the_failure_of_a_consumer(producer, engine, admin):
     dead, retried = record(producer, engine, "A", 2)
     execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED'")
@@ -116,6 +118,7 @@ def test_the_page_of_an_event_leads_with_the_failure_of_a_consumer(producer, eng
     assert 'id="status">PUBLISHED<' in admin.get(f"/events/{dead.event_id}").text
 
 
+@pytest.mark.extended
 def test_the_last_rows_lead_to_all_that_the_causes_leave_out(engine, admin, monkeypatch):
     for number, name in enumerate("ABCDEFGHIJKL", 1):
         consumer = "mail" if number > 3 else "billing"
@@ -130,6 +133,7 @@ def test_the_last_rows_lead_to_all_that_the_causes_leave_out(engine, admin, monk
     assert "billing (3), mail (9)" in page
 
 
+@pytest.mark.extended
 def test_a_replay_takes_what_the_search_found_and_the_database_never_sees_the_text(engine, admin):
     add(engine, 2, rb'{"name":"Zo\u00eb Secret"}')
     add(engine, 3, b'{"name":"Bob"}')
@@ -158,6 +162,7 @@ def test_a_replay_takes_what_the_search_found_and_the_database_never_sees_the_te
     assert admin.post(f"{LIST}/act", {"do": "discard-found", "found": "", "expected": "9"}).status == 400
 
 
+@pytest.mark.extended
 def test_a_dead_letter_from_after_the_preview_replaces_none_that_was_counted(engine, admin):
     add_consumer_dead_letter(engine, 1, consumer="mail")
     preview = admin.post(f"{LIST}/preview", {"do": "replay-matching"})
@@ -166,6 +171,7 @@ def test_a_dead_letter_from_after_the_preview_replaces_none_that_was_counted(eng
     assert column(engine, REPLAYED) == [1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("options", "visible"), [({"hidden_types": ["card.*"]}, [1]), ({"payloads": False}, [])])
 def test_hidden_payloads_are_neither_shown_nor_searched(producer, engine, options, visible):
     for number, type in enumerate(("paid", "card.added", None), 1):
@@ -179,6 +185,7 @@ def test_hidden_payloads_are_neither_shown_nor_searched(producer, engine, option
     assert f"hidden or not in the database: {3 - len(visible)}." in page
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("limit", "value"), [("failure_lists._MAX_SCANNED_ROWS", 3), ("payloads._MAX_SEARCHED_BYTES", 30)]
 )
@@ -195,6 +202,7 @@ def test_a_search_says_where_it_stopped_and_continues_there(engine, admin, monke
     assert "was not searched" not in third.text
 
 
+@pytest.mark.extended
 def test_the_outbox_and_the_retries_are_searched_too(producer, engine, admin):
     events = record(producer, engine, "A", 12)
     attempts = []
@@ -213,15 +221,18 @@ def test_the_outbox_and_the_retries_are_searched_too(producer, engine, admin):
     assert (producer.retries.count(), producer.dead_letters.count()) == (10, 9)
 
 
+@pytest.mark.extended
 def test_a_filter_without_payload_text_has_an_address(admin):
     assert admin.post(LIST, {"type": "paid", "payload": " "}).place == f"{LIST}?type=paid"
 
 
+@pytest.mark.extended
 def test_find_knows_the_entry_id_of_a_dead_letter(engine, admin):
     add_consumer_dead_letter(engine, 7, entry_id="1700000000000-0")
     assert f'href="{LIST}/7"' in admin.get("/find?q=1700000000000-0").text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("counts_all", [False, True])
 def test_an_action_takes_only_what_the_preview_has_counted(engine, admin, monkeypatch, counts_all):
     monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_SLOWLY_COUNTED_ROWS", 2)

@@ -55,6 +55,7 @@ def test_failures_beyond_the_first_page_are_counted_and_listed(producer, engine,
     assert admin.get(f"{place}?only=nonsense").status == 400
 
 
+@pytest.mark.extended
 def test_a_job_is_not_done_until_each_batch_was_counted(producer, engine, admin, monkeypatch):
     monkeypatch.setattr("zzol_relay.base.database.failures.failure_list.BATCH", 1)
     monkeypatch.setattr("zzol_relay.operations.job_results._BATCHES_PER_REFRESH", 0)
@@ -92,6 +93,7 @@ def test_only_events_that_the_job_has_moved_are_counted(producer, engine):
     assert counts(producer) == {"waiting": 1, "discarded": 1, "deleted": 1}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["consumer_dead_letters", "retries"])
 def test_the_outcomes_of_a_real_consumer(start_consumer, redis_client, kind):
     is_fixed = False
@@ -140,6 +142,7 @@ def test_a_history_says_if_it_has_not_searched_enough_of_the_audit(producer, eng
     assert producer.events.history(event.event_id, audited=2).audit_complete
 
 
+@pytest.mark.extended
 def test_a_queued_replay_names_its_stopped_consumers(engine, database, admin):
     for number, consumer in enumerate(("billing", "mail", "ranking"), 1):
         add_consumer_dead_letter(engine, number, consumer=consumer, channel="room:ABCD")

@@ -26,6 +26,7 @@ def test_it_needs_a_login(producer):
         producer.dashboard(password=PASSWORD, no_auth=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("password", [PASSWORD, READONLY])
 def test_login_and_logout(visit, password):
     visitor = visit()
@@ -49,6 +50,7 @@ def test_login_and_logout(visit, password):
     assert visitor.get("/").status == 303, "the session has ended, even for a copy of the cookie"
 
 
+@pytest.mark.extended
 def test_every_response_has_security_headers(visit):
     visitor = visit()
     for path in ("/login", "/", "/nowhere", "/static/dashboard.css", "/static/nothing"):
@@ -60,6 +62,7 @@ def test_every_response_has_security_headers(visit):
     assert visitor.get("/login").headers["Cache-Control"] == "no-store"
 
 
+@pytest.mark.extended
 def test_forged_sessions_are_refused(admin):
     name = "zzol_relay_session"
     good = admin.cookies[name]
@@ -72,6 +75,7 @@ def test_forged_sessions_are_refused(admin):
     assert admin.get("/").status == 200
 
 
+@pytest.mark.extended
 def test_behind_a_proxy_with_tls_and_a_path(producer):
     """Links, redirects and cookies stay below the path, whether or not the proxy removes it."""
     app = under_prefix("/ops/outbox", producer.dashboard(password=PASSWORD))
@@ -96,6 +100,7 @@ def test_behind_a_proxy_with_tls_and_a_path(producer):
             assert visitor.get("/static/dashboard.js").status == 200
 
 
+@pytest.mark.extended
 def test_an_outage_of_the_database_is_shown(admin, database_server):
     admin.get("/")
     database_server.kill()
@@ -104,12 +109,14 @@ def test_an_outage_of_the_database_is_shown(admin, database_server):
     assert "Bring MySQL back" in admin.get("/").text
 
 
+@pytest.mark.extended
 def test_missing_tables_are_reported(admin, engine):
     execute(engine, "DROP TABLE zzol_inbox_dead_letter")
     assert "zzol-relay migrate" in admin.get("/").text
     assert admin.get("/consumer-dead-letters").status == 503
 
 
+@pytest.mark.extended
 def test_a_bug_shows_an_error_page_and_is_logged(producer, admin, monkeypatch, caplog):
     def fail(**options: Any) -> Any:
         raise ValueError("s3cret")
@@ -123,6 +130,7 @@ def test_a_bug_shows_an_error_page_and_is_logged(producer, admin, monkeypatch, c
     assert "a page of the dashboard failed" in caplog.text
 
 
+@pytest.mark.extended
 def test_on_sqlite(sqlite_engine, make_relay, visit):
     relay: Relay = make_relay(sqlite_engine, STREAMS, worker=False, mode="polling", start=False)
     (event,) = record(relay, sqlite_engine)
@@ -136,6 +144,7 @@ def test_on_sqlite(sqlite_engine, make_relay, visit):
     assert visitor.get("/consumer-dead-letters").status == visitor.get("/audit").status == 200
 
 
+@pytest.mark.extended
 def test_dead_letters_page_by_page(producer, engine, admin):
     record(producer, engine, count=120)
     make_dead(engine, "sequence <= 70", "refused", ago=1000)

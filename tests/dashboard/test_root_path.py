@@ -9,6 +9,7 @@ from tests.support.dashboard import PASSWORD, Visitor, served
 from zzol_relay import Relay
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:The `root_path` parameter is deprecated")
 @pytest.mark.parametrize(
     ("root_path", "mount", "stripped"),

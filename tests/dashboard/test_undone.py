@@ -32,6 +32,7 @@ def test_undone_events_are_paged_filtered_and_discarded(producer, engine, admin)
     assert "discard undone" in admin.get("/audit").text
 
 
+@pytest.mark.extended
 def test_the_data_is_shown_unless_it_is_hidden(engine, visit):
     add_undone(engine, 1)
     for hidden_types, is_shown in (((), True), (["pa*"], False)):

@@ -19,6 +19,7 @@ def test_a_secret_that_is_not_set_lets_nobody_in(visit):
     assert visitor.get("/", Authorization="Bearer").status in (303, 401)
 
 
+@pytest.mark.extended
 def test_the_applications_own_login_may_be_async_and_must_return_a_viewer(visit):
     async def auth(request: Any) -> Any:
         return {"bob": Viewer("bob"), "eve": False}.get(request.headers.get("x-user"))
@@ -30,6 +31,7 @@ def test_the_applications_own_login_may_be_async_and_must_return_a_viewer(visit)
     assert "bob" in visitor.get("/", X_User="bob").text
 
 
+@pytest.mark.extended
 def test_without_a_login_only_known_host_names_are_answered(visit):
     """Otherwise a foreign site could point its own name to loopback and use the visitor's browser."""
     visitor = visit(no_auth=True, hosts=("localhost", "127.0.0.1", "::1"), **NO_SECRETS)
@@ -39,6 +41,7 @@ def test_without_a_login_only_known_host_names_are_answered(visit):
         assert visitor.get("/", Host=host).status == 421, host
 
 
+@pytest.mark.extended
 def test_a_readonly_viewer_can_log_out(visit):
     visitor = visit()
     visitor.log_in(READONLY)

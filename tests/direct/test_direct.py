@@ -86,6 +86,7 @@ async def test_invalid_events_are_refused_before_anything_is_sent(either):
         await sender.publish(tap())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rights", ["+xadd", "+@read +@write +eval", "+xadd +xtrim +eval +time", "+xadd +eval +time"])
 async def test_a_user_with_few_rights_trims_too(rights, either, redis_server, redis_client):
     for n in range(300):
@@ -108,6 +109,7 @@ async def test_the_stream_is_trimmed_by_redis_clock(either, redis_client):
         assert redis_client.xlen("zzol:{room:0}") in expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("once", [False, True])
 @pytest.mark.parametrize("outage", ["nobody listens", "nobody answers"])
 async def test_an_unreachable_redis_fails_calls_within_the_timeout(outage, once, either, redis_server):
@@ -128,6 +130,7 @@ async def test_an_unreachable_redis_fails_calls_within_the_timeout(outage, once,
     assert sum(fact.count for fact in sender.facts.of(DirectFailed)) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("once", [False, True])
 @pytest.mark.parametrize("loss", ["cut", "silence"])
 async def test_a_lost_reply_is_uncertain_and_nothing_is_sent_twice(
@@ -173,6 +176,7 @@ async def test_an_error_of_one_event_differs_from_an_outage(once, either, redis_
     assert [fact.reason for fact in sender.facts.of(DirectFailed)] == ["refused", "unavailable"]
 
 
+@pytest.mark.extended
 @ON_VALKEY_TOO
 async def test_it_reconnects_after_a_restart_of_redis(either, own_redis, own_client):
     """It notices that Redis has closed the connection before it sends anything."""
@@ -286,6 +290,7 @@ def test_it_works_from_one_event_loop_after_another(redis_server, redis_client):
     assert numbers(redis_client) == [0, 1, 2]
 
 
+@pytest.mark.extended
 async def test_scripts_flushed_all_the_time_do_not_open_the_circuit_breaker(publisher, redis_client):
     sender = publisher(redis_timeout=10)
     ended = threading.Event()
@@ -329,6 +334,7 @@ def test_once_works_if_the_first_request_never_arrived(sync_publisher, redis_pro
     assert sender.publish(event, once=True) == entries(redis_client)[1].entry_id
 
 
+@pytest.mark.extended
 def test_many_threads_share_a_few_connections(sync_publisher, redis_client):
     sender = sync_publisher(Stream(name="room", shards=2), redis_timeout=20.0)
     before = len(redis_client.client_list())
@@ -347,6 +353,7 @@ def test_many_threads_share_a_few_connections(sync_publisher, redis_client):
     assert len(redis_client.client_list()) - before <= MAX_CONNECTIONS
 
 
+@pytest.mark.extended
 def test_too_many_threads_are_refused_within_the_timeout(
     sync_publisher, redis_proxy, proxied_url, redis_client, monkeypatch
 ):
@@ -372,6 +379,7 @@ def test_too_many_threads_are_refused_within_the_timeout(
     assert sorted(numbers(redis_client)) == [0, 1]
 
 
+@pytest.mark.extended
 def test_stop_finishes_running_calls_and_refuses_later_ones(
     sqlite_engine, make_relay, redis_proxy, proxied_url, redis_client
 ):

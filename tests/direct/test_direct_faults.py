@@ -28,6 +28,7 @@ def by_entry(client: Any) -> dict[str, int]:
     return {entry.entry_id: entry.data["n"] for entry in entries(client)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("outage", ["killed", "frozen"])
 async def test_the_circuit_breaker_refuses_at_once_and_closes_by_itself(outage, publisher, own_redis):
     """The first call ends within ``redis_timeout``, the next ones at once."""
@@ -109,6 +110,7 @@ async def test_a_cut_in_the_middle_of_the_replies(seed, publisher, redis_proxy, 
             assert found[answer] == n
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(6))
 async def test_after_cancellations_every_call_gets_its_own_answer(seed, publisher, proxied_url, redis_client):
     """Calls and the sending task are cancelled at random moments. No call hangs."""
@@ -159,6 +161,7 @@ async def test_if_the_sending_task_is_cancelled_waiting_calls_fail(step, publish
     await sender.publish(tap(2))
 
 
+@pytest.mark.extended
 async def test_a_stall_delays_no_call_beyond_the_timeout(publisher, redis_proxy, proxied_url, redis_client):
     """The event that was sent is uncertain. The queued ones were not sent."""
     sender = publisher(url=proxied_url, redis_timeout=SHORT)
@@ -176,6 +179,7 @@ async def test_a_stall_delays_no_call_beyond_the_timeout(publisher, redis_proxy,
     assert [n for n in by_entry(redis_client).values() if n != 1] == [0, 4]
 
 
+@pytest.mark.extended
 async def test_closing_answers_every_call_even_if_it_is_cancelled(publisher, redis_server):
     sender = publisher()
     await sender.publish(tap(0))

@@ -22,6 +22,7 @@ def relay(sqlite_engine, make_relay):
     return make_relay(sqlite_engine, [ORDERS], start=False, **FAST, max_attempts=1)
 
 
+@pytest.mark.extended
 def test_they_reach_readers_and_survive_as_dead_letters(relay):
     got, broken = [], [True]
 
@@ -68,6 +69,7 @@ def test_bad_ones_are_refused(relay, fields):
     assert raised.value.field in fields
 
 
+@pytest.mark.extended
 def test_the_outbox_refuses_them_except_from_an_event_that_a_handler_got(relay, sqlite_engine):
     got = []
     relay.consumer("billing", stream="orders")(lambda session, event: got.append(event))

@@ -82,6 +82,7 @@ async def test_if_the_effect_raises_the_next_caller_runs_it(redis_server, redis_
         assert outcomes(facts) == ["released", "released", "first"]
 
 
+@pytest.mark.extended
 async def test_a_long_effect_keeps_its_lock(redis_server, redis_client):
     """It is renewed again and again, each time before it ends."""
 
@@ -122,6 +123,7 @@ async def test_a_caller_that_lost_its_lock_does_not_free_the_next_ones(error, re
         assert redis_client.exists(f"{KEYS}:done")
 
 
+@pytest.mark.extended
 async def test_without_redis_no_effect_starts_and_no_finished_effect_raises(own_redis):
     """An exception after the effect would make the caller repeat it."""
     async with guards(own_redis.url, redis_timeout=SHORT, guard_lease=SHORT) as (made, facts):
@@ -183,6 +185,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.extended
 def test_two_processes_run_each_of_many_effects_once(run_child, redis_server):
     children = [run_child(CHILD, "race", "5", "200", ZZOL_REDIS_URL=redis_server.url) for _ in range(2)]
     for each in children:
@@ -195,6 +198,7 @@ def test_two_processes_run_each_of_many_effects_once(run_child, redis_server):
     assert sorted(firsts) == sorted(f"first {n}" for n in range(200))
 
 
+@pytest.mark.extended
 def test_after_a_kill_the_next_caller_runs_the_effect(redis_client, run_child, redis_server):
     """Nobody knows whether the effect happened, so it runs again when the lock has expired."""
     keys = f"zzol:{{guard:email:{uuid.UUID(int=0)}}}"

@@ -81,6 +81,7 @@ async def test_many_requests_get_their_own_answers(relays, redis_client):
     assert len(entries(redis_client, shards=2)) == 402
 
 
+@pytest.mark.extended
 async def test_if_several_processes_answer_there_is_one_answer(relays, redis_client):
     """The id of the answer follows from the id of the request, so all of them send the same event."""
     one, other = relays()
@@ -89,6 +90,7 @@ async def test_if_several_processes_answer_there_is_one_answer(relays, redis_cli
     assert len(entries(redis_client, shards=2)) == 40
 
 
+@pytest.mark.extended
 async def test_the_answer_may_come_in_another_stream(relays):
     asking, answering = relays()
     async with asking, answering, answering.subscribe("room", Answering(answering, "answers")):
@@ -104,6 +106,7 @@ async def test_the_answer_may_come_in_another_stream(relays):
     assert [fact.reason for fact in asking.facts.of(RequestFailed)] == ["timeout", "timeout", "refused"]
 
 
+@pytest.mark.extended
 async def test_without_an_answer_the_request_times_out(relays):
     """The error is a ``TimeoutError`` and says what happened to the request. A late answer is ignored."""
     asking, answering = relays()
@@ -134,6 +137,7 @@ async def test_without_an_answer_the_request_times_out(relays):
     assert [fact.reason for fact in asking.facts.of(RequestFailed)] == ["timeout", "cancelled"]
 
 
+@pytest.mark.extended
 async def test_the_number_of_waiting_requests_is_limited(relays):
     """Also the number of those that are remembered, to recognise late answers."""
     asking, _ = relays(request_limit=3)
@@ -154,6 +158,7 @@ async def test_the_number_of_waiting_requests_is_limited(relays):
     assert asking.facts.of(RequestFailed)[0].reason == "full"
 
 
+@pytest.mark.extended
 async def test_a_repeated_id_or_an_invalid_event_is_refused(relays):
     asking, _ = relays()
     async with asking:
@@ -167,6 +172,7 @@ async def test_a_repeated_id_or_an_invalid_event_is_refused(relays):
         await asyncio.gather(first, return_exceptions=True)
 
 
+@pytest.mark.extended
 async def test_stopping_the_relay_ends_waiting_requests(relays):
     asking, _ = relays()
     async with asking:
@@ -181,6 +187,7 @@ async def test_stopping_the_relay_ends_waiting_requests(relays):
     assert len(asyncio.all_tasks()) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("data", ["kept", "lost"])
 async def test_a_request_survives_a_restart_of_redis(data, relays):
     """It is sent when Redis is back. If Redis lost it, it is sent again under the same id."""
@@ -212,6 +219,7 @@ async def test_a_request_survives_a_restart_of_redis(data, relays):
                 assert len({entry.event_id for entry in listener.requests}) == 2
 
 
+@pytest.mark.extended
 async def test_a_request_whose_reply_was_lost_is_sent_again(relays, redis_proxy, proxied_url):
     """The request reached Redis, so it is not added twice."""
     asking, answering = relays(redis_url=proxied_url, redis_timeout=SHORT)
@@ -224,6 +232,7 @@ async def test_a_request_whose_reply_was_lost_is_sent_again(relays, redis_proxy,
         assert listener.heard == [1, 2]
 
 
+@pytest.mark.extended
 async def test_without_redis_the_error_says_that_nothing_was_acknowledged(relays, own_redis):
     asking, _ = relays(redis_url=own_redis.url)
     async with asking:

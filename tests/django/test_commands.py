@@ -83,6 +83,7 @@ def test_record_says_what_to_do_about_models_and_a_missing_application(project, 
         record("room:A", "created")
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_the_other_commands_connect_as_django_does(configure, engine, relay_tables, capsys, monkeypatch):
     monkeypatch.setattr("zzol_relay.cli.logs.configure", lambda *_, **__: None)

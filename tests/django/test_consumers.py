@@ -133,6 +133,7 @@ def lose_the_connection_and_fail():
     sql("SELECT 1")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
     "step",

@@ -86,6 +86,7 @@ def test_a_change_is_noted_with_the_name_of_the_user_and_other_sites_cannot_make
     assert "änne (dashboard)" in admin.get("/audit").text
 
 
+@pytest.mark.extended
 def test_every_link_of_the_overview_works_and_updates_hold_no_thread(visit):
     staff = visit("cem", "", is_staff=True)
     overview = staff.get(reverse("zzol-relay"))

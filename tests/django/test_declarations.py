@@ -45,6 +45,7 @@ def test_recording_and_publishing_are_checked(engine, has_relay_already):
         declare("dise", rolled=Rolled)
 
 
+@pytest.mark.extended
 def test_a_subclass_loses_its_undeclared_fields(engine, redis_client, caplog):
     class Cheated(Rolled):
         seed: int = 42
@@ -62,6 +63,7 @@ def test_a_subclass_loses_its_undeclared_fields(engine, redis_client, caplog):
     assert caplog.text.count("Rolled.seed") == 1
 
 
+@pytest.mark.extended
 def test_a_required_excluded_field_is_removed_and_the_event_is_sent(engine, redis_client):
     class Seeded(Rolled):
         seed: int = Field(exclude=True)

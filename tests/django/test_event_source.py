@@ -1,5 +1,6 @@
 """A plain ``EventSource`` needs nothing but Django's login."""
 
+import pytest
 from django.db import transaction
 
 from tests.django.project import logins
@@ -9,6 +10,7 @@ from tests.support.event_source import listeners
 from zzol_relay.django import record
 
 
+@pytest.mark.extended
 async def test_the_cookie_is_enough_for_a_page_of_this_site(configure, sqlite_engine, serve):  # noqa: F811
     database = project_settings.database(sqlite_engine.url) | {"OPTIONS": {"transaction_mode": "IMMEDIATE"}}
     configure({"default": database}, {"http_transports": True}, ALLOWED_HOSTS=["127.0.0.1"])

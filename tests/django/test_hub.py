@@ -140,6 +140,7 @@ async def test_callbacks_get_the_user_and_can_use_the_orm(site, serve):
     assert (await bob.subscribe())["code"] == 103
 
 
+@pytest.mark.extended
 async def test_nothing_is_allowed_by_default_and_no_token_changes_that(site, serve):
     server = serve(subscribe=None)
     ann = await server.open(await orm(logins.log_in, "ann"))
@@ -159,6 +160,7 @@ async def test_anonymous_clients_follow_the_rules(site, serve):
     assert (await nobody.subscribe())["code"] == 103
 
 
+@pytest.mark.extended
 async def test_per_user_goes_by_the_primary_key_of_the_user(site, serve):
     server = serve(rules={"room": Rules(per_user="hands")})
     ann = await server.enter(await orm(logins.log_in, "ann"))
@@ -166,6 +168,7 @@ async def test_per_user_goes_by_the_primary_key_of_the_user(site, serve):
     await ann.has({"hands": {"1": [7]}})
 
 
+@pytest.mark.extended
 async def test_which_pages_may_connect(site, serve):
     server = serve(origins=["https://app.example", "https://*.own.example"])
     expected = {
@@ -185,6 +188,7 @@ def deactivate(login):
     login.user.save()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "end", [auth.logout, deactivate, lambda login: login.user.delete()], ids=["logout", "off", "gone"]
 )
@@ -286,7 +290,6 @@ async def test_without_autocommit_the_hub_sees_what_others_commit(project, confi
     assert await ann.closed() == CloseCode.FORCE_RECONNECT
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("code", "sent"), [(1009, 3501), (1011, 3004), (1001, 3004), (3001, 3001)])
 async def test_an_old_server_tells_only_a_client_that_is_wrong_to_stay_away(code, sent):
     messages = asyncio.Queue()

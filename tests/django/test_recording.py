@@ -71,6 +71,7 @@ def test_a_commit_right_after_recording_reads_nothing():
     assert published() == [("ordered", 1), ("ordered", 2)]
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 @ON_MARIADB_11_TOO
 def test_an_event_is_published_right_after_the_commit():
@@ -86,6 +87,7 @@ def test_an_event_is_published_right_after_the_commit():
     assert (entry.event_id, entry.channel, entry.json()) == (str(event.event_id), "room:방", {"name": "앤 🎲"})
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_what_is_rolled_back_is_not_published():
     with suppress(ValueError), transaction.atomic():
@@ -114,6 +116,7 @@ def test_what_is_rolled_back_is_not_published():
     assert published() == [("before", 1), ("after", 2)]
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("caught_in", ["a query", "record"])
 def test_a_caught_deadlock_publishes_nothing(caught_in, engine):
@@ -153,6 +156,7 @@ def test_a_caught_deadlock_publishes_nothing(caught_in, engine):
     assert len(published()) == len(column(engine, "SELECT id FROM zzol_outbox_event"))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("then", [lambda: record("room:A", "lost"), lambda: None], ids=["record", "commit"])
@@ -166,6 +170,7 @@ def test_a_lost_connection_is_an_error_of_django(then, engine):
     assert published() == [("next", 1)]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_refused_event_leaves_the_transaction_usable():
     with transaction.atomic():
@@ -182,6 +187,7 @@ def test_a_refused_event_leaves_the_transaction_usable():
     assert published() == [("first", 1), ("second", 2)]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_mistakes_say_what_to_do(project):
     with pytest.raises(RecordingError, match=r"with transaction.atomic\(\):"):
@@ -195,6 +201,7 @@ def test_mistakes_say_what_to_do(project):
         record("room:A", "t")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_async_code_records_in_a_function():
     with pytest.raises(RecordingError, match="sync_to_async"):
@@ -225,6 +232,7 @@ def test_atomic_requests(configure, default_database):
     assert [entry.channel for entry in stream_entries(get_relay(), "room")] == ["room:ann"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_outlives_an_outage_of_redis(project, redis_server):
     project()
@@ -268,6 +276,7 @@ def test_data_is_spelled_as_django_spells_it():
     assert got == [expected, [{"amount": "2.50", "colour": "red"}], expected]
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_scheduled_events_belong_to_the_transaction(engine):
     with transaction.atomic():
@@ -293,6 +302,7 @@ def test_the_position_of_a_durable_channel(project):
         assert (position("room:A").offset, position("room:B").offset) == (1, 0)
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_a_receiver_that_records_at_the_commit_does_not_deadlock():
     """One transaction saves orders 1 and 2, and another only order 2. With ``record()``, one gets error 1213."""
@@ -325,6 +335,7 @@ def test_a_receiver_that_records_at_the_commit_does_not_deadlock():
     assert published() == [("two", 1), ("one", 2), ("two", 3)]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("autocommit", [True, False])
 def test_events_at_the_commit_come_last_and_go_with_their_block(configure, default_database, autocommit):
@@ -362,6 +373,7 @@ def test_record_all_says_that_it_takes_events(wrong):
         record_all(wrong)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_async_views_publish_each_on_its_own_event_loop(redis_server):
     for kind in ("first", "second"):

@@ -81,6 +81,7 @@ def test_a_wrong_setting_is_reported_by_every_command(database, outboxes, says, 
     assert re.search(says, message.msg)
 
 
+@pytest.mark.extended
 def test_migrate_applies_the_missing_revisions_without_redis(configure, default_database, engine):
     configure({"default": default_database}, {"redis_url": "unix:///nonexistent/redis.sock"})
     upgrade(engine, Settings(), "0001")
@@ -93,6 +94,7 @@ def test_migrate_applies_the_missing_revisions_without_redis(configure, default_
     assert "No changes detected" in manage("makemigrations", "zzol_relay", "--check", "--dry-run")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_check_passes_and_names_what_holds_events_up(configure, default_database):
     configure({"default": default_database}, {"autostart": False})
@@ -104,6 +106,7 @@ def test_check_passes_and_names_what_holds_events_up(configure, default_database
     assert "zzol_relay.waiting_events" in manage("check")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_caution_is_shown_and_fails_no_level(configure, default_database, redis_client):
     configure({"default": default_database}, {"autostart": False, "worker": False})
@@ -115,6 +118,7 @@ def test_a_caution_is_shown_and_fails_no_level(configure, default_database, redi
     assert re.search(r"(?s)zzol_relay\.workers.*manage\.py zzol_worker", manage(*strictest))
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_processes_that_disagree_in_a_rollout_are_only_a_note(configure, default_database, engine, make_relay):
     configure({"default": default_database}, {"autostart": False})
@@ -151,6 +155,7 @@ def test_a_router_can_refuse_the_tables(configure, default_database, engine):
     manage("flush", "--no-input", "--verbosity=0")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_events_go_on_after_a_flush(project, engine, monkeypatch):
     project(worker=False)
@@ -164,6 +169,7 @@ def test_events_go_on_after_a_flush(project, engine, monkeypatch):
     assert [entry.sequence for entry in stream_entries(get_relay(), "room")] == [1, 2]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_several_databases(configure, default_database, relay_tables, sqlite_url, tmp_path):
     """The second is a SQLite file, and the third has no outbox."""
@@ -205,6 +211,7 @@ def test_a_test_without_a_test_database_leaves_the_real_outbox_alone(project, en
     assert column(engine, "SELECT status FROM zzol_outbox_event") == ["PENDING"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_project_may_have_its_own_module_uwsgi(project, monkeypatch):
     monkeypatch.setitem(sys.modules, "uwsgi", types.ModuleType("uwsgi"))
@@ -247,6 +254,7 @@ def tls_server(authority):
         yield server
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_the_relay_connects_as_django_does(engine_driver, tls_server, authority, configure):
     def ask(statement):

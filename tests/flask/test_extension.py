@@ -86,6 +86,7 @@ def test_db_session_is_the_transaction_of_the_handler(db, relay, create_app, eng
     assert committed == forwarded == [1, 3]
 
 
+@pytest.mark.extended
 def test_a_handler_gets_its_declared_model(db, relay, create_app):
     class Paid(BaseModel):
         cents: int
@@ -104,6 +105,7 @@ def test_a_handler_gets_its_declared_model(db, relay, create_app):
     wait_until(lambda: seen == [Paid(cents=5)])
 
 
+@pytest.mark.extended
 def test_concurrent_first_requests_start_one_listener(relay, create_app):
     seen = []
     relay.listener("room")(lambda stream, entries: seen.extend((current_app.name, each.type) for each in entries))
@@ -121,6 +123,7 @@ def test_concurrent_first_requests_start_one_listener(relay, create_app):
     assert relay.current.subscriptions() == ()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", ["threading", "gevent"])
 def test_socketio_starts_it_even_if_initialized_later(mode, relay, create_app, caplog):
     relay.listener("room")(lambda stream, entries: None)
@@ -132,6 +135,7 @@ def test_socketio_starts_it_even_if_initialized_later(mode, relay, create_app, c
     assert ("without monkey patching" in caplog.text) == (mode == "gevent")
 
 
+@pytest.mark.extended
 def test_each_test_application_has_its_own_relay_that_does_not_start(relay, create_app):
     apps = {prefix: create_app(TESTING=True, ZZOL_TABLE_PREFIX=prefix) for prefix in ("a_", "b_")}
     for prefix, app in apps.items():
@@ -166,11 +170,13 @@ def test_mistakes_are_explained(db, relay):
         relay.listener("rooms")
 
 
+@pytest.mark.extended
 def test_its_session_class_on_a_plain_relay_is_explained(db, start_consumer, caplog):
     start_consumer(write, declare={"session_class": db.session.session_factory.class_})
     assert "declare the consumer with zzol_relay.flask.FlaskRelay" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", ["running", "stopped", "with other keys"])
 def test_a_listener_that_runs_in_two_applications_is_reported(first, relay, create_app, caplog):
     relay.listener("room")(lambda stream, entries: None)
@@ -184,6 +190,7 @@ def test_a_listener_that_runs_in_two_applications_is_reported(first, relay, crea
     assert caplog.text.count("each event twice") == (first == "running")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_run", [False, True])
 def test_only_an_explicit_start_restarts_a_stopped_relay(has_run, relay, create_app, caplog):
     seen = []

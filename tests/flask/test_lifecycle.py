@@ -77,6 +77,7 @@ def test_an_interrupted_request_does_not_abort_the_start(run_child, child_env):
     run_child(APPLICATION + INTERRUPTED, **child_env).wait_for_line("state started")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("earlier", ["", "request()"])
 def test_a_server_that_outlives_the_main_thread_is_reported(earlier, run_child, child_env):
     child = run_child(APPLICATION + earlier + IN_THREAD, **child_env)
@@ -84,6 +85,7 @@ def test_a_server_that_outlives_the_main_thread_is_reported(earlier, run_child, 
     child.wait_for_line("status 404")
 
 
+@pytest.mark.extended
 def test_async_views_work_beside_a_listener_under_gevent(run_child, child_env):
     program = "from gevent import monkey; monkey.patch_all()" + APPLICATION + ASYNC_VIEWS
     lines = run_child(program, **child_env).output()

@@ -167,6 +167,7 @@ async def test_an_ordinary_stream_gives_what_came_since_the_call_or_the_position
     await back.has(5)
 
 
+@pytest.mark.extended
 async def test_a_durable_stream_gives_exactly_what_follows_the_state(
     site, start, sqlite_engine, make_relay, redis_client
 ):
@@ -314,6 +315,7 @@ async def test_each_failure_refuses_and_says_whether_to_try_again(site, start, c
     assert await peer.ask("rpc") == {"closed": 4501}
 
 
+@pytest.mark.extended
 async def test_a_backend_that_hangs_or_is_down(site, start):
     served = await start("rpc", backend={"timeout": 0.5})
     peer = await served.peer()

@@ -21,6 +21,7 @@ def client_of(server, binary):
     return Wire.open(server.url, TOKENS.issue("ann", allow=["room"]), binary)
 
 
+@pytest.mark.extended
 @BOTH
 async def test_data_that_cannot_be_read_fails_its_command_and_no_other(serve, binary):
     got = []

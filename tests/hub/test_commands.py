@@ -57,6 +57,7 @@ async def test_an_anonymous_client_becomes_the_user_of_its_subscription(serve):
     assert (await peer.ask("sub_refresh", channel="room:A", token=TOKENS.issue("bob", channel="room:A")))["code"] == 103
 
 
+@pytest.mark.extended
 async def test_a_new_token_may_allow_less_but_cannot_change_the_user(serve):
     server = await serve()
     peer = await server.peer("A", "B")
@@ -66,6 +67,7 @@ async def test_a_new_token_may_allow_less_but_cannot_change_the_user(serve):
     assert await peer.ask("refresh", token=TOKENS.issue("bob")) == {"closed": CloseCode.INVALID_TOKEN}
 
 
+@pytest.mark.extended
 async def test_tokens_that_are_not_refreshed_end_what_they_allowed(serve, monkeypatch):
     server = await serve()
     lazy, busy = await server.peer(), await server.peer()
@@ -81,6 +83,7 @@ async def test_tokens_that_are_not_refreshed_end_what_they_allowed(serve, monkey
     assert (len(server.hub.members("room:A")), len(server.hub.members("room:B"))) == (1, 0)
 
 
+@pytest.mark.extended
 async def test_silent_clients_are_closed(serve, monkeypatch):
     server = await serve(ping_interval=0.1, ping_timeout=600, handshake_timeout=600)
     good, silent, stale = await server.peer(), await server.peer(), await server.open()
@@ -103,6 +106,7 @@ async def test_what_is_not_supported_gets_an_error(serve):
     assert await peer.ask("connect") == {"closed": CloseCode.BAD_REQUEST}
 
 
+@pytest.mark.extended
 async def test_errors_of_callbacks_become_answers(serve, caplog):
     errors = {
         "refuse": RefusedError("not your turn", 409),

@@ -24,6 +24,7 @@ async def backend(sqlite_engine, make_relay, serve, monkeypatch):
         yield Backend(sqlite_engine, make_relay, serve, exits)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("blocked_in", ["log:A", None])
 async def test_a_block_ends_an_ordered_subscription(backend, blocked_in):
     served = await backend.serve()
@@ -57,6 +58,7 @@ async def test_also_if_the_hub_that_blocks_does_nothing_else(backend, redis_clie
     assert (await player(await backend.serve(), "guest", like=guest)).subs == {}
 
 
+@pytest.mark.extended
 async def test_a_guest_that_is_removed_by_its_client_id_cannot_name_the_channel_again(backend):
     served = await backend.serve()
     guest = await player(served, "guest")
@@ -70,6 +72,7 @@ async def test_a_guest_that_is_removed_by_its_client_id_cannot_name_the_channel_
     assert (await player(served, "guest", like=guest)).subs == {}
 
 
+@pytest.mark.extended
 async def test_a_directive_that_waits_for_a_full_room_ends_at_its_time(backend, monkeypatch):
     monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 0)
     served = await backend.serve(room_connections=1, command_timeout=SHORT)
@@ -85,6 +88,7 @@ async def test_a_directive_that_waits_for_a_full_room_ends_at_its_time(backend, 
     assert guest.got == {}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("user", [42, 0, uuid.UUID(int=7), "x" * 513, "x" * 5000], ids=lambda user: str(user)[:9])
 async def test_every_user_that_can_connect_can_be_named(backend, user):
     served = await backend.serve()

@@ -455,6 +455,7 @@ async def test_a_database_that_has_lost_commits_ends_the_subscriptions(backend):
 # Snapshots
 
 
+@pytest.mark.extended
 async def test_a_snapshot_of_the_database_is_followed_by_the_later_events(backend):
     async def snapshot(member):
         taken = await server.relay.snapshot(member.channel, lambda session: "state")
@@ -486,6 +487,7 @@ async def test_a_snapshot_of_the_stream_gets_the_sequence_of_its_entry(on_mysql)
 # History
 
 
+@pytest.mark.extended
 async def test_history_pages_through_all_that_the_outbox_has(on_mysql):
     on_mysql.record(*range(1, 601), send=False)
     on_mysql.change("status = 'DISCARDED'", "sequence = 7")
@@ -575,6 +577,7 @@ async def test_without_the_database_live_delivery_and_memory_go_on(backend, outb
     assert offsets(await eve.subscribe(**START)) == [1, 2]
 
 
+@pytest.mark.extended
 async def test_a_gap_is_filled_when_the_database_is_back(on_mysql, make_relay, serve, exits):
     url = on_mysql.engine.url
     proxy = exits.enter_context(TcpProxy("127.0.0.1", url.port))

@@ -33,6 +33,7 @@ def test_the_epoch_changes_only_with_the_switch(database):
     assert declare(database, durable=True) not in (None, first)
 
 
+@pytest.mark.extended
 def test_the_cleanup_steps_over_kept_rows(producer, worker, engine, database, redis_client):
     record(producer, engine, "A", 7)
     record(producer, engine, "B", 5)
@@ -64,6 +65,7 @@ def test_operators_are_warned_of_workers_that_ignore_keep(engine, database, make
     assert warnings() == []
 
 
+@pytest.mark.extended
 def test_the_cleanup_shows_life_and_can_stop_while_it_only_reads_kept_rows(producer, make_worker, engine, database):
     worker = make_worker(cleanup_batch=2)
     record(producer, engine, "A", 9)

@@ -77,6 +77,7 @@ def worker(sqlite_engine, make_relay):
     return make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("worker_has_run", [False, True])
 @pytest.mark.parametrize("before", [(), (1, 2)])
 async def test_offset_0_without_an_epoch_is_the_start_of_the_stream(
@@ -95,6 +96,7 @@ async def test_offset_0_without_an_epoch_is_the_start_of_the_stream(
         assert (await (await server.peer()).subscribe(**FROM_THE_START, **wrong))["code"] == 112
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("why", ["trimmed", "restarted", "emptied", "emptied, and the worker has noticed"])
 async def test_a_stream_that_is_not_complete_is_not_recovered_from_the_start(
     why, older, sqlite_engine, make_relay, serve

@@ -150,6 +150,7 @@ async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_iteratio
     assert [each["push"]["pub"]["data"] for each in wire.take()] == ["said", "said", 2]
 
 
+@pytest.mark.extended
 async def test_a_forwarded_input_needs_no_task_timer_or_future(serve, players, monkeypatch):
     """One after the other, so that they can share nothing."""
     monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 0)
@@ -315,6 +316,7 @@ async def test_an_input_outlives_its_client(serve, players, redis_client):
     await until(lambda: stored(redis_client) == ["bye"] and server.closed())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", ["redis_timeout", "command_timeout"])
 async def test_errors_say_whether_a_retry_is_safe(first, serve, players, redis_server, redis_client, monkeypatch):
     """The first input is sent to a Redis that hangs, the second is not."""
@@ -375,6 +377,7 @@ def test_a_callback_that_blocks_the_loop_is_no_outage_of_redis(sqlite_engine, ma
     uvloop.run(publish_and_block())
 
 
+@pytest.mark.extended
 def test_a_forked_child_does_not_repeat_the_ids_of_its_parent():
     program = (
         "import os; from zzol_relay.base.events.event_defaults import id_and_time\n"

@@ -68,6 +68,7 @@ async def test_a_flood_of_inputs_goes_to_redis_before_its_iteration_has_ended(
     assert (pipelines, stored(redis_client)) == ([200, 200, 50], list(range(450)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("work_clock", "sent"), [(time.monotonic, [1, 1]), (lambda: 0.0, [1])], ids=["works", "waits"])
 async def test_redis_counts_as_stalled_only_for_the_time_in_which_the_loop_has_waited(
     work_clock, sent, serve, players, pipelines, redis_server, monkeypatch

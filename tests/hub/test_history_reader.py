@@ -28,6 +28,7 @@ async def test_entries_that_are_trimmed_during_a_read_are_noticed(redis_server, 
     await reader.close()
 
 
+@pytest.mark.extended
 async def test_reading_the_history_ends_when_redis_hangs(redis_proxy, proxied_url, redis_client):
     """All readers get an error within the timeout, and the next read works."""
     settings = relaxed_settings(redis_url=proxied_url, redis_timeout=SHORT)

@@ -5,6 +5,7 @@ import socket
 import struct
 import time
 
+import pytest
 from websockets.frames import Frame, Opcode
 
 from tests.support.hub import NEIGHBOUR, TOKENS, add
@@ -46,6 +47,7 @@ async def test_a_client_that_makes_a_callback_fail_does_not_fill_the_log(serve, 
     assert (caplog.text.count("a command failed"), server.refused()) == (1, ["internal"] * 5)
 
 
+@pytest.mark.extended
 async def test_a_client_cannot_make_the_hub_read_the_past_without_pause(serve, redis_client):
     peer = await (await serve(history_entries=5000)).peer("A")
     ancient = peer.positions["room:A"]

@@ -75,6 +75,7 @@ async def test_unknown_ids_share_one_fetch_and_then_must_wait(site, serve, monke
     assert len(site.seen) == 1
 
 
+@pytest.mark.extended
 async def test_known_keys_outlast_an_outage_and_are_replaced_after_it(site, serve, monkeypatch):
     monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(jwks, "REFRESH_SECONDS", 0.01)

@@ -37,6 +37,7 @@ def polls(monkeypatch):
     return polls
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["room:A", "log:A"])
 async def test_the_event_before_a_kick_arrives_first(backend, polls, channel):
     here, there = await backend.serve(), await backend.serve(kick_wait=60, publish=Forward())
@@ -68,6 +69,7 @@ async def test_a_kick_does_not_wait_for_ever(backend):
     assert (await ann.closed(), ann.data) == (3503, [])
 
 
+@pytest.mark.extended
 async def test_a_kick_does_not_wait_for_a_paused_stream(backend):
     served = await backend.serve(kick_wait=600)
     ann = await player(served, channels=["room:A", "log:A"])
@@ -78,6 +80,7 @@ async def test_a_kick_does_not_wait_for_a_paused_stream(backend):
     assert (await ann.closed(), ann.data) == (3503, [])
 
 
+@pytest.mark.extended
 async def test_a_block_holds_on_every_hub_until_it_is_lifted(backend):
     first = await backend.serve()
     await first.hub.block("ann")
@@ -93,6 +96,7 @@ async def test_a_block_holds_on_every_hub_until_it_is_lifted(backend):
     assert (await player(second)).id
 
 
+@pytest.mark.extended
 async def test_a_block_of_one_channel_closes_every_way_in(backend):
     served = await backend.serve(rules={"room": Rules(without_subscription=["history"])})
     await served.hub.block("ann", "room:A")
@@ -106,6 +110,7 @@ async def test_a_block_of_one_channel_closes_every_way_in(backend):
     assert "epoch" in await ann.subscribe("A")
 
 
+@pytest.mark.extended
 async def test_a_kick_looks_at_no_anonymous_client_but_those_of_its_user(backend, monkeypatch):
     looked_at, users = [], directives._users
     monkeypatch.setattr(directives, "_users", lambda client: looked_at.append(client.id) or users(client))
@@ -118,6 +123,7 @@ async def test_a_kick_looks_at_no_anonymous_client_but_those_of_its_user(backend
     assert (await peers[0].closed(), looked_at) == (3503, ids[:1])
 
 
+@pytest.mark.extended
 async def test_a_block_stops_a_client_that_is_entering(backend):
     asked, decided = asyncio.Event(), asyncio.Event()
 
@@ -133,6 +139,7 @@ async def test_a_block_stops_a_client_that_is_entering(backend):
     assert (await entering)["code"] == 103
 
 
+@pytest.mark.extended
 async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypatch):
     monkeypatch.setattr(user_table, "_RECORDS_PER_PAGE", 2)
     first, users = await backend.serve(), ["ann", "a b", "tab\t", "방", "eve"]
@@ -153,6 +160,7 @@ async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypa
         await later.hub.stop()
 
 
+@pytest.mark.extended
 async def test_a_hub_that_has_missed_the_directive_makes_up_for_it(backend, monkeypatch):
     here = await backend.serve()
     monkeypatch.setattr(directives.Directives, "received", lambda self, directives: None)
@@ -162,6 +170,7 @@ async def test_a_hub_that_has_missed_the_directive_makes_up_for_it(backend, monk
     assert await ann.closed() == 3503
 
 
+@pytest.mark.extended
 async def test_the_tables_are_bounded(backend, redis_client, monkeypatch):
     monkeypatch.setattr(user_table, "MAX_RECORDS", 2)
     hub = (await backend.serve()).hub
@@ -175,6 +184,7 @@ async def test_the_tables_are_bounded(backend, redis_client, monkeypatch):
     assert redis_client.pttl(BLOCKS) > 0
 
 
+@pytest.mark.extended
 async def test_disconnect_keeps_some_and_refresh_moves_the_end(backend):
     served = await backend.serve(refresh_grace=0.01, ping_timeout=0.4, ping_interval=600)
     old, new = await player(served), await player(served, lifetime=60)

@@ -32,6 +32,7 @@ def writes(monkeypatch):
     return allowed
 
 
+@pytest.mark.extended
 async def test_a_client_is_not_told_of_one_that_has_left_before(serve):
     server = await serve(presence=True)
     for room in "ABCDEFGHIJ":
@@ -61,6 +62,7 @@ async def test_nor_of_one_on_another_server(serve, writes):
     assert heard == [("join", "eve"), ("leave", "eve"), ("join", "stays")]
 
 
+@pytest.mark.extended
 async def test_nor_of_what_its_server_reads_late(serve, monkeypatch):
     allowed, follow = asyncio.Event(), presence.Presence.follow
 

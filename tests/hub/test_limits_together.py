@@ -133,6 +133,5 @@ async def test_a_user_with_all_connections_replaces_the_oldest_in_a_full_room(se
     assert (await peers[1].closed(), len(server.hub.members("room:A"))) == (3504, 3)
 
 
-@pytest.mark.extended
 def test_limits_take_units():
     assert Limits(ping_interval="1m", max_data="64KiB") == Limits(ping_interval=60, max_data=65536)

@@ -25,6 +25,7 @@ HANDSHAKE = (
 OVERLOADED = {"code": 100, "message": "the server is overloaded; try again", "temporary": True}
 
 
+@pytest.mark.extended
 async def test_refused_inputs_have_no_effect_and_all_else_goes_on(serve, redis_client):
     server = await serve(publish=Forward(), send=lambda client, data: None, ping_interval=0.2, **ROOMY)
     reader = await server.peer("A")
@@ -62,6 +63,7 @@ async def test_connections_are_refused_while_many_clients_are(serve, adapter, mo
     await server.peer("A")
 
 
+@pytest.mark.extended
 async def test_commands_that_have_waited_for_a_late_hub_are_no_flood(serve):
     """The callback sleeps in order to block the hub's loop."""
     server = await serve(rpc=lambda client, method, data: time.sleep(data))
@@ -88,6 +90,7 @@ async def test_the_hub_knows_when_its_reader_is_behind(serve, redis_client):
     assert (behind[0], behind[-1]) == (True, False)
 
 
+@pytest.mark.extended
 async def test_serve_lets_a_crowd_in_over_several_iterations_and_refuses_the_rest(serve, monkeypatch):
     monkeypatch.setattr("zzol_relay.server.handshakes._MAX_WAITING", 4)
     monkeypatch.setattr("zzol_relay.server.handshakes._MAX_REFUSALS_PER_ITERATION", 10)
@@ -118,6 +121,7 @@ async def test_serve_lets_a_crowd_in_over_several_iterations_and_refuses_the_res
         await serving
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["accepted", "too many wait", "draining"])
 async def test_the_handshakes_of_serve_leave_no_garbage(serve, monkeypatch, request, how):
     server, loop = await serve(), asyncio.get_running_loop()

@@ -40,6 +40,7 @@ def test_regular_bursts_of_the_backend():
     assert (refusals(loop, 5), loop.gate.overloaded) == (0, False)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lull", [0.3, 0.6, 0.8, 0.95])
 def test_a_second_wave_is_refused_like_the_first(lull):
     loop = overloaded().run(lull, 0.2)

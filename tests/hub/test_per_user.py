@@ -103,6 +103,7 @@ async def test_another_stream_of_the_hub_keeps_the_field(serve):
     await eve.has(DEALT)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("user", VIEWS)
 async def test_snapshots_and_what_the_application_sends(serve, user):
     server = await serve(rules=RULES, snapshot=lambda member: Snapshot(DEALT))
@@ -142,6 +143,7 @@ async def test_the_copy_for_protobuf_has_no_other_hand(serve, redis_client):
         assert [json.loads(each) for each in (state, *(one.data for one in eve.live["room:A"]))] == [FOR_OTHERS] * 3
 
 
+@pytest.mark.extended
 async def test_each_transport_over_http(serve, redis_client):
     server = await serve("listener", settings={"http_transports": True}, rules=RULES)
     base, token = f"http://127.0.0.1:{server.port}", TOKENS.issue("bob", allow=["room"])
@@ -184,6 +186,7 @@ def test_the_entry_stays_whole_for_the_other_readers_of_the_process():
     assert entry.json() == json.loads(entry.fields["data"]) == DEALT
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("render", [None, lambda entry: json.dumps(entry.data.decode("latin-1")).encode()])
 async def test_data_that_cannot_be_searched_for_the_field_reaches_nobody(serve, redis_client, render, caplog):
     server = await serve(rules=RULES, render=render)
@@ -199,6 +202,7 @@ async def test_data_that_cannot_be_searched_for_the_field_reaches_nobody(serve, 
         server.hub.send("room:A", broken)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("publish", [Forward(), lambda member, data: None])
 async def test_a_player_cannot_send_the_field(serve, publish):
     server = await serve(rules=RULES, publish=publish)

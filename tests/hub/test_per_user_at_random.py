@@ -157,6 +157,7 @@ def recorded_in(client):
     return [each for each in client.events if each["number"]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", first_few([1, 2], 1))
 @pytest.mark.parametrize("durable", [False, True], ids=["ordinary", "durable"])
 async def test_each_client_gets_all_its_own_secrets_and_no_other(serve, make_relay, sqlite_engine, durable, seed):

@@ -46,6 +46,7 @@ def test_a_name_that_is_probably_a_mistake(make_hub, caplog, name):
     assert repr(name) in warning
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", ["hands", "hiddenHands", "hidden_hands", "hidden-hands", "_private", "$own", "h\u00e4nde"]
 )
@@ -54,6 +55,7 @@ def test_an_ordinary_name(make_hub, caplog, name):
     assert not warnings(caplog)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("data", "said"),
     [
@@ -80,6 +82,7 @@ def test_the_first_events_show_a_mistake_once(make_hub, caplog, data, said):
     assert not any(secret in warning for secret in ("ann", "'ace", "king", "hans"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "data",
     [
@@ -162,6 +165,7 @@ async def test_the_state_from_a_backend_is_searched_too(serve, caplog):
     assert "a snapshot of 'room'" in warning
 
 
+@pytest.mark.extended
 async def test_status_shows_both_and_forgets_a_name_that_proves_right(serve, sqlite_engine, make_relay, redis_client):
     def findings():
         return {each.name: each.level for each in relay.diagnose() if each.name.startswith("per-user")}
@@ -176,6 +180,7 @@ async def test_status_shows_both_and_forgets_a_name_that_proves_right(serve, sql
     await until(lambda: findings() == {"per-user-data:room": "warning"})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["", "data.hands"])
 def test_serve_warns_of_the_name_in_its_file(cli_env, tmp_path, sqlite_engine, make_relay, name):
 

@@ -63,6 +63,7 @@ def test_the_call_reads_the_snapshot_and_holds_nobody_up(engine, owner, epoch):
         assert position(reader, "room:a") == (0, epoch)
 
 
+@pytest.mark.extended
 def test_read_committed_and_own_events(engine, owner, epoch):
     with connect(engine.url) as backend:
         run(backend, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
@@ -83,6 +84,7 @@ def test_read_committed_and_own_events(engine, owner, epoch):
         assert (position(backend)[0], run(backend, STATE)) == (3, 2)
 
 
+@pytest.mark.extended
 def test_refusals_of_the_call(engine, owner):
     with connect(engine.url, autocommit=True) as backend:
         with pytest.raises(pymysql.OperationalError, match="zzol-relay: no transaction is open"):
@@ -100,6 +102,7 @@ def test_refusals_of_the_call(engine, owner):
         assert position(backend)[0] == 1
 
 
+@pytest.mark.extended
 def test_an_installation_of_version_3_only_needs_the_new_grant_for_durable_streams(engine, owner):
     address, user = owner.render_as_string(hide_password=False), f"'{owner.username}'@'127.0.0.1'"
     execute(engine, "DROP PROCEDURE zzol_position")

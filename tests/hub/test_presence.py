@@ -70,6 +70,7 @@ async def test_a_client_that_stays_for_a_moment_is_announced(serve):
     assert [each.user for each in server.relay.clients.members("room:A")] == ["ann"]
 
 
+@pytest.mark.extended
 async def test_the_members_of_a_killed_server_leave(serve, run_child, sqlite_url, redis_server, redis_client):
     child = run_child(SERVER, str(port := free_port()), sqlite_url, redis_server.url)
     server = await serve(presence=True)
@@ -183,6 +184,7 @@ async def test_many_questions_share_a_few_reads(serve, redis_client):
     assert redis_client.info("commandstats")["cmdstat_hgetall"]["calls"] < 5
 
 
+@pytest.mark.extended
 async def test_a_user_is_disconnected_on_all_servers(serve):
     first, second = await serve(), await serve()
     here, there, bob = await first.peer(), await second.peer(), await second.peer(user="bob")

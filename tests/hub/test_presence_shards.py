@@ -187,7 +187,6 @@ async def test_members_of_a_durable_stream_stay_through_a_change_of_shards(
         assert all(name.endswith(":news") for name in redis_client.keys("*:presence:2*"))
 
 
-@pytest.mark.extended
 def test_what_waits_for_redis_is_bounded():
     table = MemberTable("table", "hub", PresenceLayout("room", 1), announces=True)
     table.put(("stayed", "room:A"), ClientInfo("stayed", ""), announce=True)

@@ -55,6 +55,7 @@ async def test_a_client_that_cannot_recover_gets_no_part_of_what_it_missed(why, 
     await peer.has("new")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("hidden", [False, True])
 async def test_a_quiet_room_recovers_after_its_last_entry_was_trimmed(hidden, serve, redis_client):
     """But not a client that lacks this entry, even if the first server did not show it."""
@@ -149,6 +150,7 @@ async def test_a_client_recovers_many_channels_that_together_exceed_its_buffer(s
     assert ([each.get("recovered") for each in results], len(back.data)) == ([True] * 10, 40)
 
 
+@pytest.mark.extended
 async def test_a_busy_room_recovers_while_other_rooms_have_all_the_memory(
     serve, away, redis_proxy, proxied_url, redis_client
 ):

@@ -129,6 +129,7 @@ async def test_a_hub_that_stood_still_reads_before_it_calls_a_client_silent(serv
     assert await served.peers[0].closed() == CloseCode.STALE
 
 
+@pytest.mark.extended
 async def test_an_identify_that_hangs_is_a_temporary_error(serve, identify_with):
     identify_with(lambda client: asyncio.Event().wait())
     peer = await (await serve(handshake_timeout=SHORT, command_timeout=0.1)).open()
@@ -156,6 +157,7 @@ def cancelled_result(*arguments):
     return cancelled_future().result()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("work", [cancelled_future, cancelled_result])
 async def test_a_callback_whose_own_work_was_cancelled_has_failed(serve, work):
     for callback in ("subscribe", "snapshot"):
@@ -225,6 +227,7 @@ async def test_a_subscription_token_with_a_client_works_only_on_that_connection(
     assert "client" in await (await served.open()).ask("connect", token=jwt.encode({"client": {"name": "web"}}, KEY))
 
 
+@pytest.mark.extended
 async def test_the_official_client_gets_in_after_these_refusals(serve, site):
     ends = [0, time.time() - 3600]
     site.answers["connect"] = lambda request: {"result": {"user": "ann", "expire_at": ends.pop()}}

@@ -49,6 +49,7 @@ async def test_rules_and_callbacks_must_both_agree(serve):
     assert ([answer.get("code") for answer in answers], got) == ([103, 103, None], [2])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("who", ["anyone", "user", None])
 async def test_a_key_with_the_private_prefix_needs_a_token_that_allows_it(serve, who):
     rules = {"room": Rules(subscribe=who, private_prefix="$", without_subscription=["history"])}
@@ -112,6 +113,7 @@ async def test_commands_without_a_subscription_need_the_right_to_subscribe(serve
     assert (bob.data, left) == ([], [])
 
 
+@pytest.mark.extended
 async def test_clients_of_the_default_stream_see_the_name_that_they_used(serve, redis_client):
     server = await serve(default_stream="room", presence=True, publish=Forward())
     ann, bob = await server.peer(), await server.peer("A", user="bob")

@@ -70,6 +70,7 @@ async def test_the_sender_is_noted_always_and_shown_where_the_stream_says_so(pub
     assert [each.sender for each in stream_entries(server.relay, "chat")] == [ClientInfo(eve.id, "eve")]
 
 
+@pytest.mark.extended
 async def test_what_a_client_publishes_arrives_byte_for_byte(publishing):
     server = await publishing(rules={"room": Rules(binary=True)})
     bob = await server.peer("A", user="bob")
@@ -120,6 +121,7 @@ async def test_senders_and_tags_count_towards_the_limits_of_memory(serve):
     assert len(server.hub._rooms.get("room:A").buffer.publications) == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("binary", [False, True])
 async def test_clients_get_a_schema_version_above_1(serve, binary):
     server = await serve()

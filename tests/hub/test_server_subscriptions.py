@@ -203,6 +203,7 @@ async def test_after_a_loss_in_redis_the_client_connects_again_and_keeps_its_cha
     assert {channel: each["recovered"] for channel, each in back.subs.items()} == {"room:A": False, "log:A": True}
 
 
+@pytest.mark.extended
 async def test_nobody_else_enters_a_personal_channel(backend):
     rules = Rules(personal=True, subscribe="anyone", without_subscription=["history"])
     served = await backend.serve(rules={"user": rules}, default_stream="user", anonymous=True)

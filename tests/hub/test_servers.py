@@ -30,6 +30,7 @@ async def test_clients_get_the_entries_of_their_channels(adapter, serve, redis_c
     await ann.has(*texts)
 
 
+@pytest.mark.extended
 async def test_protobuf_is_chosen_by_its_subprotocol(adapter, serve):
     server = await serve(adapter, tokens=None)
     offered: Any = ["other", "centrifuge-protobuf"]
@@ -42,6 +43,7 @@ async def test_protobuf_is_chosen_by_its_subprotocol(adapter, serve):
         assert (client.subprotocol, client.close_code) == ("centrifuge-protobuf", CloseCode.BAD_REQUEST)
 
 
+@pytest.mark.extended
 async def test_a_bad_message_closes_only_its_client(adapter, serve, redis_client):
     server = await serve(adapter, max_message=10_000)
     good = await server.peer("A")
@@ -64,6 +66,7 @@ async def test_a_bad_message_closes_only_its_client(adapter, serve, redis_client
     await until(lambda: len(server.hub) == 1)
 
 
+@pytest.mark.extended
 async def test_refused_handshakes_get_an_http_status(adapter, serve):
     server = await serve(adapter, connections=2, origins=["https://game.example"])
 
@@ -96,6 +99,7 @@ async def test_a_drain_closes_in_batches_and_clients_recover_elsewhere(adapter, 
     await until(lambda: server.closed() == ["shutdown"] * 5)
 
 
+@pytest.mark.extended
 async def test_a_client_that_never_reads_is_closed_at_its_limit(adapter, serve, redis_client):
     server = await serve(adapter, max_buffered=200_000)
     good, _ = await server.peer("A"), await server.deaf_peer()
@@ -106,6 +110,7 @@ async def test_a_client_that_never_reads_is_closed_at_its_limit(adapter, serve, 
     await until(lambda: server.closed() == ["slow"])
 
 
+@pytest.mark.extended
 async def test_a_client_that_lags_gets_the_newest_of_each_kind_and_all_other_events(adapter, serve, redis_client):
     server = await serve(adapter, max_buffered=10_000_000)
     good, slow = await server.peer("A"), await server.deaf_peer()
@@ -123,6 +128,7 @@ async def test_a_client_that_lags_gets_the_newest_of_each_kind_and_all_other_eve
     await away.has("said", "bob 2", "said", "ann 3")
 
 
+@pytest.mark.extended
 async def test_clients_leave_nothing_behind(adapter, serve):
     server = await serve(adapter)
     seen: weakref.WeakSet[Any] = weakref.WeakSet()

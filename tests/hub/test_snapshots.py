@@ -63,6 +63,7 @@ async def test_a_snapshot_may_name_its_entry(serve, redis_client):
     assert await after(ids[0]) == [98, 99]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("_scores")
 @pytest.mark.parametrize("kind", ["engine", "async engine", "url"])
 async def test_tables_and_sequence_are_read_at_one_moment(kind, engine, database_url, producer, make_relay):
@@ -77,6 +78,7 @@ async def test_tables_and_sequence_are_read_at_one_moment(kind, engine, database
     await asynchronous.dispose()
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("_scores")
 @pytest.mark.parametrize(
     ("arguments", "level_afterwards", "commits"),
@@ -110,6 +112,7 @@ async def test_the_level_is_set_back_only_if_the_engine_has_another(
         assert connection.connection.get_autocommit() == ("connect_args" in arguments)
 
 
+@pytest.mark.extended
 async def test_an_event_that_is_in_the_snapshot_but_not_yet_in_the_stream_does_not_come_again(
     serve, sqlite_engine, make_relay
 ):
@@ -128,6 +131,7 @@ async def test_an_event_that_is_in_the_snapshot_but_not_yet_in_the_stream_does_n
     await away.has(2)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("_scores")
 @pytest.mark.parametrize("direct", [False, True], ids=["recorded", "direct"])

@@ -52,6 +52,7 @@ def leave(hub, member):
     hub.changed(member)
 
 
+@pytest.mark.extended
 async def test_joins_and_leaves_of_two_hubs(engine, relay_tables, make_relay, redis_client):
     url = create_user(engine, "app", without="alembic_version").render_as_string(hide_password=False)
     # In an ordinary stream, the members would leave whenever their hub notices that Redis was emptied.
@@ -112,6 +113,7 @@ async def test_a_frozen_hub_loses_its_members_and_they_join_again(engine, make_h
     assert by_user == {"a": ["join", "leave"]} | {user: ["join", "leave", "join"] for user in "bcde"}
 
 
+@pytest.mark.extended
 async def test_a_lost_reply_repeats_nothing_and_few_changes_wait(engine, make_hub, worker, monkeypatch):
     hub, ann, write = make_hub(), Member("ann"), VisitStore.write
 
@@ -153,6 +155,7 @@ async def test_an_outage_of_the_database_lets_nobody_leave(engine, make_hub):
     assert column(engine, HELD) == [2]
 
 
+@pytest.mark.extended
 async def test_on_sqlite_an_anonymous_member_gets_a_user(sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, STREAMS, start=False)
     hub, member = visits.Visits(VisitStore(relay._process.database, lambda _: "zzol:{room:0}")), Member("", "room")

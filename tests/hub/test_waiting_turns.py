@@ -27,6 +27,7 @@ async def by_a_restart(server, peer):
     await server.hub.start()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("adapter", ["websockets", "asgi"])
 @pytest.mark.parametrize("leave", [by_unsubscribing, by_the_server, by_a_kick, by_a_restart])
 async def test_a_client_gets_what_waits_before_it_leaves(serve, redis_client, monkeypatch, adapter, leave):

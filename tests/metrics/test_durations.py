@@ -34,6 +34,7 @@ async def await_service(answered):
     await asyncio.to_thread(answered.wait, 120)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 @pytest.mark.parametrize("kind", ["def", "async def", "blocked loop"])

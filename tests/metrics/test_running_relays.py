@@ -68,6 +68,7 @@ def test_commits(engine, relay_tables, make_relay, facts):
         assert began - 1 < value("loop_last_success_timestamp_seconds", loop=loop) <= time.time(), loop
 
 
+@pytest.mark.extended
 def test_the_backlog(engine, idle):
     value = Watch(idle)
     record(idle, engine, count=5)
@@ -81,6 +82,7 @@ def test_the_backlog(engine, idle):
     assert value("outbox_backlog", status="PENDING") == value("outbox_oldest_unpublished_age_seconds") == 0
 
 
+@pytest.mark.extended
 def test_the_backlog_is_counted_up_to_a_limit(engine, idle, monkeypatch):
     """Reading it must not read the whole table."""
     monkeypatch.setattr("zzol_relay.operations.sql.statistics.CAP", 20)
@@ -96,6 +98,7 @@ def test_the_backlog_is_counted_up_to_a_limit(engine, idle, monkeypatch):
     assert rows_read(idle, statistics.backlog) <= 150
 
 
+@pytest.mark.extended
 def test_only_one_process_reports_the_backlog(engine, relay_tables, make_relay):
     relays: list[Relay] = [make_relay(engine, STREAMS, mode="polling", worker=False) for _ in range(3)]
     watches = [Watch(relay) for relay in relays]
@@ -116,6 +119,7 @@ def test_only_one_process_reports_the_backlog(engine, relay_tables, make_relay):
     assert reported() == [4.0, None]
 
 
+@pytest.mark.extended
 async def test_a_subscription(sqlite_engine, make_relay, facts):
     relay: Relay = make_relay(sqlite_engine, STREAMS, worker=False, start=False)
     value = Watch(relay)
@@ -134,6 +138,7 @@ async def test_a_subscription(sqlite_engine, make_relay, facts):
         assert value("subscription_lag_seconds", stream_key=KEY) == 3
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_consumer(engine, relay_tables, make_relay, facts, redis_client):
     relay: Relay = make_relay(engine, [Stream(name="orders", groups=True)], worker=False, start=False)
@@ -164,6 +169,7 @@ def test_a_consumer(engine, relay_tables, make_relay, facts, redis_client):
     assert value("consumer_gaps", consumer="billing") == 1
 
 
+@pytest.mark.extended
 async def test_a_hub(sqlite_engine, make_relay, redis_client):
     relay: Relay = make_relay(sqlite_engine, STREAMS, start=False)
     value = Watch(relay)

@@ -45,6 +45,7 @@ def mixed(engine: Engine, make_relay: Callable[..., Relay]) -> Relay:
     return relay
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("wanted", "positions"),
     [
@@ -125,6 +126,7 @@ def test_each_batch_is_committed_with_its_audit_entry(engine, producer, monkeypa
     assert statuses(engine) == {"DEAD_LETTER": 4, "DISCARDED": 6}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "change",
     ["status = 'DISCARDED'", "replays = 1, due_at = UTC_TIMESTAMP(6) + INTERVAL 1 SECOND"],
@@ -153,6 +155,7 @@ def test_by_id_only_dead_letters_move_and_in_batches(engine, producer, monkeypat
     assert producer.dead_letters.replay([]) == 0
 
 
+@pytest.mark.extended
 def test_two_operators_at_once_move_each_row_once(engine, producer, monkeypatch, make_worker):
     monkeypatch.setattr(store, "BATCH", 5)
     for n in range(60):
@@ -179,6 +182,7 @@ def blocked(engine: Engine, make_relay: Callable[..., Relay], producer: Relay) -
     return worker
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("action", ["replay", "discard"])
 @pytest.mark.parametrize("filtered", [False, True], ids=["by id", "by filter"])
 def test_with_block_the_channel_goes_on_at_once(blocked, engine, redis_client, action, filtered):
@@ -193,6 +197,7 @@ def test_with_block_the_channel_goes_on_at_once(blocked, engine, redis_client, a
     assert blocked.events.waiting_behind(dead.event_id) == 0
 
 
+@pytest.mark.extended
 def test_only_waiting_rows_of_the_same_channel_become_due(blocked, engine, producer):
     """The ``due_at`` of a claimed row is the end of the claim. It stays, also if the row is claimed in between."""
     record(producer, engine, "C", 2)
@@ -207,6 +212,7 @@ def test_only_waiting_rows_of_the_same_channel_become_due(blocked, engine, produ
     assert later == {("room:A", 3), ("room:A", 4), ("room:C", 1), ("room:C", 2)}
 
 
+@pytest.mark.extended
 def test_with_skip_nothing_waits_behind_a_dead_letter(producer, worker, engine, redis_client):
     record(producer, engine, "A", 3)
     make_dead(engine, "sequence = 1")
@@ -218,6 +224,7 @@ def test_with_skip_nothing_waits_behind_a_dead_letter(producer, worker, engine, 
     assert [(entry.sequence, entry.replay) for entry in entries(redis_client)] == [(2, None), (3, None), (1, "1")]
 
 
+@pytest.mark.extended
 def test_the_history_of_an_event(producer, worker, engine, redis_client, redis_server):
     first, second = record(producer, engine, "A", 2)
     make_dead(engine, "sequence = 1")

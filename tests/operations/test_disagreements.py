@@ -86,7 +86,6 @@ def test_a_heartbeat_has_no_secret():
     assert "hush" not in str(reported_settings(settings, [], [], polls=True))
 
 
-@pytest.mark.extended
 def test_a_group_that_nobody_declares_is_named_once_it_is_behind():
     def found(behind, *streams, consumer=None, **changes):
         shard = StreamLength("zzol:{room:0}", 9, "9-0", (GroupLag("mail", 1, 0, 7, behind),))
@@ -101,7 +100,6 @@ def test_a_group_that_nobody_declares_is_named_once_it_is_behind():
     assert found(301.0, ROOM, unattended={"mail": 40.0}) == ["no-consumer:mail", "lag:mail"]
 
 
-@pytest.mark.extended
 def test_reports_use_the_values_of_the_deployment():
     stored = {"retention": 30 * DAY, "on_dead_letter": "block"}
     sample = dataclasses.replace(WELL, instances=(process("a", inbox_retention="2h"),), stored=stored)
@@ -125,6 +123,7 @@ def test_status_and_check_name_both_values_and_both_processes(make_relay, engine
     assert (line["verdict"], line["found"]) == ("warn", expected)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_the_deployment_remembers_per_user(relay_tables, make_relay, engine, database, caplog):
     def start(name):

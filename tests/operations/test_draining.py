@@ -63,6 +63,7 @@ async def test_an_application_that_goes_on_without_its_hub_is_ready_again(relay)
     assert relay.health().ready, "a hub that has stopped does not count"
 
 
+@pytest.mark.extended
 async def test_the_game_is_not_ready_after_its_signal(relay):
     """Its rooms stop after its hub, and before its relay."""
     port, stopping = free_port(), asyncio.Event()

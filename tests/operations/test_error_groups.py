@@ -56,6 +56,7 @@ def test_keys_are_ignored_and_kept_ids_select_the_same_events(producer, engine):
     check_groups(producer, engine)
 
 
+@pytest.mark.extended
 def test_sqlite_has_the_same_groups(make_relay, tmp_path):
     engine = create_engine(f"sqlite:///{tmp_path}/relay.db")
     migrate(engine)

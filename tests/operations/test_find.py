@@ -65,6 +65,7 @@ def test_a_text_may_be_both_a_key_and_a_correlation_id(app, engine, monkeypatch)
     assert [event.event_type for event in first.events + rest.events] == ["a", "b"]
 
 
+@pytest.mark.extended
 def test_a_history_has_all_that_happened(engine, start_consumer):
     def handle(session: Session, event: InboundEvent) -> None:
         if not event.replayed:

@@ -81,13 +81,11 @@ def test_only_a_running_cleanup_can_hang(sqlite_engine, make_relay, monkeypatch)
     assert set(relay.health().loops) == LOOPS
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("state", "live"), [("new", True), ("started", False), ("stopped", True)])
 def test_only_the_loops_of_a_running_relay_can_hang(state, live):
     assert evaluate_health(state, "", {"poller": 11.0}, {"poller": 10.0}).live is live
 
 
-@pytest.mark.extended
 def test_a_cleanup_is_live_while_it_makes_progress():
     now = [0.0]
     pulse = LivenessTracker({"poller": 1e9}, lambda: now[0])
@@ -111,6 +109,7 @@ def test_a_cleanup_is_live_while_it_makes_progress():
     assert set(pulse.ages()) == {"poller"}
 
 
+@pytest.mark.extended
 def test_without_redis_a_process_stays_live_and_ready(sqlite_engine, make_relay, redis_server, facts):
     """A Redis outage must not take every process out of service."""
     relay: Relay = make_relay(sqlite_engine)
@@ -196,7 +195,6 @@ def test_a_long_poll_is_live_while_it_makes_progress(sqlite_engine, make_relay):
     assert next(ticks) > 6, "each claim and each settle is a sign of life"
 
 
-@pytest.mark.extended
 def test_a_hanging_call_runs_once_and_callers_time_out():
     go_on = threading.Event()
     asked: list[int] = []
@@ -221,6 +219,7 @@ def test_a_hanging_call_runs_once_and_callers_time_out():
         SingleFlight(lambda: 1 / 0, "test")(10.0)
 
 
+@pytest.mark.extended
 def test_probes_over_http(sqlite_engine, make_relay, facts, monkeypatch):
     monkeypatch.setattr("zzol_relay.probes._STATUS_TIMEOUT_SECONDS", 30.0)
     relay: Relay = make_relay(sqlite_engine, start=False, poller_delay=20.0)

@@ -106,6 +106,7 @@ def test_a_sample_finds_an_outage_and_reads_few_rows(engine, database, stride):
     assert hour.waiting[0] == 3, "a few rows of another status are all read"
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables", "small_limits")
 def test_a_backlog_from_before_the_hour_is_seen(engine, database):
     fill(engine, 5000, "20000 - n", "601")
@@ -114,6 +115,7 @@ def test_a_backlog_from_before_the_hour_is_seen(engine, database):
     assert hour.waiting[0] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables", "small_limits")
 def test_minutes_before_the_counted_dead_letters_are_unknown(producer, engine, database):
     record(producer, engine, count=2)

@@ -42,6 +42,7 @@ def test_status_names_the_limit_and_keeps_its_exit_code(full_url, database_url):
     assert "Bring Redis back" not in status.out
 
 
+@pytest.mark.extended
 def test_a_connected_dashboard_warns_and_estimates_the_need():
     with RedisServer() as server:
         inspector = Inspector(Settings(redis_url=server.url, redis_timeout=5))

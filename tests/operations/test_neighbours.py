@@ -78,6 +78,7 @@ def install(engine, stream="room", **options):
     sql_api.install(engine, [Stream(name=stream)], settings=Settings(**options))
 
 
+@pytest.mark.extended
 def test_plain_workers_are_told_of_the_streams_of_their_procedures(
     engine, staging, make_relay, database_url, redis_server, caplog
 ):
@@ -96,6 +97,7 @@ def test_plain_workers_are_told_of_the_streams_of_their_procedures(
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"stream": "chat"}, {"key_prefix": "staging"}])
 def test_procedures_with_other_keys_are_fine(options, engine, staging, make_relay):
     install(engine)

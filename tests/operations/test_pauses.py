@@ -37,6 +37,7 @@ def test_events_of_a_paused_stream_wait_and_others_go_on(engine, make_relay, pro
     assert outbox.column(engine, "SELECT MAX(retry_count) FROM zzol_outbox_event") == [0]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_process_that_starts_during_a_pause_publishes_nothing(engine, make_relay, producer, redis_client):
     producer.pauses.pause("all", reason="a restore")
@@ -45,6 +46,7 @@ def test_a_process_that_starts_during_a_pause_publishes_nothing(engine, make_rel
     assert (producer.run_once(), entries(redis_client)) == (0, [])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_paused_consumer_waits_and_others_go_on(engine, make_relay, producer, effects, redis_client):
     producer.pauses.pause("consumer", "billing", reason="the bank is down", force=True)
@@ -62,6 +64,7 @@ def test_a_paused_consumer_waits_and_others_go_on(engine, make_relay, producer, 
     wait_until(lambda: effects.of("A") == [1, 2, 3])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_pause_also_stops_retries(engine, start_consumer, effects):
     broken = [True]
@@ -85,6 +88,7 @@ def test_a_pause_also_stops_retries(engine, start_consumer, effects):
     effects.wait_for(1)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_handler_that_publishes_to_a_paused_stream_waits_alone(producer, start_consumer, effects, redis_client):
     def handle(session, event):
@@ -116,6 +120,7 @@ def test_mistakes_pause_nothing(producer):
     assert producer.pauses.list() == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_pause_is_shown_everywhere_until_it_is_lifted(engine, database_url, redis_server, producer, visit):
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}

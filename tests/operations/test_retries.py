@@ -34,6 +34,7 @@ def the_retry(relay: Relay, attempts: int = 1) -> Retry:
     return relay.retries.list()[0]
 
 
+@pytest.mark.extended
 def test_a_failure_of_a_consumer_is_listed_until_it_is_a_dead_letter(engine, start_consumer, effects):
     relay = start_consumer(refuse_one, max_attempts=3, worker=True, **NOT_BY_ITSELF)
     event, _ = record(relay, engine, [order("A", 1), order("B", 2)])

@@ -50,6 +50,7 @@ def test_a_stopped_consumer_behind_many_other_shards(engine, relay_tables, make_
     assert found(relay)["no-consumer:billing"].level == "critical"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_replays_for_a_stopped_consumer_are_a_warning(engine, relay_tables, make_relay, database_url, redis_server):
     migrate(database_url)
@@ -64,6 +65,7 @@ def test_replays_for_a_stopped_consumer_are_a_warning(engine, relay_tables, make
     assert relay.status().backlog.consumer_replays == {"billing": 37}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_live_events_behind_a_replay_need_no_kill(start_consumer, redis_client, effects, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.monitoring.stalls._REPORT_AFTER_SECONDS", 0.1)
@@ -92,6 +94,7 @@ def test_live_events_behind_a_replay_need_no_kill(start_consumer, redis_client, 
     effects.wait_for(2)
 
 
+@pytest.mark.extended
 def test_a_replay_explains_only_its_own_channel_and_only_while_it_advances(engine, database, idle):
     add_dead_letters(engine, "billing", 2, "PENDING")
     held = {"billing": {"count": 2, "examples": ["orders:A", "orders:B"], "seconds": 9.0}}
@@ -105,6 +108,7 @@ def test_a_replay_explains_only_its_own_channel_and_only_while_it_advances(engin
     assert "wait: 2 (orders:A, orders:B)" in found(idle)["held:billing"].problem
 
 
+@pytest.mark.extended
 def test_one_consumer_does_not_hide_the_dead_letters_of_another(engine, idle, monkeypatch):
     monkeypatch.setattr(f"{STATISTICS}.CAP", 3)
     add_dead_letters(engine, "billing", 9)
@@ -112,6 +116,7 @@ def test_one_consumer_does_not_hide_the_dead_letters_of_another(engine, idle, mo
     assert idle.status().backlog.consumer_dead_letters == {"billing": 9, "mail": 2}
 
 
+@pytest.mark.extended
 def test_a_blocked_channel_behind_many_dead_letters(engine, idle, monkeypatch):
     monkeypatch.setattr(f"{STATISTICS}.CAP", 202)
     record(idle, engine, [order("A", number) for number in range(210)])
@@ -127,6 +132,7 @@ def test_a_blocked_channel_behind_many_dead_letters(engine, idle, monkeypatch):
     assert found(idle)["unchecked:blocked"].level == "warning"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_waiting_events_beyond_the_limit_are_counted(relay_tables, start_consumer, redis_client, monkeypatch):
     monkeypatch.setattr(f"{STATISTICS}.MAX_WAITING", 2)
@@ -141,6 +147,7 @@ def test_waiting_events_beyond_the_limit_are_counted(relay_tables, start_consume
     assert "retries" not in found(relay)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("changes", "name"),
     [

@@ -90,6 +90,7 @@ def levels(relay):
     return {finding.name.partition(":")[0]: finding.level for finding in relay.diagnose()}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_what_a_worker_lists_after_a_restore_reaches_the_operator(relay_tables, engine, make_relay):
     relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False)
@@ -107,6 +108,7 @@ def test_what_a_worker_lists_after_a_restore_reaches_the_operator(relay_tables, 
     wait_until(lambda: levels(relay).get("undone") == "critical")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_findings_follow_a_real_move(relay_tables, engine, make_relay, own_redis):
     old = make_relay(engine, STREAMS)

@@ -155,6 +155,7 @@ def test_while_redis_hangs_a_handful_of_commits_wait(engine, behind_proxy, redis
     redis_proxy.resume()
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_lost_reply_leaves_one_entry(engine, make_relay, redis_proxy, redis_client, facts, proxied_url):
     """The event is sent again, and Redis ignores it."""
@@ -167,6 +168,7 @@ def test_a_lost_reply_leaves_one_entry(engine, make_relay, redis_proxy, redis_cl
     assert values(redis_client) == [0, 1]
 
 
+@pytest.mark.extended
 def test_two_threads_on_one_channel_each_find_their_event_in_the_stream(engine, make_relay, redis_client, monkeypatch):
     """If another thread is still publishing the event before it, the commit waits for that."""
     # On a busy machine Redis would count as slow, and then no commit waits.
@@ -199,6 +201,7 @@ def test_the_database_proves_the_order_if_redis_has_forgotten_it(engine, make_re
     assert values(redis_client) == [1, 2]
 
 
+@pytest.mark.extended
 def test_an_event_waits_for_an_earlier_one_that_is_unpublished(engine, make_relay, redis_client, facts, producer):
     relay: Relay = make_relay(engine, STREAMS, commit_wait=BOUND, poller_delay=60.0, worker=False)
     commit(producer, engine, "A", 1)

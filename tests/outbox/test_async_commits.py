@@ -94,6 +94,7 @@ async def test_an_event_that_was_lost_through_the_bare_driver_is_not_published(
     assert values(redis_client) == []
 
 
+@pytest.mark.extended
 async def test_a_rollback_by_another_task_between_our_statements_makes_no_ghost(
     relay, one_connection, engine, redis_client
 ):

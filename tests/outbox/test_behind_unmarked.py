@@ -48,6 +48,7 @@ def test_it_goes_with_the_first_poll_and_each_process_marks_its_own(app, worker,
     assert facts.of(ClaimLost) == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_it_waits_behind_an_unsent_event_and_other_channels_go_on(app, make_worker, engine, redis_client, facts):
     worker = make_worker(predecessor_wait=600)
@@ -64,6 +65,7 @@ def test_it_waits_behind_an_unsent_event_and_other_channels_go_on(app, make_work
     wait_until(lambda: worker.run_once() and len(entries_in_order(redis_client)) == 5)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_sequence_of_an_undone_event_does_not_let_it_pass(app, worker, engine, redis_client):
     """The database has lost event 1 in a failover. Python records a new 1, and is slow to send it."""
@@ -77,6 +79,7 @@ def test_the_sequence_of_an_undone_event_does_not_let_it_pass(app, worker, engin
     assert sequences(redis_client) == [1]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("redis_loses_all", [False, True])
 def test_the_event_before_it_may_never_be_marked(app, worker, engine, redis_client, redis_loses_all):
@@ -98,6 +101,7 @@ def test_the_event_before_it_may_never_be_marked(app, worker, engine, redis_clie
     assert sequences(redis_client) == [1, 2, 3]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_old_event_is_not_claimed_needlessly(app, worker, engine, facts):
     record_unsent(app, engine)

@@ -150,6 +150,7 @@ def in_a_procedure(relay: Relay, engine: Engine, first: str, second: str, meet: 
         relay.record(session, event("C"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "transact",
     [in_a_savepoint, in_a_listener, in_relay_begin, in_a_procedure],
@@ -168,6 +169,7 @@ def test_deadlock(relay, engine, redis_client, facts, transact):
     check(engine, redis_client, facts, committed)
 
 
+@pytest.mark.extended
 def test_a_savepoint_in_sql(relay, engine, redis_client, facts):
     with Session(engine) as session, session.begin():
         relay.record(session, event("A", 1))

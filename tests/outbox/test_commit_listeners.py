@@ -50,6 +50,7 @@ def test_a_listener_finds_the_new_objects(engine, listened, make_relay, redis_cl
     assert values(redis_client) == [1]
 
 
+@pytest.mark.extended
 def test_the_commit_looks_for_its_events_once(engine, listened, make_relay):
     event.listen(listened, "before_commit", lambda session: session.add(Row(name="audit")))
     relay = make_relay(engine, worker=False)
@@ -61,6 +62,7 @@ def test_the_commit_looks_for_its_events_once(engine, listened, make_relay):
     assert len([each for each in statements if "outbox_event" in each]) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("outer", [None, "rollback_only", "create_savepoint"])
 @pytest.mark.parametrize("first", [[], ["first"]], ids=["only the listener records", "both record"])
 def test_what_a_listener_rolls_back_is_not_published(engine, listened, make_relay, redis_client, outer, first):

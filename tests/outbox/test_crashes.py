@@ -50,6 +50,7 @@ def all_published(engine: Engine, count: int) -> Callable[[], bool]:
     return lambda: statuses(engine) == {"PUBLISHED": count}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_killed_before_the_commit_nothing_is_left(reach, engine, survivor, redis_client, facts):
     reach("produce", "before_commit").kill()

@@ -78,6 +78,7 @@ def by_a_new_login(driver):
     driver.change_user(*driver.login)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("engine_driver", "lose"),
     [

@@ -100,6 +100,7 @@ def test_a_stop_and_a_test_do_not_wait(need, busy, engine):
     assert statuses(engine) == {"PUBLISHED": 2}
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_whose_channel_redis_has_forgotten_does_not_wait(busy, engine, redis_client):
     assert redis_client.delete(*redis_client.keys("*room:A*"))
@@ -107,6 +108,7 @@ def test_an_event_whose_channel_redis_has_forgotten_does_not_wait(busy, engine, 
     wait_until(lambda: [entry.sequence for entry in entries(redis_client)] == [1, 2, 3])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_stream_that_only_another_process_declares_as_durable_does_not_wait(busy, engine, make_relay):
     make_relay(engine, [Stream(name="room", retention=0, durable=True)], worker=False)
@@ -115,6 +117,7 @@ def test_a_stream_that_only_another_process_declares_as_durable_does_not_wait(bu
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 3})
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_hurry_also_holds_for_the_rows_behind_a_full_batch(busy, engine, monkeypatch):
     monkeypatch.setattr("zzol_relay.outbox.after_commit.BATCH", 4)

@@ -65,6 +65,7 @@ def test_it_warns_once(steps, relay, engine, caplog):
     assert "secret" not in str([vars(each) for each in caplog.records])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("requests", "types"),
     [
@@ -88,6 +89,7 @@ def test_the_warned_types_are_bounded(relay, engine, caplog, monkeypatch):
     assert caplog.text.count(WARNING) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("autoflush", [True, False])
 def test_other_requests_do_not_warn(autoflush, relay, engine, caplog):
     for steps in (

@@ -2,6 +2,7 @@
 
 import functools
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -137,6 +138,7 @@ def batches(draw: st.DrawFn) -> tuple[list[OutgoingEvent], dict[int, Status]]:
     return draw(st.permutations(rows)), statuses
 
 
+@pytest.mark.extended
 @given(batches(), st.sampled_from(["skip", "block"]), st.sampled_from([3, 500]))
 def test_every_plan_keeps_the_order_and_loses_no_row(batch, policy, batch_rows):
     rows, statuses = batch

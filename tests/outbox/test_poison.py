@@ -51,6 +51,7 @@ def test_an_event_that_crashes_its_poller_becomes_a_dead_letter_alone(producer, 
     assert max(row.retry_count for row in outbox_rows(engine) if row.channel != "room:K") <= 3
 
 
+@pytest.mark.extended
 def test_the_events_of_a_killed_poller_are_published_quickly(producer, worker, engine, redis_client, facts, claims):
     """In large batches, and not one by one."""
     for n in range(5):
@@ -85,6 +86,7 @@ def test_a_refused_event_becomes_a_dead_letter_while_the_others_go_on(producer, 
     assert [e.sequence for e in found if e.subject == "room:A"] == [1, 3]
 
 
+@pytest.mark.extended
 def test_a_replayed_row_keeps_its_number_until_it_is_published(producer, engine, redis_client, make_worker, claims):
     """If the reply of Redis is lost, the event is sent again with the same number, and Redis ignores it."""
     worker = make_worker(max_attempts=1)

@@ -43,6 +43,7 @@ def test_a_poller_without_streams_publishes_and_marks_events_in_order(producer, 
     assert worker.run_once() == 0
 
 
+@pytest.mark.extended
 def test_new_events_belong_to_their_process_for_poller_delay(engine, make_relay, worker, redis_client):
     """The process that recorded them is publishing them."""
     app: Relay = make_relay(engine, STREAMS, worker=False, poller_delay=60.0)
@@ -71,6 +72,7 @@ def test_no_transaction_and_no_connection_is_held_while_publishing(producer, wor
     assert held == [0, 1]
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_pollers_that_run_at_the_same_time_publish_each_event_once_and_in_order(
     producer, engine, redis_client, make_worker, worker
@@ -90,6 +92,7 @@ def test_pollers_that_run_at_the_same_time_publish_each_event_once_and_in_order(
     assert len(entries_in_order(redis_client)) == 240
 
 
+@pytest.mark.extended
 def test_an_event_waits_while_another_poller_holds_the_one_before_it(producer, worker, engine, redis_client, facts):
     """SKIP LOCKED alone would take it."""
     record(producer, engine, "A", 2)
@@ -147,6 +150,7 @@ def test_a_poller_that_has_lost_its_claim_changes_nothing(producer, worker, engi
     assert second.settle(held.token, Status.IN_PROGRESS, [(row_id, "1-0")]) == {row_id}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", ["poller", "after_commit"])
 def test_only_events_that_were_marked_are_reported(path, engine, make_relay, facts):
     relay: Relay = make_relay(engine, STREAMS, worker=False, mode="polling" if path == "poller" else "hybrid")
@@ -161,6 +165,7 @@ def test_only_events_that_were_marked_are_reported(path, engine, make_relay, fac
     assert settled == [(path, events[0].event_id), (path, events[2].event_id)]
 
 
+@pytest.mark.extended
 def test_a_poller_that_is_stopped_gives_its_events_back(producer, engine, facts, make_relay):
     """They lose no attempt. Only those that it still held are reported."""
     events = record(producer, engine, "A", 3)
@@ -176,6 +181,7 @@ def test_a_poller_that_is_stopped_gives_its_events_back(producer, engine, facts,
     assert len(facts.of(Claimed)) == 1, "it claims no more"
 
 
+@pytest.mark.extended
 def test_events_behind_one_whose_answer_was_lost_are_not_sent(producer, engine, make_relay, redis_client, monkeypatch):
     """They were claimed while it was on its way. If they were marked and it was not, it could never go again."""
     worker: Relay = make_relay(engine, STREAMS, worker=False, batch_rows=2, predecessor_wait=60.0)
@@ -194,6 +200,7 @@ def test_events_behind_one_whose_answer_was_lost_are_not_sent(producer, engine, 
     assert [entry.sequence for entry in entries(redis_client)] == [1, 2, 3]
 
 
+@pytest.mark.extended
 def test_large_payloads_go_through_in_bounded_batches(producer, engine, redis_client, facts, make_worker):
     worker = make_worker(batch_rows=10, batch_bytes=100_000)
     with producer.begin(engine) as connection:
@@ -203,6 +210,7 @@ def test_large_payloads_go_through_in_bounded_batches(producer, engine, redis_cl
     assert max(len(fact.event_ids) for fact in facts.of(Claimed)) == 2
 
 
+@pytest.mark.extended
 def test_a_slow_poller_checks_its_claim_before_it_publishes(producer, engine, make_relay, redis_client, facts):
     """Another poller may have taken over the events."""
     worker: Relay = make_relay(engine, STREAMS, worker=False, claim_lease=0.000003)
@@ -213,6 +221,7 @@ def test_a_slow_poller_checks_its_claim_before_it_publishes(producer, engine, ma
     assert entries(redis_client) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("claim", "late"), [(UNCLAIMED, 1), (b"t" * 16, 0)], ids=["waits for its retry", "is published"]
 )
@@ -227,6 +236,7 @@ def test_events_behind_one_that_waits_for_its_retry_wait_as_long(claim, late, pr
     assert {tuple(row) for row in outbox_rows(engine, columns)[1:]} == {(late, "PENDING", 0)}
 
 
+@pytest.mark.extended
 def test_a_busy_channel_of_another_poller_does_not_delay_other_channels(
     producer, engine, redis_client, make_worker, database
 ):
@@ -240,6 +250,7 @@ def test_a_busy_channel_of_another_poller_does_not_delay_other_channels(
     assert [e.subject for e in entries(redis_client)].count("room:B") == 3
 
 
+@pytest.mark.extended
 def test_the_first_claim_of_a_poller_delays_no_events(producer, worker, engine, redis_client, facts):
     """Even if a channel has more events than one batch takes, as after an outage. The poller only has to learn the
     state of the shard, so the events keep their place."""
@@ -258,6 +269,7 @@ def test_an_outage_that_the_poller_meets_costs_no_attempt(producer, engine, make
     assert outbox_rows(engine, "status, retry_count") == [("PENDING", 0)] * 2
 
 
+@pytest.mark.extended
 def test_with_an_open_circuit_the_poller_claims_nothing(producer, engine, make_relay, own_redis, facts):
     """Otherwise it would claim the backlog and give it back during the whole outage. It tries to reach Redis first."""
     slow = {"reconnect_delay": 60.0, "reconnect_delay_max": 60.0}

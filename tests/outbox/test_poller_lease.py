@@ -22,6 +22,7 @@ def has_asked_for_the_lease(fact: object) -> bool:
     return isinstance(fact, LoopSucceeded) and fact.loop == "poller-lease"
 
 
+@pytest.mark.extended
 def test_one_process_polls_until_it_stops(producer, engine, make_relay):
     first = make_relay(engine, [], poller_lease=LONG)
     first.facts.wait_for(has_asked_for_the_lease)

@@ -55,6 +55,7 @@ def test_four_statements_follow_the_wake_query(engine, outbox, monkeypatch):
     assert before_redis == ["SELECT", "SELECT", "UPDATE", "COMMIT"]
 
 
+@pytest.mark.extended
 def test_a_steady_flow_does_not_hide_parked_rows(engine, outbox, clock, redis_client):
     """Another process has parked the row, and its hold has ended unseen by this one."""
     commit_one(engine.url, "room:B", "0")

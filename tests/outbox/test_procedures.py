@@ -57,6 +57,7 @@ def test_the_rows_are_those_of_python(engine, caller, make_relay):
     assert relay.run_once() == len(channels) + 8
 
 
+@pytest.mark.extended
 def test_it_refuses_what_python_refuses_and_the_transaction_goes_on(engine, caller, make_relay):
     relay = make_relay(engine, STREAMS, start=False)
     keys = ["", " A", "A ", "A\n", "a\0b", "a\xa0b", "a\u200bb", "a\u2028b", "x" * 129, "x" * 70_000]
@@ -131,6 +132,7 @@ def deadlocks(connection: Any, channel: str, data: str, in_procedure: bool) -> b
     return False
 
 
+@pytest.mark.extended
 def test_eight_writers_and_python_keep_order_and_count(engine, caller, make_relay, redis_client):
     execute(engine, CATCHING)
     execute(engine, f"GRANT EXECUTE ON PROCEDURE catching TO '{caller.username}'@'127.0.0.1'")
@@ -196,6 +198,7 @@ def only_the_wake_query(engine: Engine, caller: URL, make_relay: Any, monkeypatc
     return relay
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_the_wake_query_wakes_the_poller(caller, only_the_wake_query, redis_client):
     for number in range(3):
@@ -205,6 +208,7 @@ def test_the_wake_query_wakes_the_poller(caller, only_the_wake_query, redis_clie
     wait_until(lambda: only_the_wake_query._process.outbox.waker._published_at > 0)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_events_of_a_paused_stream_do_not_wake_the_poller(caller, only_the_wake_query, facts):
     only_the_wake_query.pauses.pause("stream", "room", reason="a test")

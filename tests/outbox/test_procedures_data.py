@@ -51,6 +51,7 @@ def test_both_accept_the_same_characters_in_a_key(connection):
         assert procedure_accepts(connection, channel=f"room:a{chr(point)}b") == (point in good), hex(point)
 
 
+@pytest.mark.extended
 def test_both_accept_the_same_json(connection):
     chance = random.Random(2)
     texts = [damaged(chance, random_json(chance)).encode() for _ in range(600)]

@@ -31,6 +31,7 @@ def test_a_delay_is_the_same_in_every_time_zone(engine, mode):
         assert run(connection, "SELECT @cancelled") == 1
 
 
+@pytest.mark.extended
 def test_an_installation_without_it_gets_it_from_its_owner(engine):
     owner = create_user(engine, "procedures").render_as_string(hide_password=False)
     sql_api.install(owner, STREAMS)

@@ -36,6 +36,7 @@ def test_a_team_may_leave_out_the_grants_on_procedures_that_it_does_not_use(engi
     assert "each call of zzol_position fails" in line.found
 
 
+@pytest.mark.extended
 def test_serve_starts_after_a_restore_and_logs_the_grants(engine, redis_server, monkeypatch):
     install_without(engine, "record")
     started = []
@@ -69,6 +70,7 @@ def test_the_locks_of_a_backup_are_no_finding(engine, redis_server):
     relay.stop()
 
 
+@pytest.mark.extended
 def test_rebuilt_tables_are_no_restore_for_a_user_who_sees_the_procedures(engine):
     install_without(engine)
     execute(engine, "CALL zzol_record('room:A', 'moved', '{}')")

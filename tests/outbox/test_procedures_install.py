@@ -84,6 +84,7 @@ def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine
     assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event") == [calling.result() + 7]
 
 
+@pytest.mark.extended
 def test_an_interrupted_upgrade_is_finished_by_the_owner(engine, owner, monkeypatch):
     sql_api.install(owner, STREAMS)
     execute(engine, "DROP PROCEDURE zzol_write")
@@ -113,6 +114,7 @@ def test_problems(engine, owner):
     assert column(engine, "SELECT channel FROM zzol_outbox_channel") == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_commands(engine, owner, database_url, redis_server, make_relay):
     migrate(engine)
@@ -132,6 +134,7 @@ def test_the_commands(engine, owner, database_url, redis_server, make_relay):
     assert verdict() == "ok"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_another_prefix_and_schema(engine, database_server):
     settings = Settings(table_prefix="", schema=engine.url.database)

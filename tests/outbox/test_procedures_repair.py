@@ -132,6 +132,7 @@ def test_an_old_version_works_until_its_owner_updates_it_and_callers_keep_their_
         assert run(connection, "SELECT @cancelled") == 1
 
 
+@pytest.mark.extended
 def test_a_dropped_owner_is_named_and_both_repairs_work(engine, caplog):
     owner = create_user(engine, "procedures")
     user = f"'{owner.username}'@'127.0.0.1'"
@@ -158,6 +159,7 @@ def test_a_dropped_owner_is_named_and_both_repairs_work(engine, caplog):
     assert check(engine.url).verdict == "ok"
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_serve_does_not_start_without_the_owner(engine, database_server, redis_server, tmp_path):
     own = create_engine(database_server.create_database("ownerless"))

@@ -56,6 +56,7 @@ def test_the_script_installs_what_the_command_installs_in_any_session(engine, re
     assert column(engine, "SELECT channel FROM zzol_outbox_event ORDER BY id") == ["room:é😀", "chat:A"]
 
 
+@pytest.mark.extended
 def test_the_script_stops_before_it_does_harm(engine, relay_tables, monkeypatch):
     script, owner = printed("--stream", "chat"), create_user(engine, "procedures")
     execute(engine, "CREATE PROCEDURE zzol_write() BEGIN END")
@@ -84,6 +85,7 @@ def test_the_script_says_so_if_mariadb_lacks_its_variable(engine, relay_tables):
     assert column(engine, "SELECT name FROM zzol_outbox_stream") == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_tables_and_procedures_with_another_prefix_and_schema(engine):
     env = {"ZZOL_DATABASE_URL": NOWHERE, "ZZOL_TABLE_PREFIX": "my_", "ZZOL_SCHEMA": engine.url.database}
@@ -94,6 +96,7 @@ def test_tables_and_procedures_with_another_prefix_and_schema(engine):
         assert run(connection, "SELECT channel FROM my_outbox_event") == "room:A"
 
 
+@pytest.mark.extended
 def test_the_manual_reads_and_removes_the_events_of_a_test(engine, relay_tables):
     section = (ROOT / "docs" / "guides/sql.md").read_text(encoding="utf-8").partition("## Test your backend")[2]
     read, remove, make_durable = re.findall(r"```sql\n(.*?)```", section, re.S)[:3]

@@ -51,6 +51,7 @@ def test_a_row_cannot_be_marked_in_the_after_commit_hook(engine, make_relay, fac
     assert statuses(engine) == {"PUBLISHED": 1}
 
 
+@pytest.mark.extended
 def test_a_poller_does_not_publish_an_event_that_is_being_published_after_its_commit(
     engine, make_relay, redis_client, facts
 ):

@@ -78,6 +78,7 @@ def test_a_listener_does_not_deadlock_with_the_rows_of_the_application(relay, en
     assert rows(engine) == [("room:orders", 1, "saved2"), ("room:orders", 2, "saved1")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["session", "scoped", "core", "sqlite"])
 @ON_ONE_DATABASE
 def test_the_events_come_last_sorted_by_channel_and_without_those_rolled_back(
@@ -119,6 +120,7 @@ def test_the_events_come_last_sorted_by_channel_and_without_those_rolled_back(
     assert values(redis_client) == [1, 2, 3, ["then"]]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_an_async_session(relay, engine, database_url, redis_client):
     async_engine = create_async_engine(database_url.replace("pymysql", "asyncmy"))
@@ -132,6 +134,7 @@ async def test_an_async_session(relay, engine, database_url, redis_client):
     assert values(redis_client) == [1]
 
 
+@pytest.mark.extended
 def test_a_caught_deadlock_drops_the_events_before_it(relay, engine):
     meet = threading.Barrier(2, timeout=MAX_WAIT).wait
 
@@ -150,6 +153,7 @@ def test_a_caught_deadlock_drops_the_events_before_it(relay, engine):
     assert sorted(rows(engine)) == [("room:A", 1, "first"), ("room:B", 1, "afterwards")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_wrong_event_is_refused_at_once_and_the_transaction_goes_on(relay, engine):
     with Session(engine) as session, session.begin():
@@ -172,6 +176,7 @@ def test_a_wrong_event_is_refused_at_once_and_the_transaction_goes_on(relay, eng
         relay.record_at_commit(connection, "room:A", "t")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_error_at_the_commit_saves_nothing_also_for_the_next_user_of_the_connection(relay, engine):
     with Session(engine) as session, session.begin():
@@ -188,6 +193,7 @@ def test_an_error_at_the_commit_saves_nothing_also_for_the_next_user_of_the_conn
     assert rows(engine) == [("room:A", 1, "old")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("is_first", [True, False], ids=["poller", "session"])
 def test_a_commit_in_sql_neither_loses_nor_repeats_the_event(relay, engine, redis_client, is_first):
@@ -203,6 +209,7 @@ def test_a_commit_in_sql_neither_loses_nor_repeats_the_event(relay, engine, redi
     assert values(redis_client) == [1]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("mode", ["create_savepoint", "rollback_only"])
 def test_the_helpers_see_it_although_a_fixture_rolls_back(relay, engine, redis_client, mode):
@@ -222,6 +229,7 @@ def test_the_helpers_see_it_although_a_fixture_rolls_back(relay, engine, redis_c
     assert rows(engine) == []
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_only_the_attempt_of_a_handler_that_succeeds_records(engine, make_relay):
     relay = make_relay(engine, [Stream(name="room", groups=True)], start=False)
@@ -242,6 +250,7 @@ async def test_only_the_attempt_of_a_handler_that_succeeds_records(engine, make_
     assert rows(engine)[2:] == [("room:echo", 1, "echoed"), ("room:echo", 2, "echoed")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("twophase", [False, True])
 def test_a_listener_of_a_mapper(relay, engine, twophase):
@@ -257,6 +266,7 @@ def test_a_listener_of_a_mapper(relay, engine, twophase):
     assert rows(engine) == [("room:A", 1, "ordered")]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_relays_that_share_a_transaction_lock_in_a_fixed_order(relay, engine, make_relay):
     migrate(engine.url.render_as_string(hide_password=False), settings=Settings(table_prefix="billing_"))

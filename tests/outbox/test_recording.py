@@ -84,6 +84,7 @@ def test_a_rollback_publishes_nothing_and_leaves_no_row(record, engine, redis_cl
     assert outbox_rows(engine) == []
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("api", ["orm", "core"])
 def test_a_rolled_back_savepoint_takes_only_its_own_events(api, relay, record, engine, redis_client):
@@ -103,6 +104,7 @@ def test_a_rolled_back_savepoint_takes_only_its_own_events(api, relay, record, e
     assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1), (2, 2)]
 
 
+@pytest.mark.extended
 def test_events_of_a_savepoint_on_the_connection_are_rolled_back_with_it(record, redis_client, facts, session):
     connection = session.connection()
     savepoint = connection.begin_nested()
@@ -114,6 +116,7 @@ def test_events_of_a_savepoint_on_the_connection_are_rolled_back_with_it(record,
     assert [len(fact.event_ids) for fact in facts.of(Recorded)] == [1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("moment", ["before_commit", "after_flush"])
 def test_listeners_of_the_session_may_record(record, engine, redis_client, facts, moment):
     """Some applications collect their events and record them at the end."""
@@ -131,6 +134,7 @@ def test_listeners_of_the_session_may_record(record, engine, redis_client, facts
     assert [len(fact.event_ids) for fact in facts.of(Recorded)] == [1, 1], "the second commit sends only its own event"
 
 
+@pytest.mark.extended
 def test_a_session_bound_to_a_connection_publishes_after_its_commit(record, engine, redis_client):
     with engine.connect() as connection, Session(bind=connection) as session:
         record(session, room_event())
@@ -138,6 +142,7 @@ def test_a_session_bound_to_a_connection_publishes_after_its_commit(record, engi
         assert len(entries(redis_client)) == 1
 
 
+@pytest.mark.extended
 def test_a_commit_that_raises_publishes_nothing(record, engine, redis_client, facts, make_engine):
     """Nobody knows whether it has succeeded. If so, the poller finds the row."""
     own = make_engine(engine.url)
@@ -165,6 +170,7 @@ def test_record_all_locks_in_sorted_order_and_returns_in_the_given_order(relay, 
     assert relay.record_all(session, []) == []
 
 
+@pytest.mark.extended
 def test_core_publishes_nothing_when_its_block_raises_or_rolls_back(relay, record, engine, redis_client):
     with pytest.raises(ZeroDivisionError), relay.begin(engine) as connection:
         record(connection, room_event())
@@ -190,6 +196,7 @@ BAD: list[tuple[type[Exception], Event]] = [
 ]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(("error", "bad"), BAD)
 def test_a_refused_event_writes_nothing_and_the_session_goes_on(relay, engine, redis_client, error, bad, session):
@@ -223,6 +230,7 @@ def test_sequences_of_the_caller_must_rise(relay, engine, redis_client, session)
     assert [e.sequence for e in entries(redis_client)] == [10, 11]
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_recording_outside_the_transaction_is_refused(relay, record, engine, tmp_path, make_engine):
     elsewhere = make_engine(f"sqlite:///{tmp_path}/other.db")
@@ -244,6 +252,7 @@ def test_recording_outside_the_transaction_is_refused(relay, record, engine, tmp
         record(object(), room_event())
 
 
+@pytest.mark.extended
 def test_commit_does_not_raise_if_publishing_fails(relay, record, engine, monkeypatch, session):
     """The data is committed already. The error is logged and counted, and the poller publishes the event."""
     monkeypatch.setattr(AfterCommit, "publish", lambda self, events: 1 / 0)
@@ -254,6 +263,7 @@ def test_commit_does_not_raise_if_publishing_fails(relay, record, engine, monkey
     assert statuses(engine) == {"PENDING": 1}
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_an_event_id_can_be_recorded_only_once(relay, engine, redis_client, session):
     """A deterministic id makes a second attempt recognisable. Refused, it leaves the transaction as it was."""
@@ -271,6 +281,7 @@ def test_an_event_id_can_be_recorded_only_once(relay, engine, redis_client, sess
     assert len(outbox_rows(engine)) == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("given", [None, 1])
 def test_a_missing_row_of_outbox_channel_is_named_in_the_error(relay, given, session):
     relay.record(session, room_event())
@@ -280,6 +291,7 @@ def test_a_missing_row_of_outbox_channel_is_named_in_the_error(relay, given, ses
         relay.record(session, room_event(sequence=given))
 
 
+@pytest.mark.extended
 def test_the_poller_sends_the_same_entry_as_the_commit(relay, engine, redis_client, facts):
     """Also if the type is an enum."""
 
@@ -298,6 +310,7 @@ def test_the_poller_sends_the_same_entry_as_the_commit(relay, engine, redis_clie
     assert [fields for _, fields in published] == [fields for _, fields in polled]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("charset", ["utf8", "latin1"])
 def test_text_outside_the_connections_character_set_is_refused(record, engine, charset, make_engine):
     own = make_engine(engine.url.update_query_dict({"charset": charset}))

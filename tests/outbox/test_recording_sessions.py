@@ -69,6 +69,7 @@ def test_the_procedures_record_behind_commits_that_are_newer_than_the_snapshot(e
     assert outbox_rows(engine, "channel, sequence")[2:] == [("room:A", 2), ("chat:A", 1), ("room:T", 2)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("known", [False, True])
 def test_waiters_survive_a_rollback_if_the_channel_exists_and_can_run_again_if_not(engine, known):
     sql_api.install(engine, STREAMS)
@@ -94,6 +95,7 @@ def test_waiters_survive_a_rollback_if_the_channel_exists_and_can_run_again_if_n
     assert outbox_rows(engine, "sequence") == [(1,), (2,), (3,)]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("how", ["statement", "listener", "translation"])
 def test_events_reach_the_relay_from_a_session_in_another_database(

@@ -47,6 +47,7 @@ def test_the_ids_of_replies_never_change():
     assert CAUSE.reply("rewarded").event_id == uuid.uuid5(CAUSE.event_id, "reply:rewarded")
 
 
+@pytest.mark.extended
 def test_a_handler_rewards_two_players(engine, make_shop, redis_client):
     relay = make_shop(max_attempts=1)
 

@@ -71,6 +71,7 @@ RECORDS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("write", "record"), [*((write, "record") for write in WRITES), ("flush", "at_commit"), ("flush", "scheduled")]
 )
@@ -134,6 +135,7 @@ def test_a_connection_that_was_given_to_the_session_may_have_written_before(rela
     assert (count(engine, "shop_order"), values(redis_client)) == (1, [1])
 
 
+@pytest.mark.extended
 def test_a_two_phase_commit_may_use_both_connections(relay, engine, make_engine, redis_client):
     with RoutingSession(engine, info={"orders": make_engine(engine.url)}, twophase=True) as session, session.begin():
         session.add(Order(id=1))

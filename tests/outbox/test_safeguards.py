@@ -22,6 +22,7 @@ def test_a_relay_has_recovery_also_after_a_fork(worker):
     assert worker._process.outbox._delivery.safeguards is worker._process.recovery
 
 
+@pytest.mark.extended
 def test_by_itself_the_outbox_passes_a_discarded_event(bare_outbox, producer, engine):
     record(producer, engine, "A")
     assert bare_outbox.publish_due() == 1
@@ -31,6 +32,7 @@ def test_by_itself_the_outbox_passes_a_discarded_event(bare_outbox, producer, en
     assert statuses(engine) == {"PUBLISHED": 2, "DISCARDED": 1}
 
 
+@pytest.mark.extended
 def test_by_itself_the_outbox_makes_a_dead_letter_of_a_used_sequence(bare_outbox, producer, engine):
     record(producer, engine, "A", 2)
     assert bare_outbox.publish_due() == 2

@@ -44,6 +44,7 @@ def test_a_two_phase_commit(record, engine, redis_client):
     assert in_outbox(engine) == values(redis_client) == [1, 2, 3]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("end", ["flush", "close", "commit"])
 def test_a_connection_and_its_sessions_keep_the_order_of_the_calls(record, relay, engine, redis_client, end):
@@ -60,6 +61,7 @@ def test_a_connection_and_its_sessions_keep_the_order_of_the_calls(record, relay
     assert in_outbox(engine) == values(redis_client) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("begin", ["relay", "engine"])
 def test_a_session_that_only_flushes(record, relay, engine, redis_client, begin):
@@ -76,6 +78,7 @@ def test_a_session_that_only_flushes(record, relay, engine, redis_client, begin)
     assert values(redis_client) == [1]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_session_with_a_savepoint_undoes_only_its_own_events(record, relay, engine, redis_client):
     with relay.begin(engine) as connection:
@@ -89,6 +92,7 @@ def test_a_session_with_a_savepoint_undoes_only_its_own_events(record, relay, en
     assert in_outbox(engine) == values(redis_client) == [1, 2, 3]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_session_on_the_connection_of_another_session(record, relay, engine, redis_client):
     with Session(engine) as outer, recorded_events(relay) as events:
@@ -102,6 +106,7 @@ def test_a_session_on_the_connection_of_another_session(record, relay, engine, r
     assert in_outbox(engine) == values(redis_client) == [1, 2, 3]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_session_that_commits_for_its_block(record, relay, engine, redis_client):
     with relay.begin(engine) as connection:
@@ -112,6 +117,7 @@ def test_a_session_that_commits_for_its_block(record, relay, engine, redis_clien
     assert in_outbox(engine) == values(redis_client) == [1, 2]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_next_transaction_of_a_connection_knows_nothing_of_the_last(record, engine, redis_client):
     with engine.connect() as connection:

@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "zzol_relay"
 DESIGN = (ROOT / "DESIGN.md").read_text()
@@ -48,6 +50,7 @@ def test_each_path_in_a_docstring_exists():
     assert missing == []
 
 
+@pytest.mark.extended
 def test_each_function_of_the_design_is_in_its_file():
     named = FUNCTION_IN_FILE.findall(DESIGN)
     missing = [f"{name} in {file}" for name, file in named if name not in defined_in(ROOT / file)]

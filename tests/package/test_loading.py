@@ -89,6 +89,7 @@ FIRST_USES = """
 """
 
 
+@pytest.mark.extended
 def test_each_first_use_finds_the_names_and_their_types(run_child):
     script = """
     def attributes():

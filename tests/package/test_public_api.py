@@ -42,6 +42,7 @@ def test_the_public_names_are_pinned_and_documented():
         assert thing.__doc__ or not isinstance(thing, type), name
 
 
+@pytest.mark.extended
 def test_what_a_module_offers_exists():
     public = {f"zzol_relay{name}" for name in (*surface.MODULES, ".core.telemetry")}
     for name in sorted({*MODULES, *public}):
@@ -51,12 +52,14 @@ def test_what_a_module_offers_exists():
         assert [each for each in offered if not hasattr(module, each)] == [], name
 
 
+@pytest.mark.extended
 def test_importing_the_library_imports_neither_the_command_line_nor_migrations(run_child):
     """An application pays for what it uses: alembic, typer and rich are the operator's."""
     script = "import sys, zzol_relay; print(*sorted(m for m in ('alembic', 'typer', 'rich') if m in sys.modules))"
     assert run_child(script).output() == [""]
 
 
+@pytest.mark.extended
 def test_the_package_needs_nothing_but_its_dependencies(run_child):
     """What extras bring is imported where it is needed, never when a module is loaded."""
     script = """
@@ -81,6 +84,7 @@ def test_the_package_needs_nothing_but_its_dependencies(run_child):
     run_child(script, *needed).output()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("extra", "module"), [("game", "game_server.demo.__main__"), ("loadtest", "loadtest.cli")])
 def test_a_program_starts_with_its_extra_alone(extra, module, run_child):
     installed = {name for name, _ in _required_by("zzol-relay", extra, set())}

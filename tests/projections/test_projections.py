@@ -64,6 +64,7 @@ async def process(sqlite_engine, make_relay, redis_server, monkeypatch):
         yield start
 
 
+@pytest.mark.extended
 async def test_processes_agree_whenever_they_start(process):
     seen: list[Any] = []
     one = await process(shards=2, on_change=seen.append)
@@ -185,6 +186,7 @@ async def test_entries_that_no_process_read_are_reported(process, redis_client, 
     assert "trimmed" in facts.of(LoopFailed)[0].error
 
 
+@pytest.mark.extended
 async def test_a_process_that_missed_entries_loads_a_snapshot(process, redis_client, redis_proxy, proxied_url):
     one, two = await process(), await process(proxied_url)
     await two.publish("room:A", "a")
@@ -199,6 +201,7 @@ async def test_a_process_that_missed_entries_loads_a_snapshot(process, redis_cli
     await until(lambda: types(two) == ("a", "b", "c"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("used", [True, False])
 async def test_after_a_loss_the_process_that_knows_most_wins(used, process, redis_client, redis_proxy, proxied_url):
     """Even if a process that knows nothing has saved its snapshot first."""
@@ -217,6 +220,7 @@ async def test_after_a_loss_the_process_that_knows_most_wins(used, process, redi
     await until(lambda: types(two) == ("a", "b") and (one == two if used else not one))
 
 
+@pytest.mark.extended
 async def test_a_timer_fires_once_and_can_be_moved(process):
     processes = [await process() for _ in range(3)]
     keys = [f"r{number}" for number in range(20)]

@@ -87,6 +87,7 @@ def kill():
     raise Killed
 
 
+@pytest.mark.extended
 async def test_entries_and_states_move_up_and_down(make, engine, redis_client):
     await count_once(make(), engine, 1)
     for count, (old, new) in enumerate(((1, 4), (4, 3)), 2):
@@ -281,6 +282,7 @@ async def test_the_privileges_of_the_manual_are_enough(make, make_relay, engine,
     assert [each for each in redis_client.acl_log() if each["object"] != "client|setinfo"] == []
 
 
+@pytest.mark.extended
 def test_refusals_change_nothing(make, engine, database):
     relay = make()
     assert not relay.reshard("room", 1)

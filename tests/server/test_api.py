@@ -211,6 +211,7 @@ def test_bad_requests(server, method, body, status, code):
     assert (response.status_code, response.json()["error"]["code"]) == (status, code)
 
 
+@pytest.mark.extended
 def test_slow_requests_are_limited_and_closed(server):
     half = f"POST /api/publish HTTP/1.1\r\nHost: x\r\nX-API-Key: {API_KEY}\r\nContent-Length: 9\r\n\r\n{{".encode()
     with server.client(token(), "chat:slow") as client, contextlib.ExitStack() as stack:
@@ -234,6 +235,7 @@ def test_one_connection_offers_http2_like_java_and_then_becomes_a_websocket(serv
             pass
 
 
+@pytest.mark.extended
 def test_an_outage_of_redis_is_an_error_and_not_the_end(server, broker):
     broker.stop(keep_data=True)
     try:

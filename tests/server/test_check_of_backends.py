@@ -96,6 +96,7 @@ def test_a_webhook_gets_a_signed_empty_list(check, status, verdict, said):
     assert {len(events) for _, events in backend.requests} == {0}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("status", "verdict"), [(405, "ok"), (404, "ok"), (302, "warn"), (500, "warn"), (502, "fail")])
 def test_the_backend_gets_no_call_and_no_secret(check, site, status, verdict):
     """Express answers GET with 404 where it has a route for POST."""

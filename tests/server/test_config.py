@@ -96,6 +96,7 @@ def test_kubernetes_sets_the_database_up_with_the_configuration_of_the_servers()
         assert step["volumeMounts"] == servers["containers"][0]["volumeMounts"]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_database_must_fit(server_env, database_url, tmp_path):
     path = tmp_path / "relay.toml"
@@ -122,6 +123,7 @@ def test_the_database_must_fit(server_env, database_url, tmp_path):
     assert "sql-api install --change" in run("serve", "--migrate").err
 
 
+@pytest.mark.extended
 def test_it_starts_without_its_servers_and_without_an_api_key(tmp_path):
     (tmp_path / "relay.toml").write_text("probe_port = 0" + ROOM)
     env = {"ZZOL_DATABASE_URL": NO_DATABASE, "ZZOL_REDIS_URL": f"redis://{NOBODY}", "ZZOL_TOKEN_KEY": TOKEN_KEY}

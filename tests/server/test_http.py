@@ -63,6 +63,7 @@ async def test_an_offer_of_http2_loses_neither_the_body_nor_the_next_request(tal
     assert (await reader.readuntil(b"]")).endswith(b"[2]")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "start",
     [b"GET /", b"GET / HTTP/1.1\r\nCookie: ", b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nTrailer: "],
@@ -94,6 +95,7 @@ async def test_requests_in_a_row_are_not_read_faster_than_they_are_answered(talk
     assert max(waiting_at_reads) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "request_",
     [post(1), b"GET / HTTP/1.1\r\n\r\n", b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"],
@@ -115,6 +117,7 @@ async def test_requests_that_wait_take_little_more_memory_than_their_bytes(talk,
         await reader.readuntil(b"HTTP/1.1 200")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("head", "reason"),
     [
@@ -156,6 +159,7 @@ async def test_a_bare_line_feed_ends_a_header_but_no_chunk(talk):
     assert await reader.read(12) == b"HTTP/1.1 400"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", [b"\n", b"\r\n"])
 async def test_line_ends_may_be_split_between_reads_and_the_body_keeps_its_own(talk, end):
     reader, _ = await talk()

@@ -63,6 +63,7 @@ async def test_a_handshake_may_have_many_cookies_or_a_long_address(served):
     await served.peer("A")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("served", ["listener", "websockets"], indirect=True)
 @pytest.mark.parametrize(
     ("headers", "logged"),
@@ -85,6 +86,7 @@ async def test_a_handshake_beyond_the_limits_is_refused_and_logged_once(served, 
     assert "Traceback" not in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("served", ["listener", "websockets"], indirect=True)
 async def test_a_message_that_is_too_large_is_logged(served, caplog):
     leaving = await served.peer()
@@ -102,6 +104,7 @@ async def test_the_environment_variable_of_the_library_wins(serve, monkeypatch):
         await (await serve()).open(additional_headers={"Cookie": "x" * 9_000})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("sent", "logged"),
     [

@@ -22,6 +22,7 @@ def untested(caplog):
     return {each.library for each in caplog.records if "not tested with" in each.message}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("adapter", ["listener", "websockets"])
 async def test_an_unknown_websockets_makes_and_reads_all_frames(serve, redis_client, monkeypatch, caplog, adapter):  # noqa: F811
     monkeypatch.setattr(websockets.version, "version", "17.99")
@@ -48,6 +49,7 @@ async def test_a_websockets_without_the_hook_of_a_guard_is_refused(serve, monkey
         _ = served.hub.websocket_options
 
 
+@pytest.mark.extended
 async def test_an_unknown_uvicorn_keeps_its_sockets(serve, redis_client, monkeypatch, caplog):  # noqa: F811
     monkeypatch.setattr(uvicorn, "__version__", "0.999.0")
     async with http_session() as http:
@@ -66,6 +68,7 @@ async def test_a_uvicorn_without_the_hook_of_a_guard_is_refused(monkeypatch):
         Listener(None, NoHub(), http_timeout=600, local_pages=False)
 
 
+@pytest.mark.extended
 async def test_the_installed_versions_are_known(serve, caplog):  # noqa: F811
     """If this fails after an update, run tests/server and tests/hub, and then raise ``newest`` of that library."""
     await (await serve("listener")).peer()

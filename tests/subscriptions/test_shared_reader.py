@@ -96,6 +96,7 @@ async def test_an_open_that_fails_or_is_cancelled_leaves_nothing(redis_proxy, pr
     assert feed.shards == {}
 
 
+@pytest.mark.extended
 @FEW_AND_MANY
 async def test_shards_open_and_close_while_entries_come_and_connections_break(
     shards, monkeypatch, redis_client, on_demand, facts
@@ -165,6 +166,7 @@ async def test_a_busy_shard_does_not_hide_the_loss_of_a_quiet_one(monkeypatch, r
     assert loss.stream_key == KEYS[-1]
 
 
+@pytest.mark.extended
 async def test_a_broken_shard_does_not_stop_the_others(monkeypatch, redis_client, subscription, heard, facts):
     monkeypatch.setattr("zzol_relay.subscriptions.redis.reader._BLOCK_SECONDS", 0.1)
     async with subscription(shards=2, subscription_timeout=SHORT) as reading:
@@ -178,6 +180,7 @@ async def test_a_broken_shard_does_not_stop_the_others(monkeypatch, redis_client
         assert await heard.wait(2) == [1, 2]
 
 
+@pytest.mark.extended
 async def test_all_streams_of_a_relay_share_one_connection(sqlite_engine, make_relay, redis_client):
     relay = make_relay(sqlite_engine, [Stream(name="room", shards=20), Stream(name="chat")], start=False)
     streams: list[str] = []
@@ -189,6 +192,7 @@ async def test_all_streams_of_a_relay_share_one_connection(sqlite_engine, make_r
         await until(lambda: len(blocked(redis_client)) == 1)
 
 
+@pytest.mark.extended
 async def test_a_cluster_behind_a_plain_url_gets_a_connection_for_each_shard(subscription, heard, facts):
     """After an outage, these connections come back one after another."""
     config = {"cluster-enabled": "yes", "cluster-port": str(free_port())}

@@ -88,6 +88,7 @@ async def test_a_listener_that_raises_does_not_affect_others(redis_client, caplo
     assert "a listener raised" in caplog.text
 
 
+@pytest.mark.extended
 @ON_VALKEY_TOO
 async def test_if_redis_is_down_it_begins_at_the_time_of_its_start(own_redis, subscription, heard, own_client):
     """A game server that starts during an outage must get the events that were committed meanwhile."""
@@ -104,6 +105,7 @@ async def test_if_redis_is_down_it_begins_at_the_time_of_its_start(own_redis, su
         assert await heard.wait(2) == [2, 3]
 
 
+@pytest.mark.extended
 async def test_a_silent_connection_is_given_up(
     redis_proxy, proxied_url, redis_client, monkeypatch, subscription, heard, facts
 ):
@@ -139,6 +141,7 @@ def connections(client: Any) -> int:
     return sum(each["cmd"] == "xread" for each in client.client_list())
 
 
+@pytest.mark.extended
 async def test_subscriptions_of_a_stream_share_its_readers(sqlite_engine, make_relay, redis_client):
     """Twenty subscriptions need one connection. The last one to stop closes it."""
     relay = make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False)
@@ -167,6 +170,7 @@ async def test_subscriptions_of_a_stream_share_its_readers(sqlite_engine, make_r
             assert await again.wait(1) == [5]
 
 
+@pytest.mark.extended
 async def test_a_new_subscription_gets_nothing_from_before_its_start(
     sqlite_engine, make_relay, redis_client, monkeypatch
 ):

@@ -136,6 +136,7 @@ async def test_each_loss_is_reported_once(older, client, subscription, heard, fa
     publisher.close()
 
 
+@pytest.mark.extended
 async def test_a_failover_to_a_replica_that_was_behind(subscription, heard, facts):
     """The new primary lacks the last acknowledged entries, and gets new ones before the subscription is back."""
     with (

@@ -44,6 +44,7 @@ def test_an_ordinary_user_waits_for_the_lock(engine, make_engine, writer):
     assert column(engine, "SELECT id FROM note") == []
 
 
+@pytest.mark.extended
 def test_a_transaction_that_takes_two_seconds_may_commit(engine, make_engine, writer):
     waiting = "SELECT time FROM information_schema.processlist WHERE db = DATABASE() AND info = 'DELETE FROM note'"
     with ThreadPoolExecutor(1) as thread:
@@ -54,6 +55,7 @@ def test_a_transaction_that_takes_two_seconds_may_commit(engine, make_engine, wr
     assert column(engine, "SELECT id FROM note") == []
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("short_timeout", "writer")
 def test_a_transaction_that_only_reads_is_not_ended(engine, make_engine):
     with engine.connect() as reader:

@@ -167,6 +167,7 @@ def test_filters_and_their_error_messages(relay, outside):
     assert len(events) == 0
 
 
+@pytest.mark.extended
 def test_run_relay_once_returns_the_new_entries(relay, engine, outside):
     with joined(outside) as session:
         # Its key comes first in the index. Next to the rows of an earlier test that the server has yet to purge, the
@@ -188,6 +189,7 @@ def test_run_relay_once_returns_the_new_entries(relay, engine, outside):
         stream_entries(relay, "elsewhere")
 
 
+@pytest.mark.extended
 def test_run_relay_once_waits_for_rows_that_belong_to_a_started_relay(relay, engine, make_relay):
     record(relay, engine)
     execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) + INTERVAL 1 HOUR")
@@ -196,6 +198,7 @@ def test_run_relay_once_waits_for_rows_that_belong_to_a_started_relay(relay, eng
     assert len(run_relay_once(relay)) == 1
 
 
+@pytest.mark.extended
 def test_run_relay_once_says_why_it_could_not_publish(relay, engine, redis_client, redis_server):
     (event,) = record(relay, engine)
     key = outbox_rows(engine)[0].stream_key
@@ -243,6 +246,7 @@ def test_the_next_test_may_begin_with_the_same_channel(relay, engine, redis_clie
     assert [(entry.data, entry.sequence) for entry in entries(redis_client, shards=2)] == [(0, 1), (1, 1)]
 
 
+@pytest.mark.extended
 def test_committed_events_are_published_once_as_usual(relay, engine, redis_client):
     """Even if the outer transaction commits in the end."""
     with publish_uncommitted_for_tests(relay):

@@ -120,6 +120,7 @@ async def test_it_needs_no_consumer(relay, schedule):
     assert [entry.type for entry in stream_entries(relay, "room")] == ["first", "second"]
 
 
+@pytest.mark.extended
 async def test_a_handler_that_fails_fails_the_test(relay, schedule):
     relay.consumer("broken", stream="room")(lambda session, event: 1 / 0)
     schedule(100, "tick")

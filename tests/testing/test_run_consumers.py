@@ -41,6 +41,7 @@ def record(relay, engine, type):
         relay.record(connection, "room:A", type)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("started", [False, True], ids=["not started", "started"])
 def test_it_follows_a_chain_of_consumers_again_and_again(relay, engine, started):
     relay.consumer("mails", stream="mail")(save)
@@ -69,6 +70,7 @@ async def test_an_async_consumer_that_begins_at_the_end(engine, make_relay):
     assert seen(engine) == ["created"]
 
 
+@pytest.mark.extended
 async def test_each_call_tries_a_failed_event_once_more_and_handles_replays(relay, engine):
     is_broken = True
 
@@ -114,6 +116,7 @@ class Yielding:
         yield save(session, event)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "handler",
     [yielding, async_yielding, decorated, functools.partial(decorated), Yielding()],
@@ -130,6 +133,7 @@ async def test_a_handler_that_yields_fails_and_its_event_is_kept(handler, relay,
     assert seen(engine) == ["created"]
 
 
+@pytest.mark.extended
 async def test_a_handler_that_yields_fails_behind_an_async_decorator(engine, make_relay):
     async_engine = create_async_engine(engine.url.set(drivername="mysql+aiomysql"))
     relay = make_relay(async_engine, STREAMS, start=False)
@@ -140,6 +144,7 @@ async def test_a_handler_that_yields_fails_behind_an_async_decorator(engine, mak
     await async_engine.dispose()
 
 
+@pytest.mark.extended
 async def test_a_decorator_may_run_the_generator_and_return_its_results(relay, engine):
     @relay.consumer("rooms", stream="room")
     @functools.wraps(yielding)
@@ -152,6 +157,7 @@ async def test_a_decorator_may_run_the_generator_and_return_its_results(relay, e
     assert seen(engine) == ["created"]
 
 
+@pytest.mark.extended
 async def test_a_yield_that_a_lambda_hides_is_warned_of_once(relay, engine, caplog):
     relay.consumer("rooms", stream="room")(lambda session, event: yielding(session, event))
     record(relay, engine, "created")
@@ -161,6 +167,7 @@ async def test_a_yield_that_a_lambda_hides_is_warned_of_once(relay, engine, capl
     assert [(each.consumer, each.generator) for each in warnings] == [("rooms", "yielding")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("other", [yielding, async_yielding, lambda session, event: (each for each in event.type)])
 async def test_a_handler_that_has_run_may_return_another_generator(other, relay, engine):
     @relay.consumer("rooms", stream="room")
@@ -173,6 +180,7 @@ async def test_a_handler_that_has_run_may_return_another_generator(other, relay,
     assert seen(engine) == ["created"]
 
 
+@pytest.mark.extended
 async def test_it_says_why_the_consumers_are_not_done(relay, engine):
     relay.consumer("rooms", stream="room")(save)
     await run_consumers(relay, timeout=TIMEOUT)

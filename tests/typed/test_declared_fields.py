@@ -384,6 +384,7 @@ def test_readers_ignore_extra_fields(kind):
 Tree = TypeAliasType("Tree", "int | list[Tree] | dict[str, Tree] | User")
 
 
+@pytest.mark.extended
 def test_data_as_deep_as_pydantic_reads():
     data = ANN
     for _ in range(195):

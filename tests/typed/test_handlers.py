@@ -39,6 +39,7 @@ def send(sqlite_engine, make_relay):
     return lambda type, data, **fields: other.publish_sync(Event("room:A", type, data, **fields))
 
 
+@pytest.mark.extended
 async def test_only_those_who_ask_get_the_model(relay, send):
     got = {}
 
@@ -89,6 +90,7 @@ async def test_an_async_handler(engine, relay_tables, make_relay):
     assert got == [4]
 
 
+@pytest.mark.extended
 async def test_the_model_hides_no_mistake(relay, send):
     @relay.consumer("ranking", stream="room")
     @contextlib.contextmanager
@@ -130,6 +132,7 @@ class Open(BaseModel):
     inner: list[Joined]
 
 
+@pytest.mark.extended
 async def test_an_old_process_lives_with_the_events_of_a_new_one(plain, send):
     plain.declare("room", closed=Closed, open=Open)
     typed, bare = [], []
@@ -149,6 +152,7 @@ async def test_an_old_process_lives_with_the_events_of_a_new_one(plain, send):
     assert bare == ["invented", "closed", "closed", "open"]
 
 
+@pytest.mark.extended
 async def test_the_model_is_made_after_the_upcast(plain, send):
     plain.declare("room", rolled=Joined | Rolled)
     got = []
@@ -165,6 +169,7 @@ async def test_the_model_is_made_after_the_upcast(plain, send):
     assert got == [Rolled(player="bob", points=1)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("plain", [{"max_attempts": 2}], indirect=True)
 async def test_data_that_does_not_fit_becomes_a_dead_letter_without_its_values(relay, send, caplog):
     got = []
@@ -215,6 +220,7 @@ class OldRolled(BaseModel):
 def asks_for_rolled_or_joined(session, event: InboundEvent[Rolled | Joined]): ...
 
 
+@pytest.mark.extended
 async def test_a_type_that_is_declared_in_two_versions_is_not_skipped(plain, send):
     plain.declare("room", joined=Joined, rolled=OldRolled | Rolled)
     got = []
@@ -291,6 +297,7 @@ SPELLINGS = [
 ]
 
 
+@pytest.mark.extended
 async def test_each_spelling_gets_the_model_and_only_its_types(relay, send):
     got = [[] for _ in SPELLINGS]
     for number, annotation in enumerate(SPELLINGS):
@@ -301,6 +308,7 @@ async def test_each_spelling_gets_the_model_and_only_its_types(relay, send):
     assert got == [[Rolled(**ANN)]] * len(SPELLINGS)
 
 
+@pytest.mark.extended
 async def test_a_spelling_that_cannot_get_its_model_starts_with_a_warning(relay, send, caplog):
     got = []
     relay.consumer("undeclared", stream="chat")(annotated_with(RolledEvent | None, got))

@@ -51,6 +51,7 @@ async def test_the_callback_gets_the_model(relay, protobuf):
     assert got == [Roll(move="roll", dice=2), Cheer(move="cheer"), {"move": "win"}]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("plain", [{}, {"tracing": True}], indirect=True)
 @pytest.mark.parametrize("declared", [False, True])
 async def test_forward_publishes_what_the_model_writes(plain, declared):
@@ -106,6 +107,7 @@ async def test_the_backend_is_asked_only_about_inputs_that_fit(relay):
     assert asked == [{"move": "roll"}]
 
 
+@pytest.mark.extended
 async def test_joins_are_recorded_in_a_declared_stream(relay, sqlite_engine):
     async with serving(relay, rules={"room": Rules(record_joins="room")}) as served:
         await served.peer("A")
@@ -113,6 +115,7 @@ async def test_joins_are_recorded_in_a_declared_stream(relay, sqlite_engine):
         assert column(sqlite_engine, "SELECT event_type FROM zzol_outbox_event") == ["join"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -166,6 +166,7 @@ def warnings(caplog):
     return [each.getMessage() for each in caplog.records if "per_user" in each.getMessage()]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("declared", "place"),
     [
@@ -197,6 +198,7 @@ def test_a_field_below_the_top_level_is_refused(plain, declared, place):
     assert f"'dealt' of 'room' writes {place!r}" in str(raised.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", ["secret", "Secrets", "secrets ", "data.secrets", "secrets, roles", "secerts", "secrats"]
 )
@@ -207,6 +209,7 @@ def test_a_near_name_is_refused(plain, declared, name):
         hub_with(plain, name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "types",
     [
@@ -227,6 +230,7 @@ def test_a_doubt_is_one_warning(plain, caplog, types):
     assert [each.name for each in hub._per_user_validator.suspicions()] == ["per-user:room"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("declared", "name"),
     [

@@ -87,6 +87,7 @@ def schema_of(tmp_path):
     return lambda name: run_cli_process("schema", f"cards:{name}", PYTHONPATH=str(tmp_path))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_schema_has_the_events_and_inputs_of_each_stream(schema_of):
     schema = schema_of("relay").json
@@ -107,6 +108,7 @@ def test_the_schema_has_the_events_and_inputs_of_each_stream(schema_of):
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_relay_without_declarations_is_an_error(schema_of):
     answer = schema_of("empty")

@@ -158,6 +158,7 @@ class Row(Table, table=True):
     id: int = sqlmodel.Field(primary_key=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("types", "message"),
     [
@@ -189,6 +190,7 @@ def test_a_known_stream_is_declared_once(relay):
     relay.publish_sync("chat:A", "order.paid", {"player": "ann"})
 
 
+@pytest.mark.extended
 def test_an_old_pydantic_is_refused(plain, monkeypatch):
     monkeypatch.setattr(pydantic, "VERSION", "2.11.7")
     with pytest.raises(ConfigurationError, match=r"Pydantic 2\.12 or later"):

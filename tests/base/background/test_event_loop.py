@@ -1,5 +1,7 @@
 """Under gevent, background loops and the application's own loop share one native thread."""
 
+import pytest
+
 PROGRAM = """
 from zzol_relay.base.background.event_loop import new_event_loop
 from gevent import monkey; monkey.patch_all()
@@ -52,5 +54,6 @@ print(greenlet.gettrace() is profiler, *sys.get_asyncgen_hooks())
 """
 
 
+@pytest.mark.extended
 def test_each_loop_keeps_its_own_state_across_greenlet_switches(run_child):
     assert run_child(PROGRAM).output() == ["True None None"]

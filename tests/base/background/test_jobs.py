@@ -67,6 +67,7 @@ def test_a_job_that_is_woken_during_a_run_runs_once_more(start, run):
     assert not run.began.acquire(timeout=0.05)
 
 
+@pytest.mark.extended
 def test_a_job_that_raises_runs_again(start, facts):
     start(Job("poller", mock.Mock(side_effect=[ValueError, None]), 3600.0), facts)
     facts.wait_for(LoopSucceeded, _TIMEOUT_SECONDS)
@@ -107,12 +108,14 @@ def test_a_daily_job_runs_once_on_each_day_of_a_year(timezone, at):
         last = following
 
 
+@pytest.mark.extended
 def test_a_daily_job_runs_at_its_time(start, run, monkeypatch):
     monkeypatch.setattr(DailyJob, "trigger", lambda job: CronTrigger(second="*"))
     start(DailyJob("cleanup", run, "04:00", "UTC"))
     assert run.began.acquire(timeout=_TIMEOUT_SECONDS)
 
 
+@pytest.mark.extended
 def test_a_process_that_exits_without_a_stop_prints_no_traceback(run_child):
     child = run_child("""
         import atexit, logging, threading

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from tests.support.waiting import MAX_WAIT
@@ -33,6 +34,7 @@ async def test_a_test_write_that_turns_its_cancellation_into_an_error_ends():
     assert circuit.is_open
 
 
+@pytest.mark.extended
 async def test_a_task_that_swallows_its_cancellation_is_cancelled_again():
     swallowed: list[bool] = []
 

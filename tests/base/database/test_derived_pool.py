@@ -45,6 +45,7 @@ def room_event(data: Any = None, code: str = AWKWARD) -> Event:
     return Event(f"room:{code}", "t", data)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_the_application_may_use_any_session_settings(engine, database_server, make_relay, redis_client, make_engine):
     """Recorded in a session of any sql_mode, time zone and isolation level; published and settled by our own."""
@@ -207,7 +208,6 @@ async def test_an_asyncio_engine_lends_its_arguments_and_listeners(driver, engin
     assert values(redis_client) == [0, 1]
 
 
-@pytest.mark.extended
 def test_an_asyncio_engine_with_an_async_creator_is_refused_at_once():
     async def connect() -> Any:
         raise AssertionError("not to be called")

@@ -110,6 +110,7 @@ def test_the_hook_respects_prefix_and_schema_and_asks_another_hook():
     assert migrations.include_name(settings=settings())(None, "schema", {})
 
 
+@pytest.mark.extended
 def test_on_a_connection_the_caller_commits_and_the_session_does_not_change(engine):
     with engine.connect() as connection:
         connection.execute(text("SET SESSION lock_wait_timeout = 1234"))
@@ -122,6 +123,7 @@ def test_on_a_connection_the_caller_commits_and_the_session_does_not_change(engi
     assert migrate.pending_revisions(engine, settings()) == ()
 
 
+@pytest.mark.extended
 async def test_on_an_async_connection(database_url, engine):
     async_engine = create_async_engine(database_url.replace("pymysql", "asyncmy"))
     async with async_engine.begin() as connection:

@@ -71,7 +71,6 @@ def acl(user: str) -> list[str]:
     return str(rules).split()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("role", NEEDS)
 def test_the_page_lists_the_privileges_that_check_tests(role):
     granted = {}
@@ -236,6 +235,7 @@ def test_a_worker(make_user, engine, database, producer, make_relay, redis_clien
         user.check()
 
 
+@pytest.mark.extended
 @SERVERS
 async def test_an_application(make_user, engine, producer, make_relay, redis_client, facts, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._TRIM_INTERVAL_SECONDS", 0.2)

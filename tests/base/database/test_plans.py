@@ -77,6 +77,7 @@ def worker(engine: Engine, make_relay: Any) -> Relay:
     return relay
 
 
+@pytest.mark.extended
 def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, redis_client, digits):
     """Among many rows that wait for a retry in an hour, and many published ones."""
     execute(engine, FILL, status="PENDING", due=3600, rows=ROWS)

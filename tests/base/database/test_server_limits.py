@@ -28,6 +28,7 @@ def dump(engine):
         connection.execute(text("UNLOCK TABLES"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lock", LOCKS_OF_A_DUMP)
 def test_a_write_under_the_locks_of_a_dump_keeps_its_connection(lock, engine, dump, monkeypatch):
     monkeypatch.setattr(connections, "_MAX_ATTEMPTS", 2)
@@ -60,6 +61,7 @@ def test_the_server_ends_a_frozen_transaction_as_soon_as_the_manual_says(engine,
     database.dispose()
 
 
+@pytest.mark.extended
 def test_the_server_stops_waiting_for_a_handlers_lock_when_we_do(database_url, make_shop):
     relay = make_shop(on=database_url, database_timeout=20.0)
     waits = []

@@ -26,6 +26,7 @@ def test_recording_publishing_rolling_back_and_polling(sqlite_engine, make_relay
     assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1), (2, 10)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("given", [True, False], ids=["given sequences", "the next sequence"])
 def test_several_threads_write_at_once(given, sqlite_engine, make_relay, redis_client, facts):
     """To check a given sequence, a transaction reads first. Then it could not write beside another, however long it
@@ -42,6 +43,7 @@ def test_several_threads_write_at_once(given, sqlite_engine, make_relay, redis_c
     check_order(entries(redis_client))
 
 
+@pytest.mark.extended
 def test_the_fallback_recovery_and_cleanup(sqlite_engine, make_relay, redis_client):
     relay: Relay = make_relay(sqlite_engine, STREAMS, worker=False, start=False, mode="polling")
     record(relay, sqlite_engine, "A", 3)

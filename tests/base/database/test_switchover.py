@@ -66,6 +66,7 @@ def test_an_idle_relay_finds_the_new_primary(engine, old_primary, make_relay, re
     asyncio.run(server.dispose())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["pymysql", "asyncmy"])
 async def test_consumers_find_the_new_primary(driver, engine, make_relay, facts):
     """Their connections are the application's, whose pool keeps them for ever by default."""

@@ -64,6 +64,7 @@ def test_python_gets_the_right_sequences(copy_changes, engine, make_relay, redis
     assert sorted(entry.sequence for entry in entries(redis_client)) == [1, 1, 2, 2, 5, 9, 10]
 
 
+@pytest.mark.extended
 @ON_MYSQLDB_TOO
 def test_several_events_get_their_sequences_and_rows(copy_changes, engine, make_relay):
     relay = make_relay(engine, worker=False)
@@ -75,6 +76,7 @@ def test_several_events_get_their_sequences_and_rows(copy_changes, engine, make_
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 6})
 
 
+@pytest.mark.extended
 def test_the_procedures_get_the_right_sequences(copy_changes, engine):
     sql_api.install(engine, STREAMS)
     copy_changes(TABLES.channel, TABLES.outbox, TABLES.scheduled, TABLES.stream)
@@ -91,6 +93,7 @@ def test_the_procedures_get_the_right_sequences(copy_changes, engine):
     assert outbox_rows(engine, "sequence, prev_sequence") == [(1, 0), (2, 1)]
 
 
+@pytest.mark.extended
 async def test_a_relay_works_with_triggers_on_all_its_tables(copy_changes, engine, make_relay, facts):
     copy_changes(*TABLES.metadata.sorted_tables)
     relay = make_relay(engine, [Stream(name="room", groups=True)], start=False)

@@ -161,6 +161,7 @@ def test_engines_that_pymysql_would_misread(tls_server, authority):
     assert encrypted(url_of(tls_server, "ssl_disabled=false"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("password", ["Sale50%Dec", "100%", "비밀번호", "café", "a/b#c?d"])
 def test_passwords_as_they_are(tls_server, password):
     assert encrypted(new_user(tls_server, password) + "?ssl=true")
@@ -198,7 +199,6 @@ def test_handlers_keep_their_variants_for_mariadb(database_url, relay_tables, ma
         assert found.get(timeout=60) is True
 
 
-@pytest.mark.extended
 def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):
     """PyMySQL takes "false" for true, and JDBC counts milliseconds."""
     database = Database("mysql+pymysql://127.0.0.1/d?autocommit=false&connectTimeout=5000&useUnicode=no", Settings())
@@ -206,7 +206,6 @@ def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):
     assert caplog.text.count("has no effect") == 3
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("url", "said"),
     [

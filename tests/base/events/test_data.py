@@ -126,6 +126,7 @@ def test_a_key_that_comes_twice_hides_no_levels(check, limit):
 TRICKY = st.text('[]{}"\\\x01a', max_size=4)
 
 
+@pytest.mark.extended
 @settings(max_examples=60)
 @given(st.recursive(TRICKY, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TRICKY, inner, max_size=3)))
 def test_brackets_in_strings_are_no_levels(value):

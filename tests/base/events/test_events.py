@@ -114,6 +114,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.extended
 @given(json_values)
 def test_every_json_value_survives_the_round_trip(value):
     assert orjson.loads(encode_data(value, 1 << 20)) == value

@@ -139,6 +139,7 @@ def test_a_row_of_sqlmodel_is_whole_or_refused(sqlite_engine, make_relay):
     assert [*map(json.loads, column(sqlite_engine, "SELECT payload FROM zzol_outbox_event"))] == [sent(player)]
 
 
+@pytest.mark.extended
 async def test_each_way_to_send_takes_a_model(sqlite_engine, make_relay, redis_client):
     relay = make_relay(sqlite_engine, start=False, redis_timeout=10)
     seats = [Seat(number=number) for number in range(8)]
@@ -165,6 +166,7 @@ async def test_each_way_to_send_takes_a_model(sqlite_engine, make_relay, redis_c
     assert [*map(json.loads, column(sqlite_engine, "SELECT payload FROM zzol_outbox_scheduled"))] == [plain[0]]
 
 
+@pytest.mark.extended
 def test_other_data_does_not_import_pydantic(run_child):
     script = """
         import contextlib, datetime, sys, zzol_relay, zzol_relay.hub

@@ -54,6 +54,7 @@ async def test_after_an_unexpected_reply_the_connection_cannot_be_used(connectio
         await connection.ask([("PING",)], 5)
 
 
+@pytest.mark.extended
 async def test_replies_that_came_before_a_timeout_are_kept(connection):
     replies: list[Any] = []
     with pytest.raises(TimeoutError):
@@ -71,6 +72,7 @@ async def test_a_cancelled_command_leaves_its_reply_to_nobody(redis_server):
     client.close()
 
 
+@pytest.mark.extended
 def test_a_connection_that_breaks_while_its_isolation_level_is_set_is_an_outage(engine):
     """Consumers begin each transaction in this way. It must not cost their event an attempt."""
     url = create_user(engine)

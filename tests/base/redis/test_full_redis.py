@@ -52,6 +52,7 @@ def test_direct_events_go_on(engine, make_relay, redis_client):
     wait_until(is_accepted)
 
 
+@pytest.mark.extended
 def test_operators_see_why_if_nothing_may_be_trimmed(engine, make_relay, redis_client):
     relay = make_relay(engine, STREAMS)
     redis_client.config_set("maxmemory", 1)

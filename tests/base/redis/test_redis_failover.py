@@ -58,6 +58,7 @@ def record(relay, engine, data):
         relay.record(session, "room:A", "t", data)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("stale_reads", ["yes", "no"])
 def test_the_poller_follows(stale_reads, service, engine, relay_tables, make_relay):
@@ -85,6 +86,7 @@ def test_publishing_after_the_commit_follows(service, engine, relay_tables, make
     assert "poller" not in {fact.path for fact in relay.facts.of(Published)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("once", [False, True])
 def test_publish_sync_follows_without_an_error(once, service, sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, start=False, redis_url=service.url, redis_timeout=10)
@@ -102,6 +104,7 @@ async def publish_with_retries(relay, data):
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.extended
 async def test_publish_and_live_readers_follow(service, sqlite_engine, make_relay):
     heard = []
     relay = make_relay(sqlite_engine, start=False, worker=False, redis_url=service.url, redis_timeout=10)
@@ -114,6 +117,7 @@ async def test_publish_and_live_readers_follow(service, sqlite_engine, make_rela
     assert values(service.new) == [1, 2]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_consumers_follow(service, effects, start_consumer):
     relay = start_consumer(redis_url=service.url, redis_timeout=10)
@@ -125,6 +129,7 @@ def test_consumers_follow(service, effects, start_consumer):
     assert effects.of("A") == [1, 2]
 
 
+@pytest.mark.extended
 async def test_a_hub_follows_also_with_the_connections_that_only_read(service, sqlite_engine, make_relay):
     relay = make_relay(
         sqlite_engine,

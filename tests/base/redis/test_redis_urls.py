@@ -129,7 +129,6 @@ def test_an_odd_database_is_the_one_that_redis_py_chooses(redis_server, caplog, 
     assert said in caplog.text
 
 
-@pytest.mark.extended
 def test_a_unix_socket(tmp_path_factory):
     path = tmp_path_factory.mktemp("r") / "s"
     with RedisServer(config={"unixsocket": str(path)}):

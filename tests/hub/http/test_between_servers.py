@@ -103,6 +103,7 @@ async def test_a_redis_that_has_gone_back_repeats_no_command_and_learns_the_sess
     assert await inbox.read() == [("eve", b"2")]
 
 
+@pytest.mark.extended
 async def test_commands_wait_while_an_emptied_redis_learns_the_sessions(serve_http, http, redis_client):
     here = await serve_http(rpc=echo)
     peer = await http_peer(http, here, via=await serve_http())

@@ -176,6 +176,7 @@ async def test_a_page_that_cannot_recover_is_told_and_gets_the_snapshot(serve_ht
     await (await listen(served, id=subscribed.id)).gets(SUBSCRIBED, 1)
 
 
+@pytest.mark.extended
 async def test_a_loss_in_redis_ends_the_response_and_the_page_is_told_when_it_is_back(serve_http, listen, redis_client):
     served = await serve_http()
     page = await listen(served)
@@ -314,6 +315,7 @@ async def test_the_code_of_a_disconnect_says_whether_it_comes_back(serve_http, l
     assert await page.ended() == events
 
 
+@pytest.mark.extended
 async def test_it_is_only_in_the_channels_of_its_address(serve_http, listen, redis_client):
     served = await serve_http(rules={"chat": Rules(personal=True)})
     token = TOKENS.issue("ann", channels=["room:A", "room:B", "room"])
@@ -361,6 +363,7 @@ async def test_a_wrong_address_is_explained(serve_http, listen):
     assert (page.status, page.text) == (400, b"format must be data, full or html\n")
 
 
+@pytest.mark.extended
 async def test_a_backend_gets_the_cookie_of_its_own_pages_only(serve_http, listen):
     async with Site().running() as site:
         backend = Backend(secret="s" * 20, connect=site.url("connect"), cookies=["session"], timeout=20)

@@ -22,6 +22,7 @@ ON_BOTH_SERVERS = pytest.mark.parametrize("adapter", ["listener", "asgi"])
 SUBSCRIBE = '\n{"id": 1, "subscribe": {"channel": "room:A"}}'
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 @pytest.mark.parametrize("transport", ["http_stream", "sse"])
 async def test_a_client_gets_events_and_recovers_at_another_server(serve_http, http, redis_client, adapter, transport):
@@ -212,6 +213,7 @@ async def test_serve_leaves_no_garbage(serve_http, http, request):
     assert [each for each in gc.garbage if type(each).__module__.startswith(("zzol_relay", "uvicorn"))] == []
 
 
+@pytest.mark.extended
 async def test_the_access_log_has_no_token(serve_http, http, caplog):
     caplog.set_level(logging.INFO)
     server = await serve_http("asgi")
@@ -240,7 +242,6 @@ async def test_middleware_neither_compresses_nor_hides_a_disconnect(serve_http, 
     assert server.closed() == ["left"]
 
 
-@pytest.mark.extended
 async def test_a_close_does_not_wait_long_for_a_client_that_does_not_read(monkeypatch):
     monkeypatch.setattr("zzol_relay.hub.http.response.CLOSE_TIMEOUT_SECONDS", 0.01)
     never = asyncio.Event()

@@ -33,6 +33,7 @@ async def test_without_the_setting_there_is_nothing(serve, redis_client, adapter
     assert redis_client.keys("*inbox*") == []
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_any_page_gets_the_script_and_may_keep_it(serve_http, http, adapter):
     server = await serve_http(adapter)
@@ -43,6 +44,7 @@ async def test_any_page_gets_the_script_and_may_keep_it(serve_http, http, adapte
     assert "class ZzolEventSource" in await answer.text()
 
 
+@pytest.mark.extended
 async def test_the_routes_of_the_manual_leave_the_application_its_own_answers(serve_http, http):
     server = await serve_http("asgi")
     app = FastAPI(exception_handlers={404: lambda request, error: PlainTextResponse("our own page", 404)})
@@ -58,6 +60,7 @@ async def test_the_routes_of_the_manual_leave_the_application_its_own_answers(se
         await peer.cut()
 
 
+@pytest.mark.extended
 async def test_allowed_origins_get_cors_and_others_nothing(serve_http, http):
     server = await serve_http(origins=[PAGE])
     for path in PATHS:
@@ -79,6 +82,7 @@ async def test_allowed_origins_get_cors_and_others_nothing(serve_http, http):
     assert set(server.refused()) == {"origin"}
 
 
+@pytest.mark.extended
 async def test_cookies_count_only_if_the_browser_names_our_page(serve_http, http):
     everything = {"Cookie": "session=1", "Authorization": "Basic YTpi", "X-User": "ann"}
     async with Site().running() as site:
@@ -114,6 +118,7 @@ async def test_cookies_count_only_if_the_browser_names_our_page(serve_http, http
         assert site.seen[-1].json["transport"] == "sse"
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_a_script_that_follows_a_link_gets_no_events(serve_http, http, adapter):
     server = await serve_http(adapter)
@@ -132,6 +137,7 @@ async def test_a_script_that_follows_a_link_gets_no_events(serve_http, http, ada
                 assert answer.status == status, (path, headers)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("site", "status"), [(b"same-origin", 200), (b"cross-site", 403)])
 async def test_identify_is_not_asked_about_cookies_that_do_not_count(serve_http, site, status):
     server = await serve_http("asgi")
@@ -157,6 +163,7 @@ async def test_identify_is_not_asked_about_cookies_that_do_not_count(serve_http,
     await serving
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_what_is_too_large_is_refused_before_it_has_come(serve_http, adapter):
     server = await serve_http(adapter, max_message=1000)
@@ -170,6 +177,7 @@ async def test_what_is_too_large_is_refused_before_it_has_come(serve_http, adapt
     assert server.closed() == []
 
 
+@pytest.mark.extended
 @ON_BOTH_SERVERS
 async def test_two_hosts_are_refused_and_an_endless_response_has_a_date(serve_http, http, adapter):
     server = await serve_http(adapter)
@@ -179,11 +187,13 @@ async def test_two_hosts_are_refused_and_an_endless_response_has_a_date(serve_ht
     assert len(stream.response.headers.getall("Date")) == 1
 
 
+@pytest.mark.extended
 async def test_a_body_that_does_not_come_is_not_awaited_for_long(serve_http):
     server = await serve_http("asgi", handshake_timeout=0.05)
     assert await status_of(server.port, raw_post("/emulation", "{}")[:-1]) == 408
 
 
+@pytest.mark.extended
 async def test_a_websocket_cannot_share_its_socket_with_an_endless_response(serve_http):
     server = await serve_http(tokens=None)
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -199,6 +209,7 @@ async def test_a_websocket_cannot_share_its_socket_with_an_endless_response(serv
     await until(lambda: len(server.hub) == 0)
 
 
+@pytest.mark.extended
 async def test_malformed_requests_get_a_reason(serve_http, http, caplog):
     server = await serve_http()
     url = f"http://127.0.0.1:{server.port}"

@@ -68,6 +68,7 @@ class Running:
         await until(self.task.done, 30)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("parser", ["httptools", "h11"])
 async def test_uvicorn_ends_after_its_last_request_and_other_servers_keep_their_clients(serve_http, http, parser):
     served = await serve_http("asgi", tokens=None)
@@ -101,6 +102,7 @@ HANDSHAKE = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("sent", "size", "parser"),
     [
@@ -142,6 +144,7 @@ async def test_the_socket_of_a_client_that_does_not_read_is_closed(serve_http, m
             await running.ends()
 
 
+@pytest.mark.extended
 async def test_a_uvicorn_that_we_do_not_understand_is_reported_once(serve_http, http, monkeypatch, caplog):
     monkeypatch.setattr(asgi_server, "_is_a_server", lambda candidate: False)
     served = await serve_http("listener", tokens=None)

@@ -55,6 +55,7 @@ async def test_serve_drops_them_and_keeps_all_headers(serve_http, site):
         assert site.passed() == {}
 
 
+@pytest.mark.extended
 async def test_under_another_server_a_field_that_may_be_one_is_refused_if_it_matters(serve_http, site):
     server = await serve_http("asgi", **site.options)
     for route in ROUTES:
@@ -67,6 +68,7 @@ async def test_under_another_server_a_field_that_may_be_one_is_refused_if_it_mat
         assert site.passed() == {"X-User": "ann"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("adapter", ["listener", "asgi"])
 async def test_a_websocket_has_none(serve_http, site, adapter):
     server = await serve_http(adapter, **site.options)

@@ -58,6 +58,7 @@ def test_events_get_their_sequences_when_they_are_due(relay, engine, redis_clien
     assert relay.cleanup() == 3
 
 
+@pytest.mark.extended
 def test_in_sql(relay, engine, redis_client):
     sql_api.install(create_user(engine, "procedures").render_as_string(hide_password=False), STREAMS)
     with connect(create_user(engine, "caller"), sql_mode="") as connection:
@@ -80,6 +81,7 @@ def test_in_sql(relay, engine, redis_client):
     assert {(each.subject, each.sequence) for each in entries_in_order(redis_client)} == {("room:A", 1), ("room", None)}
 
 
+@pytest.mark.extended
 def test_each_event_is_cancelled_or_recorded_once_by_competing_processes(relay, engine, make_worker):
     with relay.begin(engine) as connection:
         ids = [
@@ -131,6 +133,7 @@ def test_open_transactions_delay_only_their_own_channels(relay_tables, make_rela
     assert values(redis_client) == [6, 0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_the_wake_query_notices_the_time(engine, relay_tables, make_relay, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.outbox.sql.wake_query._LOOKBACK_SECONDS", 600.0)
@@ -156,6 +159,7 @@ def test_refusals(sqlite_engine, make_relay):
         relay.cancel(session, "7")
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_refused_event_holds_up_no_other_and_an_operator_cancels_it(relay, engine, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.dashboard.scheduled._PAGE_SIZE", 1)

@@ -62,6 +62,7 @@ def test_a_timer_of_a_locked_channel_takes_one_statement(relay, engine, first_at
     assert len(statements) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first_at", [None, LATER])
 @ON_MYSQLDB_TOO
 def test_a_timer_locks_again_after_the_lock_was_released(relay, engine, first_at):
@@ -107,6 +108,7 @@ def test_a_timer_does_not_hide_that_an_event_was_rolled_back(relay, engine):
     assert committed == [kept]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
 async def test_an_async_timer_locks_again_only_after_another_command(relay, engine, driver):
     asynchronous = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))

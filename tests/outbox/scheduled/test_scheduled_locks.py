@@ -97,6 +97,7 @@ def test_a_batch_keeps_sequences_and_fields_beside_locked_channels(relay, engine
     assert sorted(column(engine, "SELECT last_sequence FROM zzol_outbox_channel")) == [2, 2, 2, big + 2]
 
 
+@pytest.mark.extended
 def test_a_busy_channel_does_not_wait_for_those_of_an_open_transaction(relay, engine, redis_client, monkeypatch):
     stuck = [f"room:stuck-{n}" for n in range(30)]
     schedule(relay, engine, *stuck, "room:writers")
@@ -136,6 +137,7 @@ def test_it_queues_for_a_channel_that_is_never_free(relay, engine):
     assert record(relay, engine)[0].sequence == 3
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_deleted_counter_is_made_again(relay, engine, redis_client):
     schedule(relay, engine, "room:A")
@@ -144,6 +146,7 @@ def test_a_deleted_counter_is_made_again(relay, engine, redis_client):
     assert values(redis_client) == [0]
 
 
+@pytest.mark.extended
 def test_an_operator_cancels_on_sqlite(sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, start=False)
     first, _, _ = schedule(relay, sqlite_engine, "room:A", "room:A", "room")

@@ -54,6 +54,7 @@ def test_rows_that_an_operator_has_deleted_are_not_undone(channel, engine, worke
     assert (undone(engine), shard_epoch(redis_client)) == ([], before)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["room", "room:A"])
 def test_rows_that_a_restore_has_lost_are_undone(channel, engine, worker, make_relay, send_without_worker):
     restore = back_up(engine)

@@ -493,6 +493,7 @@ def test_another_fault_is_no_setback(engine, relay, epoch, redis_client):
     assert (epoch(), undone(engine)) == (first, [])
 
 
+@pytest.mark.extended
 def test_a_restart_that_loses_nothing_resets_nobody(engine, relay, epoch, redis_client, database_server, database):
     record(relay, engine, count=2)
     before = epoch(), shard_epoch(redis_client)

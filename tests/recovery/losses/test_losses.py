@@ -53,6 +53,7 @@ def lossy(deploy: Callable[[], Relay], engine: Engine, own_redis: RedisServer) -
     return relay
 
 
+@pytest.mark.extended
 def test_a_loss_is_reported_until_it_is_republished(lossy, deploy, database_url, own_redis, visit):
     relay = deploy()
     # Until its first heartbeat, the status says that no worker runs.

@@ -236,6 +236,7 @@ def test_a_channel_whose_last_sequence_has_expired_goes_on_right_after_the_commi
     assert (here.sequences("A"), here.sequences("B")) == ([3], [1, 2, 3])
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_that_was_sent_and_never_marked_keeps_its_place(deploy):
     """The event behind it is past the retention, so only the unmarked row says that the third one has to wait."""

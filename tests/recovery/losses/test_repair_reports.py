@@ -35,6 +35,7 @@ def settle(relay, engine):
     relay.run_once()
 
 
+@pytest.mark.extended
 def test_a_repaired_loss_is_healthy(engine, make_relay, redis_client, database_url, redis_server):
     relay = make_relay(engine, heartbeat_interval=0.5)
     record(relay, engine, "A", 3)
@@ -61,6 +62,7 @@ def test_shards_that_are_out_of_use_are_not_shown(engine, make_relay):
     assert relay._process.operator.parts.shards() == [KEY]
 
 
+@pytest.mark.extended
 def test_republish_leaves_alone_what_the_repair_has_queued(relay, engine, redis_client):
     redis_client.flushall()
     relay._process.recovery.loss_check.run_once(at_once=True)
@@ -70,6 +72,7 @@ def test_republish_leaves_alone_what_the_repair_has_queued(relay, engine, redis_
     assert [each.sequence for each in entries(redis_client)] == [1, 2, 3]
 
 
+@pytest.mark.extended
 def test_the_repair_leaves_alone_what_was_republished_and_notices_its_next_loss(relay, engine, redis_client):
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 1 HOUR")
     redis_client.flushall()
@@ -81,6 +84,7 @@ def test_the_repair_leaves_alone_what_was_republished_and_notices_its_next_loss(
     assert [each.sequence for each in entries(redis_client)] == [1, 2, 3]
 
 
+@pytest.mark.extended
 def test_republish_sends_nothing_into_a_shard_that_its_channel_has_left(engine, make_relay, redis_client):
     relay = make_relay(engine, [Stream(name="room")], mode="polling", start=False)
     for channel in "AD":
