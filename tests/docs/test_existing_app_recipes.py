@@ -38,7 +38,9 @@ for name in ("new message", "order:paid", "주문"):
         record_emit(name, data, to="A")
         db.session.commit()
         assert receive() == expected
-record_emit("at", naive.replace(tzinfo=UTC), to="A")
+sid = socketio.server.manager.sid_from_eio_sid(client.eio_sid, "/")
+record_emit("hand", "secret", to="another-sid", room="A")
+record_emit("at", naive.replace(tzinfo=UTC), to=sid, room="A")
 db.session.commit()
 print(*receive()[0]["args"])
 """
@@ -112,13 +114,19 @@ def test_the_cache_is_cleared_before_a_client_gets_the_event(has_recipe, page, r
     assert run_program(guide, CLIENT + CACHE).output() == ["fresh" if has_recipe else "stale"]
 
 
-@pytest.mark.parametrize("is_sqlite", [False, True])
-def test_existing_tests_get_their_events_without_redis(is_sqlite, page, run_program, tmp_path):
-    (tmp_path / "test_game.py").write_text(EXISTING_TESTS)
+@pytest.mark.parametrize(("is_sqlite", "has_app_fixture"), [(False, True), (True, True), (True, False)])
+def test_existing_tests_get_their_events_without_redis(is_sqlite, has_app_fixture, page, run_program, tmp_path):
+    guide = page(GUIDE)
+    tests = EXISTING_TESTS
+    if not has_app_fixture:
+        guide.programs["conftest.py"] += re.search(r"(?s)fixture instead:\n\n```python(.*?)```", guide.text)[1]
+        tests = tests.replace("@pytest.fixture\ndef app", "def make_app")
+        tests = tests.replace("(app, square):", "(square):\n    app = make_app()")
+    (tmp_path / "test_game.py").write_text(tests)
     env = {"ZZOL_REDIS_URL": f"redis://127.0.0.1:{free_port()}", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     if is_sqlite:
         env["DATABASE_URL"] = f"sqlite:///{tmp_path}/game.db"
-    lines = run_program(page(GUIDE), "import pytest; pytest.main()", "-q", str(tmp_path), **env).output()
+    lines = run_program(guide, "import pytest; pytest.main()", "-q", str(tmp_path), **env).output()
     assert lines[-1].startswith("2 passed"), "\n".join(lines)
     assert "error" not in lines[-1], "\n".join(lines)
 
