@@ -58,7 +58,7 @@ def _run(services: Services, options: Options) -> Findings:
         floor[figure] = statistics.median(of_floor)
         relay[figure] = statistics.median(of_relay)
         relay[f"{figure.removesuffix('_ms')}_to_floor"] = median_ratio(of_relay, of_floor)
-    bounds = {"move.cpu_to_floor": 3.0, "move.statements_to_floor": 3.0, "join.cpu_to_floor": 2.7}
+    bounds = {"move.cpu_to_floor": 2.8, "move.statements_to_floor": 2.5, "join.cpu_to_floor": 2.4}
     return Findings(
         settings={"rounds": rounds, "moves_per_s": _MOVES_PER_SECOND, **sizes._asdict()},
         variants={"relay": relay, "floor": floor},

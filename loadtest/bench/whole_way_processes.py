@@ -49,8 +49,8 @@ RETENTION = 4.0
 CLEANUP_EVERY = 1.0
 
 _SHORT_LIVED: dict[str, Any] = {
-    "retention": RETENTION,
-    "inbox_retention": RETENTION,
+    "retention": f"{RETENTION}s",
+    "inbox_retention": f"{RETENTION}s",
     # The settings accept so short a retention only with these two.
     "dedup_window": RETENTION,
     "claim_lease": 1.9,

@@ -61,12 +61,14 @@ def statements_for(engine, distant, make_relay, start_consumer, redis_client, ef
             return int(connection.execute(text("SHOW SESSION STATUS LIKE 'Questions'")).one()[1])
 
     def count(events):
-        record(make_relay(engine, [ORDERS], worker=False), engine, events)
-        wait_until(lambda: redis_client.xlen("zzol:{orders:0}") == len(events))
+        earlier = effects.count()
         first = so_far()
         before = so_far()
-        start_consumer(on=distant, consumer_concurrency=1, consumer_idle=600, consumer_lease=600)
-        effects.wait_for(len(events))
+        record(make_relay(engine, [ORDERS], worker=False), engine, events)
+        wait_until(lambda: redis_client.xlen("zzol:{orders:0}") == earlier + len(events))
+        if not earlier:
+            start_consumer(on=distant, consumer_concurrency=1, consumer_idle=600, consumer_lease=600)
+        effects.wait_for(earlier + len(events))
         wait_until(lambda: group_is_done(redis_client))
         of_counting = before - first
         return so_far() - before - of_counting
@@ -75,8 +77,10 @@ def statements_for(engine, distant, make_relay, start_consumer, redis_client, ef
 
 
 @pytest.mark.extended
-def test_a_lone_event(statements_for):
+def test_a_lone_event(statements_for, monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.sql.lone_event._MAX_CLOCK_ERROR_SECONDS", 600)
     assert statements_for([order("A", 1)]) <= 11
+    assert statements_for([order("A", 2)]) <= 9
 
 
 @pytest.mark.extended
