@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import event, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.consumers import add_numbers, group_is_done, inbox, write
@@ -16,8 +17,8 @@ from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import InboundEvent
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.consumers.sql import driver
 from zzol_relay.consumers.sql.inbox import Inbox, InboxState
-from zzol_relay.consumers.sql.savepoints import send_to_driver
 from zzol_relay.core.telemetry import ConsumerFailed
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -97,13 +98,47 @@ def test_a_connection_that_is_lost_behind_a_handler_costs_no_attempt(engine, sta
 
 
 @ON_ONE_DATABASE
-async def test_a_cancelled_statement_closes_its_connection(engine):
+@pytest.mark.parametrize("name", ["before_cursor_execute", "after_cursor_execute", "do_execute"])
+def test_a_tracer_sees_the_statements_of_the_inbox(name, engine, make_engine):
+    traced = make_engine(engine.url)
+    seen = []
+    with traced.begin() as connection:
+        event.listen(traced, name, lambda **arguments: seen.append(arguments), named=True)
+        driver.execute(connection, "DO %s", (1,))
+    assert [(each["statement"], each["context"].is_text) for each in seen] == [("DO %s", True)]
+
+
+@ON_ONE_DATABASE
+def test_the_log_of_the_engine_has_them_too(engine, caplog):
+    with caplog.at_level("INFO", "sqlalchemy.engine"), engine.begin() as connection:
+        driver.execute(connection, "DO 1")
+    assert "DO 1" in caplog.messages
+
+
+@ON_MYSQLDB_TOO
+def test_a_disconnect_reaches_the_listeners_and_renews_the_pool(engine, make_engine):
+    own = make_engine(engine.url)
+    errors = []
+    event.listen(own, "handle_error", lambda context: errors.append(context.statement))
+    with own.connect() as one, own.connect() as other:
+        ids = [each.scalar(text("SELECT CONNECTION_ID()")) for each in (one, other)]
+    for id_ in ids:
+        execute(engine, f"KILL {id_}")
+    with pytest.raises(DBAPIError) as raised, own.begin() as connection:
+        driver.execute(connection, "DO 1")
+    assert (raised.value.connection_invalidated, errors) == (True, ["DO 1"])
+    assert column(own, "SELECT 1") == [1]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("send", [driver.send_to_driver, driver.execute])
+async def test_a_cancelled_statement_closes_its_connection(send, engine):
     """Otherwise the next user of the connection would get its answer."""
     on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     async with on.connect() as connection:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
-                await connection.run_sync(send_to_driver, "DO SLEEP(5)")
+                await connection.run_sync(send, "DO SLEEP(5)")
         assert connection.invalidated
     await on.dispose()
 

@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, switch_level
 from zzol_relay.base.database.connections.pools import protect_pool
+from zzol_relay.consumers.sql.driver import execute
 
 _LEVEL = "READ COMMITTED"
 _IN_TRANSACTION = 1568
@@ -63,7 +64,7 @@ def _set_level(option_of_engine: str | None, connection: Connection) -> None:
 def _set_for_next_transaction(connection: Connection) -> bool:
     """Returns False if a transaction has begun already."""
     try:
-        connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {_LEVEL}")
+        execute(connection, f"SET TRANSACTION ISOLATION LEVEL {_LEVEL}")
     except DBAPIError as error:
         if error_code(error) != _IN_TRANSACTION:
             raise

@@ -18,6 +18,7 @@ from sqlalchemy import Connection, Table
 
 from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.consumers.sql.driver import execute
 
 _MAX_CLOCK_ERROR_SECONDS = 0.1
 _INSERTED = 1
@@ -60,7 +61,7 @@ def lock_if_next(
         " FOR UPDATE NOWAIT ON DUPLICATE KEY UPDATE updated_at = %s"
     )
     values = (consumer, lane, at, *is_next.values, at, round(_MAX_CLOCK_ERROR_SECONDS * 1e6), *condition.values, at)
-    return connection.exec_driver_sql(statement, values).rowcount == (_INSERTED if sequence == 1 else _UPDATED)
+    return execute(connection, statement, values) == (_INSERTED if sequence == 1 else _UPDATED)
 
 
 def name_on(connection: Connection, table: Table) -> str:

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
 from zzol_relay.base.errors import RelayError
-from zzol_relay.consumers.sql.savepoints import send_to_driver
+from zzol_relay.consumers.sql.driver import send_to_driver
 from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
 
 _ROLLED_BACK = (

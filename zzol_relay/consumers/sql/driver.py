@@ -1,14 +1,40 @@
-"""Sends the two statements around each handler straight to the driver.
-
-Through SQLAlchemy, they would add about a fifth to the time of an event with a small handler.
-"""
+"""Sends the statements that each event needs straight to the driver, which takes far less CPU time."""
 
 from __future__ import annotations
+
+from typing import Any
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.errors import is_missing_savepoint
+
+
+def execute(connection: Connection, statement: str, values: tuple[Any, ...] = ()) -> int:
+    """Like ``exec_driver_sql`` in a transaction, for a statement without rows. Returns its row count.
+
+    It goes through SQLAlchemy if that would log it, or pass it to a listener such as a tracer.
+    """
+    if _is_observed(connection):
+        return connection.exec_driver_sql(statement, values).rowcount
+    cursor = None
+    try:
+        cursor = connection.connection.cursor()
+        connection.dialect.do_execute(cursor, statement, values)
+        count = cursor.rowcount
+        cursor.close()
+    except BaseException as error:
+        # This wraps the error, calls the listeners of handle_error, and invalidates the pool after a disconnect.
+        connection._handle_dbapi_exception(error, statement, values, cursor, None)
+    return count
+
+
+def _is_observed(connection: Connection) -> bool:
+    events = connection.dispatch
+    has_listeners = (
+        events.before_cursor_execute or events.after_cursor_execute or connection.dialect.dispatch.do_execute
+    )
+    return bool(has_listeners or connection._echo)
 
 
 def send_to_driver(connection: Connection, statement: str) -> None:
