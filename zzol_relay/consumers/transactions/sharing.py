@@ -16,24 +16,18 @@ locked.
 
 from __future__ import annotations
 
+import gc
+import itertools
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine.events import ConnectionEvents
+from sqlalchemy.event import RefCollection
 from sqlalchemy.ext.asyncio import AsyncSession, async_session
 from sqlalchemy.orm import Session, SessionEvents
 
-
-def _own_listeners(events: type, attribute: str) -> Callable[[Any], tuple[Any, ...]]:
-    """Gets the listeners of one object for each of these events. With those of its class, it would take 40 µs."""
-    names = (name for name in vars(events) if not name.startswith("_") and name != "dispatch")
-    return operator.attrgetter(*(f"{name}.{attribute}" for name in names))
-
-
-_SESSION_LISTENERS = _own_listeners(SessionEvents, "listeners")
-_CONNECTION_LISTENERS = _own_listeners(ConnectionEvents, "local.listeners")
 _AROUND_TRANSACTION = operator.attrgetter(
     "after_transaction_create",
     "after_begin",
@@ -111,9 +105,10 @@ class Sharing:
         return _has_foreign([*around, of_connection.commit, of_connection.rollback])
 
     def _count_listeners(self) -> int:
-        return sum(
-            map(len, _SESSION_LISTENERS(self._session.dispatch) + _CONNECTION_LISTENERS(self._connection.dispatch))
-        )
+        """How many listeners these two objects have, without those of their classes and their engine."""
+        of_session = _events_in_use(self._session.dispatch, SessionEvents)
+        of_connection = [each.local for each in _events_in_use(self._connection.dispatch, ConnectionEvents)]
+        return sum([len(each.listeners) for each in of_session + of_connection])
 
     def _connection_state(self) -> _ConnectionState:
         # Its public attribute "connections" came with SQLAlchemy 2.1.7.
@@ -128,6 +123,15 @@ class Sharing:
             if not name.startswith("_") and name != "dispatch":
                 found.append((name, id(value)))
         return found
+
+
+def _events_in_use(dispatch: object, events: type) -> list[Any]:
+    """The listener collections that a dispatcher has created so far. Reading all by name would create over twenty."""
+    in_slots = [each for each in gc.get_referents(dispatch) if isinstance(each, RefCollection)]
+    if in_slots:
+        return in_slots
+    # Another version of SQLAlchemy may keep them elsewhere.
+    return [getattr(dispatch, name) for name in vars(events) if not name.startswith("_") and name != "dispatch"]
 
 
 def _snapshot(info: dict[Any, Any]) -> dict[Any, object]:
@@ -154,7 +158,9 @@ def _is_plain(session: object, base: type) -> bool:
 
 def _has_foreign(collections: Iterable[Iterable[object]]) -> bool:
     """Whether any listener is the application's. The relay's own do nothing unless the session has recorded events."""
-    # A partial keeps its function in ``func``.
-    functions = (getattr(listener, "func", listener) for listeners in collections for listener in listeners)
-    modules = (str(getattr(function, "__module__", "")) for function in functions)
-    return not all(module.startswith("zzol_relay.") for module in modules)
+    for listener in itertools.chain.from_iterable(collections):
+        # A partial keeps its function in ``func``.
+        function = getattr(listener, "func", listener)
+        if not str(getattr(function, "__module__", "")).startswith("zzol_relay."):
+            return True
+    return False
