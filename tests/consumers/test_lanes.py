@@ -120,3 +120,11 @@ def test_a_dropped_shard_frees_the_slots_of_its_retries(monkeypatch):
     for number, name in enumerate("cx"):
         lanes.add(name, Received("k", f"2-{number}", Entry(f"2-{number}", ()), 3))
     assert [batch.lane for batch in iter(lanes.take, None)] == ["c", "x"]
+
+
+def test_a_worker_does_not_sleep_while_a_parked_lane_can_have_a_slot(monkeypatch):
+    lanes = failing_lanes("abc", monkeypatch, slow=True)
+    first, _ = iter(lanes.take, None)
+    lanes.ready.clear()
+    lanes.release_batch(LaneResult(first, handled=list(first.entries)))
+    assert (lanes.ready.is_set(), lanes.next_in()) == (True, 0.0)

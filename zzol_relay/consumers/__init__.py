@@ -9,7 +9,7 @@ An entry's path from Redis to the commit of your handler:
    parts of each one their ``context``.
 2. ``shard_reader``: reads the entries of one shard. Only one process reads a shard at a time.
 3. ``scheduling``: puts each entry into its lane (a channel's queue), and forms batches from the ready lanes.
-4. ``runner``: takes a batch, has it handled, and acknowledges its entries after the commit.
+4. ``runner``: takes a batch, has it handled, and passes its entries to ``acknowledgements`` after the commit.
 5. ``execution``: the batch's transaction, from top to bottom.
 6. ``transactions``: deduplicates and orders the events inside that transaction.
 7. ``handler_calls``: calls your handler, with a session from ``sessions``. ``timeouts`` cancels it if it is too slow.

@@ -150,10 +150,10 @@ class Consumers(Part):
         for runner in list(self._running.values()):
             await runner.end_waits()
 
-    def flush_ignored(self) -> None:
-        """For tests: acknowledge ignored events now. Thread-safe."""
+    def flush_deferred(self) -> None:
+        """For tests: acknowledge ignored and applied events now. Thread-safe."""
         for runner in list(self._running.values()):
-            runner.flush_ignored()
+            runner.flush_deferred()
 
     def held(self) -> dict[str, HeldChannels]:
         found = {runner.name: runner.held() for runner in list(self._running.values())}

@@ -99,8 +99,7 @@ class ConsumerRunner:
         self._shards = tuple(ShardReader(context, shard, token, self._linger, flow=self) for shard in shards)
         self._batch_done = asyncio.Event()
         self._to_refill = {key: asyncio.Event() for key in self._groups}
-        self._to_ack = {key: asyncio.Event() for key in self._groups}
-        self._acks: dict[str, list[Received]] = {key: [] for key in self._groups}
+        self._acks = {shard.group.key: shard.acks for shard in self._shards}
         # By shard and entry id: the lane, and how the entry has failed.
         self._failing: dict[tuple[str, str], tuple[str, Failing]] = {}
         # The same for entries whose handler has asked to wait. They have not failed.
@@ -154,9 +153,11 @@ class ConsumerRunner:
         if self._loop is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(end(), self._loop))
 
-    def flush_ignored(self) -> None:
+    def flush_deferred(self) -> None:
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._lanes.flush_deferred)
+            for acks in self._acks.values():
+                self._loop.call_soon_threadsafe(acks.flush_soon)
 
     def held(self) -> HeldChannels | None:
         """The channels that have waited for another transaction for some time. Thread-safe."""
@@ -184,7 +185,7 @@ class ConsumerRunner:
         name = f"consumer {self.name}"
         self._others = [
             # Each shard has its own loops, because it may be on a server that is unavailable.
-            *(self._spawn(f"{name} acks", functools.partial(self._acknowledge, key)) for key in self._groups),
+            *(self._spawn(f"{name} acks", shard.acks.keep_flushing) for shard in self._shards),
             *(self._spawn(f"{name} lanes", functools.partial(self._refill, shard)) for shard in self._shards),
             self._spawn(f"{name} lanes", self._end_long_waits),
             self._spawn(f"{name} lanes", self._lanes.keep_flushing_deferred),
@@ -218,7 +219,7 @@ class ConsumerRunner:
         for shard in self._shards:
             try:
                 async with asyncio.timeout(max(0.1, deadline - time.monotonic())):
-                    await shard.group.ack(self._acks[shard.group.key], self._safeguards.watermark(shard.group.key))
+                    await shard.acks.flush()
                     await shard.refund(idle[shard.group.key])
                     await shard.leave()
             except Exception as error:
@@ -255,6 +256,9 @@ class ConsumerRunner:
         size = self._execution.batch_size
         async with self._watching:
             while True:
+                delay = self._lanes.next_in()
+                if delay != 0:
+                    await wait_for_event(self._lanes.ready, delay)
                 await self._linger.wait_for_reads()
                 await self._wait_while_paused()
                 self._lanes.ready.clear()
@@ -263,7 +267,7 @@ class ConsumerRunner:
                 self._request_refills()
                 if lane_batches:
                     return lane_batches
-                await wait_for_event(self._lanes.ready, self._lanes.next_in())
+                await asyncio.sleep(0)
 
     async def _work(self) -> None:
         while True:
@@ -299,9 +303,9 @@ class ConsumerRunner:
 
     async def _execute(self, taken: TakenBatch) -> list[LaneResult]:
         first = taken.begun[0]
-        async with contextlib.AsyncExitStack() as stack:
-            if first.is_suspect and self._isolation is not None:
-                await stack.enter_async_context(self._isolation.exclusive())
+        isolation = self._isolation if first.is_suspect else None
+        async with contextlib.nullcontext() if isolation is None else isolation.exclusive():
+            if isolation is not None:
                 (suspect,) = first.entries
                 # During the wait, another process may have taken over the shard.
                 if self._stopping or self.is_paused() or not self._lanes.buffer.holds(suspect.key, suspect.id):
@@ -332,9 +336,9 @@ class ConsumerRunner:
 
     def _finish(self, result: LaneResult) -> None:
         """Acknowledge and report what was handled, and give the lane back."""
+        is_applied = result.counts["applied"] == len(result.handled)
         for received in result.handled:
-            self._acks[received.key].append(received)
-            self._to_ack[received.key].set()
+            self._acks[received.key].add(received, is_applied=is_applied)
             self._failing.pop((received.key, received.id), None)
             self._waiting.pop((received.key, received.id), None)
             if received.skipped is not None:
@@ -395,18 +399,6 @@ class ConsumerRunner:
         key = (received.key, received.id)
         self._failing.pop(key, None)
         self._waiting[key] = (batch.lane, Failing(_name_of(received), 0, reason))
-
-    async def _acknowledge(self, key: str) -> None:
-        """Acknowledge the handled entries of a shard. If that fails, they stay in ``_acks`` for the next try."""
-        handled = self._acks[key]
-        while True:
-            while handled:
-                # More may be added while Redis responds.
-                count = len(handled)
-                await self._groups[key].ack(handled[:count], self._safeguards.watermark(key))
-                del handled[:count]
-            self._to_ack[key].clear()
-            await self._to_ack[key].wait()
 
     async def _refill(self, shard: ShardReader) -> None:
         wanted = self._to_refill[shard.group.key]

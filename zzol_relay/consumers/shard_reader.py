@@ -24,6 +24,7 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded
+from zzol_relay.consumers.acknowledgements import Acknowledgements
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.data_loss.safeguards import Safeguards
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
@@ -71,6 +72,7 @@ class ShardReader:
         settings = context.settings
         group = shard.group
         self.group = group
+        self.acks = Acknowledgements(group, shard.safeguards)
         self._safeguards = shard.safeguards
         self.loop = f"consumer {consumer.name} {group.key}"
         self._consumer = consumer
@@ -147,6 +149,7 @@ class ShardReader:
                 # A transaction may end before its batch does. The first entry stays counted, or two processes could
                 # hand a crashing handler to each other for ever.
                 await self.refund(self._lanes.idle_entries(self.group.key, running=1))
+            await self.acks.flush()
         self._has_lease = False
         self._deliveries |= self._lanes.drop_shard(self.group.key)
         self._loop_monitor.stop()
@@ -190,7 +193,6 @@ class ShardReader:
                 # In this loop and not in another task: entries must be added in order.
                 await self._take_over(self._settings.consumer_idle)
             self._report_alive(time.monotonic() - started)
-            await asyncio.sleep(0)
 
     async def refill(self) -> bool:
         """Fetch entries that did not fit into the lanes' buffer. False if they need none."""

@@ -94,7 +94,7 @@ class _Progress:
         """
         deadline = time.monotonic() + timeout
         while True:
-            process_of(self._relay).consumers.flush_ignored()
+            process_of(self._relay).consumers.flush_deferred()
             work = await self._work_left()
             before = self._positions
             self._positions = None if work else [await group.last_read() for group in self.groups]

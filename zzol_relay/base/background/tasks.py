@@ -68,6 +68,9 @@ class LoopLocal(Generic[T]):
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
     """Wait until the event is set, but for at most ``timeout`` seconds. None waits without a limit."""
+    if timeout is None:
+        await event.wait()
+        return
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout):
             await event.wait()

@@ -129,12 +129,14 @@ class Linger:
         self._reading = 0
         self._all_read = asyncio.Event()
 
-    @contextlib.asynccontextmanager
-    async def read(self) -> AsyncIterator[None]:
+    def read(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Wraps the read of a shard that has just received an entry."""
         if not self._seconds or self._size.lanes == 1:
-            yield
-            return
+            return contextlib.nullcontext()
+        return self._read_together()
+
+    @contextlib.asynccontextmanager
+    async def _read_together(self) -> AsyncIterator[None]:
         now = time.monotonic()
         at = max(now, self._next_read)
         if at > now:

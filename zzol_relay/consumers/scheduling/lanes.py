@@ -253,13 +253,15 @@ class Lanes:
                 # They may have waited for one of the handled entries.
                 keep += len(lane.waiting)
                 lane.stop_waiting()
-            lane.learn_from(result, now, was_retry=self._retry_slots.free(lane.name))
+            was_retry = self._retry_slots.free(lane.name)
+            lane.learn_from(result, now, was_retry=was_retry)
             if result.retry_in > 0:
                 heapq.heappush(self._delayed, (now + result.retry_in, next(self._order), lane))
                 lane.delayed = True
             self.buffer.evict(lane, keep)
             self._after_change(lane)
-        self.ready.set()
+        if was_retry or result.retry_in > 0:
+            self.ready.set()
 
     def retry_now(self, names: Collection[str]) -> None:
         """End the delay of these lanes."""
@@ -291,7 +293,7 @@ class Lanes:
         with self._lock:
             if self._closed:
                 return None
-            if self._queue or self._deferred.is_due:
+            if self._queue or self._deferred.is_due or self._retry_slots.kinds_to_unpark():
                 return 0.0
             if self._delayed and len(self._retrying) < _MAX_QUEUED_RETRIES:
                 return max(0.0, self._delayed[0][0] - time.monotonic())

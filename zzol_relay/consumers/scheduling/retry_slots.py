@@ -44,9 +44,12 @@ class RetrySlots(Generic[L]):
     def park(self, lane: L, retry: RetryKind) -> None:
         self._parked[retry].append((next(self._order), lane))
 
+    def kinds_to_unpark(self) -> list[RetryKind]:
+        return [retry for retry, parked in self._parked.items() if parked and self._has_capacity(retry)]
+
     def unpark(self) -> tuple[L, RetryKind] | None:
         """Remove and return the longest-parked lane for which a slot is free."""
-        kinds = [retry for retry, parked in self._parked.items() if parked and self._has_capacity(retry)]
+        kinds = self.kinds_to_unpark()
         if not kinds:
             return None
         retry = min(kinds, key=lambda kind: self._parked[kind][0][0])

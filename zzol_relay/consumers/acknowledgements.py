@@ -1,0 +1,62 @@
+"""Acknowledges the handled entries of one shard, in batches.
+
+The first entry after an idle period is acknowledged at once. Those that follow within 100 ms share one command. If the
+process dies before that, they are delivered again, and the inbox recognises them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from zzol_relay.base.background.tasks import wait_for_event
+from zzol_relay.consumers.data_loss.safeguards import Safeguards
+from zzol_relay.consumers.redis.group import Group, Received
+
+_INTERVAL_SECONDS = 0.1
+
+
+class Acknowledgements:
+    """The entries that are committed, and still pending in Redis. Not thread-safe."""
+
+    def __init__(self, group: Group, safeguards: Safeguards) -> None:
+        self._group = group
+        self._safeguards = safeguards
+        self._handled: list[Received] = []
+        self._has_entries = asyncio.Event()
+        self._is_urgent = asyncio.Event()
+        self._sending = asyncio.Lock()
+
+    def add(self, received: Received, *, is_applied: bool) -> None:
+        """Only an applied first delivery waits. Others may have no row in the inbox, or lose attempts in each crash."""
+        self._handled.append(received)
+        self._has_entries.set()
+        if received.needs_counting or not is_applied:
+            self.flush_soon()
+
+    async def flush(self) -> None:
+        """Acknowledge now. If that fails, the entries stay for the next call."""
+        async with self._sending:
+            self._is_urgent.clear()
+            # More may be added while Redis responds.
+            count = len(self._handled)
+            if count:
+                await self._group.ack(self._handled[:count], self._safeguards.watermark(self._group.key))
+                del self._handled[:count]
+            if not self._handled:
+                self._has_entries.clear()
+
+    def flush_soon(self) -> None:
+        self._is_urgent.set()
+
+    async def keep_flushing(self) -> None:
+        clock = asyncio.get_running_loop().time
+        flushed_at = -math.inf
+        while True:
+            await self._has_entries.wait()
+            elapsed = clock() - flushed_at
+            # If a test has frozen the clock, no timer would end the wait.
+            if 0 < elapsed < _INTERVAL_SECONDS:
+                await wait_for_event(self._is_urgent, _INTERVAL_SECONDS - elapsed)
+            await self.flush()
+            flushed_at = clock()
