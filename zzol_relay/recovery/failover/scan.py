@@ -142,7 +142,7 @@ class EntryScan:
                 self.store.add(replaced)
             for entry, each in zip(page, classified, strict=True):
                 if each.is_listed:
-                    broken.track_listed(entry)
+                    broken.track_listed(entry, is_sent_again=each.is_sent_again)
                 else:
                     broken.track(entry, each.verdict)
             yield from ((shard.key, each) for each in void if each.verdict is Verdict.UNDONE)

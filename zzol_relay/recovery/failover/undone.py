@@ -124,7 +124,7 @@ class BrokenChannels:
 
     Entries that are listed already break no channel, unless that lossy failover ``was_interrupted``. If another
     failover has interrupted it, the shard has stayed open for the events of the newest primary, and a 6 may have
-    slipped in since.
+    slipped in since. A listed 6 must still come again before the 7, because a failover can lose half of the list.
     """
 
     def __init__(self, *, was_interrupted: bool = False) -> None:
@@ -153,7 +153,9 @@ class BrokenChannels:
         begins_anew = entry.is_reused and sequence <= reached
         return not begins_anew
 
-    def track_listed(self, entry: SentEntry) -> None:
+    def track_listed(self, entry: SentEntry, *, is_sent_again: bool) -> None:
+        if is_sent_again and entry.is_in_order and entry.event.sequence is not None:
+            heapq.heappush(self._owed.setdefault(entry.event.channel, []), entry.event.sequence)
         if self._was_interrupted:
             self.track(entry, Verdict.UNDONE)
 

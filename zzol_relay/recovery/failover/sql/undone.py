@@ -36,6 +36,7 @@ from zzol_relay.recovery.failover.undone import (
 class ClassifiedEntry:
     """An entry with its verdict. ``is_listed``: an earlier scan has listed it.
 
+    ``is_sent_again``: it is listed, and its event gets another entry.
     ``only_lacks_row``: it counts as undone, but all would look the same if somebody had deleted its row.
     ``has_younger_row``: see ``seems_recorded_again``.
     """
@@ -43,6 +44,7 @@ class ClassifiedEntry:
     event: InboundEvent
     verdict: Verdict
     is_listed: bool = False
+    is_sent_again: bool = False
     only_lacks_row: bool = False
     has_younger_row: bool = False
 
@@ -121,8 +123,10 @@ class UndoneStore:
             row = rows.get(_id(event))
             has_row = row is not None and row.is_row_of(event)
             if is_listed(event.entry_id, listed[_id(event)], has_row=has_row):
-                classified.append(ClassifiedEntry(event, Verdict.UNDONE, is_listed=True))
-                broken.track_listed(entry)
+                is_given_up = row is not None and row.status in (Status.DEAD_LETTER, Status.DISCARDED)
+                is_sent_again = has_row and not is_given_up
+                classified.append(ClassifiedEntry(event, Verdict.UNDONE, is_listed=True, is_sent_again=is_sent_again))
+                broken.track_listed(entry, is_sent_again=is_sent_again)
                 continue
             lost = row is None and was_lost(event)
             verdict = verdict_of(entry, row, was_lost=lost, follows_undone=broken.follows_undone(entry))
