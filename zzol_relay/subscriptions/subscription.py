@@ -162,7 +162,7 @@ class Subscription:
         self._repeats = repeats
         self._on_reshard = on_reshard
         self._keys = feed.keys
-        self._retiring: dict[str, asyncio.Task[None]] = {}
+        self._checks: dict[str, asyncio.Task[None]] = {}
         self._open: dict[str, LiveShard] = {}
         # Where we begin in shards whose reader was behind at our start. After the stop: where we ended.
         self._begins: dict[str, str] = {}
@@ -268,9 +268,9 @@ class Subscription:
             for key in tuple(self._open):
                 self.close(key)
             self._begins = ended
-            retiring = list(self._retiring.values())
-            self._retiring = {}
-            await end_tasks(retiring)
+            checks = list(self._checks.values())
+            self._checks = {}
+            await end_tasks(checks)
             await self._feed.readers.wait_closed()
 
     async def __aenter__(self) -> Self:
@@ -340,7 +340,8 @@ class Subscription:
         finally:
             for key in keys:
                 feed.release(key)
-        self._retire_others()
+        if keys != self._keys:
+            self._check_former(keys)
 
     def _attach(self, key: str, *, since: float | None = None) -> None:
         if self._started and key not in self._open:
@@ -354,26 +355,37 @@ class Subscription:
         if not self._on_demand:
             for key in self._keys[len(old) :]:
                 self._attach(key, since=self._started_at)
-            self._retire_others()
+            self._check_former(old)
         try:
             self._on_reshard()
         except Exception as error:
             self._count(error)
             _log.exception("could not follow a change of shards", extra={"stream": self.stream})
 
-    def _retire_others(self) -> None:
-        for key in self._open.keys() - {*self._keys, *self._retiring}:
-            self._retiring[key] = asyncio.create_task(self._retire(key), name=f"zzol-relay-subscription-retire-{key}")
+    def _check_former(self, former: Sequence[str]) -> None:
+        for key in former:
+            if key in self._checks:
+                self._checks.pop(key).cancel()
+            if key in self._open:
+                check = self._check_after_change(self._open[key], len(former))
+                self._checks[key] = asyncio.create_task(check, name=f"zzol-relay-subscription-retire-{key}")
 
-    async def _retire(self, key: str) -> None:
-        """Close a shard that is out of use when a check has shown that we have missed nothing, or reported it."""
-        shard = self._open[key]
+    async def _check_after_change(self, shard: LiveShard, former_count: int) -> None:
+        """Report a change of shards that began no epoch. Read a shard that is out of use to its end, and close it."""
         await shard.next_attempt()
-        while shard.error or entry_order(shard.position) < entry_order(shard.last):
+        while shard.error:
             await shard.next_attempt()
-        del self._retiring[key]
-        if key not in self._keys:
-            self.close(key)
+        if shard.check.shards == former_count:
+            # Redis has not changed, so the database has lost a change of shards.
+            self.lost(DataLossDetected(shard.key, loss_reason(EpochCause.RESTART)))
+            # No pause stops the senders, and each learns the number by itself.
+            await asyncio.sleep(self._feed.settings.heartbeat_interval)
+            await shard.next_attempt()
+        while shard.key not in self._keys:
+            if not shard.error and entry_order(shard.position) >= entry_order(shard.last):
+                self.close(shard.key)
+                return
+            await shard.next_attempt()
 
     def _count(self, error: BaseException) -> None:
         self.listener_errors += 1

@@ -199,6 +199,42 @@ def test_a_second_setback_that_loses_a_replacement_keeps_the_order(
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
+def test_a_third_setback_that_keeps_half_of_the_list_keeps_the_order(
+    engine, make_relay, relay, lossy_failover, redis_client
+):
+    """The list has z, but not the event that has overtaken its replacement."""
+    detector = relay._process.recovery.detector
+    send(relay, engine, "x", "y")
+    application = make_relay(engine, STREAMS, worker=False)
+    send(application, engine, "z")
+    wait_until(lambda: statuses(engine).get("PUBLISHED") == 3)
+    application.stop()
+    restore = back_up(engine)
+    detector.run_once()
+    restore()
+    send(relay, engine, "later")
+    with mock.patch.object(type(detector), "run_once", return_value=True):
+        settle(relay, engine)
+
+    add = UndoneStore.add
+    backups = []
+
+    def back_up_after_the_first(store, found):
+        add(store, found[:1])
+        backups.append(back_up(engine))
+        add(store, found)
+
+    with mock.patch.object(UndoneStore, "add", back_up_after_the_first):
+        detector.run_once()
+    backups[0]()
+    assert undone(engine, "REPLACED") == [("room:A", 4, "z")]
+    detector.run_once()
+    settle(relay, engine)
+    assert stream(redis_client)[3:] == [(4, "z"), (2, "x"), (3, "y"), (5, "later"), (4, "z"), (5, "later")]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
 def test_an_event_with_a_reused_sequence_can_slip_in_too(engine, make_relay, relay, lossy_failover, redis_client):
     wait_until(lambda: relay.run_once() == 0 and len(undone(engine)) == 2)
     restore = back_up(engine)
@@ -563,6 +599,46 @@ async def test_subscriptions_are_told_and_get_the_new_events_as_news(engine, mak
         assert await heard.wait(4) == [1, 2, 3, 4]
     assert [loss.reason for loss in losses] == ["the database went back, and may have undone events that were sent"]
     assert not any(entry.replayed for entry in heard.entries)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("lost_shards", [1, 3])
+async def test_a_subscription_is_told_of_a_lost_change_of_shards(lost_shards, engine, make_relay, heard):
+    streams = [Stream(name="room", shards=2)]
+    relay = make_relay(engine, streams, **BY_HAND)
+    settle(relay, engine)
+    restore = back_up(engine)
+    relay.reshard("room", lost_shards)
+    settle(relay, engine)
+    keys = stream_keys("zzol", "room", lost_shards)
+    losses = []
+    async with relay.subscribe("room", heard, on_loss=losses.append):
+        restore()
+        relay._process.deployment.refresh()
+        await until(lambda: len(losses) == lost_shards)
+    assert sorted(loss.stream_key for loss in losses) == list(keys)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_it_gets_the_events_of_a_sender_that_still_uses_the_lost_shards(engine, make_relay, heard, redis_client):
+    relay = make_relay(engine, [Stream(name="room", shards=2)], heartbeat_interval=3, **BY_HAND)
+    settle(relay, engine)
+    restore = back_up(engine)
+    relay.reshard("room", 3)
+    settle(relay, engine)
+    *_, dropped = stream_keys("zzol", "room", 3)
+
+    def send_late(loss):
+        if loss.stream_key == dropped:
+            redis_client.xadd(dropped, {"subject": "room:A", "type": "t", "data": "7"})
+
+    async with relay.subscribe("room", heard, on_loss=send_late) as subscription:
+        restore()
+        relay._process.deployment.refresh()
+        assert await heard.wait(1) == [7]
+        await until(lambda: dropped not in subscription.epochs)
 
 
 @pytest.mark.extended
