@@ -80,6 +80,23 @@ class _Span(msgspec.Struct, array_like=True):
         self.newer = set()
 
 
+class RecentEvents:
+    """The newest recorded events of all shards of a stream.
+
+    If the database loses a change of shards, it sends events again to shards whose readers have not seen them.
+    """
+
+    def __init__(self) -> None:
+        self._span = _Span.empty_at("")
+
+    def add(self, mark: int) -> bool:
+        """Returns whether it had this event already."""
+        span = self._span
+        is_known = mark in span.newer or mark in span.older
+        span.add(mark, "")
+        return is_known
+
+
 class SeenEvents(msgspec.Struct, array_like=True):
     """The recorded events that a reader of one shard has seen. A projection saves this with its states."""
 
@@ -98,7 +115,7 @@ class SeenEvents(msgspec.Struct, array_like=True):
         """Redis may have lost entries up to this id. Some of those that we have not read may still be there."""
         self.lost_to = max(lost_to, self.lost_to, "0-0", key=entry_order)
 
-    def is_repeat(self, entry: Entry, *, by_row: bool = False) -> bool:
+    def is_repeat(self, entry: Entry, *, by_row: bool = False, of_stream: RecentEvents | None = None) -> bool:
         """Whether we have seen this event. Call it with each entry, in order.
 
         After a lossy failover, an event may be recorded again with the same id. With ``by_row`` that is new, as
@@ -130,6 +147,8 @@ class SeenEvents(msgspec.Struct, array_like=True):
             if has_only_origin and former and not repeat:
                 # Its first entry may have had no origin, or an earlier release may have saved its mark.
                 repeat = self._has(_mark(name), former)
+            if of_stream is not None:
+                repeat |= of_stream.add(mark ^ hash(fields.get(b"subject")))
         self.open.add(mark, entry.id)
         return repeat
 

@@ -44,7 +44,7 @@ from zzol_relay.base.telemetry import (
     Observer,
     SubscriptionRead,
 )
-from zzol_relay.subscriptions.seen_events import SeenEvents
+from zzol_relay.subscriptions.seen_events import RecentEvents, SeenEvents
 
 _log = get_logger("zzol_relay.subscription")
 
@@ -205,6 +205,7 @@ class LiveShard:
         *,
         retention: float,
         since: float | None = None,
+        of_stream: RecentEvents | None = None,
     ) -> None:
         self.key = key
         self.check = _Check()
@@ -236,6 +237,7 @@ class LiveShard:
         self._birth = b""
         self._delivered = DeliveredEntries()
         self._seen = SeenEvents.up_to("0-0")
+        self._of_stream = of_stream
         # Entries up to this id are older than our start.
         self._began = ""
         # The next entry, if its format is unknown.
@@ -389,7 +391,7 @@ class LiveShard:
         new = self._delivered.new(entries)
         self.has_repeats = False
         for entry in new:
-            if self._seen.is_repeat(entry, by_row=True):
+            if self._seen.is_repeat(entry, by_row=True, of_stream=self._of_stream):
                 mark_as_repeat(entry)
                 self.has_repeats = True
         if new:

@@ -24,6 +24,7 @@ from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.telemetry import DataLossDetected, EntriesMissed, ListenerFailed, Observer
 from zzol_relay.subscriptions.redis.reader import LiveReaders
+from zzol_relay.subscriptions.seen_events import RecentEvents
 from zzol_relay.subscriptions.shard import LiveShard
 
 _log = get_logger("zzol_relay.subscription")
@@ -67,6 +68,7 @@ class Feed:
         self.has_projection = False
         """A projection may apply repeats, so the memory of this process may change with them."""
         self._retention = stream.retention
+        self._recent = RecentEvents()
         self._holds: Counter[str] = Counter()
         self._followers: dict[Subscription, _Follower] = {}
 
@@ -92,7 +94,15 @@ class Feed:
     def hold(self, key: str, *, since: float | None = None) -> LiveShard:
         """Read a shard until ``release`` was called as often as this. See ``LiveShard`` for ``since``."""
         if key not in self.shards:
-            shard = LiveShard(key, self._distribute, self._report, self.observe, retention=self._retention, since=since)
+            shard = LiveShard(
+                key,
+                self._distribute,
+                self._report,
+                self.observe,
+                retention=self._retention,
+                since=since,
+                of_stream=self._recent,
+            )
             self.readers.add(shard)
             self.shards[key] = shard
         self._holds[key] += 1
@@ -103,6 +113,8 @@ class Feed:
         self._holds[key] -= 1
         if not self._holds[key]:
             self.readers.remove(self.shards.pop(key))
+        if not self.shards:
+            self._recent = RecentEvents()
 
     def _follow(self) -> None:
         # Subscriptions that need new shards from their beginning go first: the others would open them at their end.

@@ -1,5 +1,6 @@
 """The database loses commits, and Redis stays: new events arrive in order, and the undone ones are listed."""
 
+import asyncio
 import uuid
 from datetime import UTC, datetime
 from unittest import mock
@@ -618,6 +619,28 @@ async def test_a_subscription_is_told_of_a_lost_change_of_shards(lost_shards, en
         relay._process.deployment.refresh()
         await until(lambda: len(losses) == lost_shards)
     assert sorted(loss.stream_key for loss in losses) == list(keys)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_it_gets_an_event_once_that_comes_again_in_its_old_shard(engine, make_relay, heard, redis_client):
+    """The backup says that the event is unsent, and the shard that has deduplicated it is out of use."""
+    relay = make_relay(engine, [Stream(name="room")], **BY_HAND)
+    keys = stream_keys("zzol", "room", 2)
+    channel = next(f"room:{n}" for n in range(99) if key_among(keys, f"room:{n}") == keys[1])
+    settle(relay, engine)
+    send(relay, engine, 1, channel=channel)
+    restore = back_up(engine)
+    async with relay.subscribe("room", heard) as subscription:
+        settle(relay, engine)
+        await heard.wait(1)
+        await asyncio.to_thread(relay.reshard, "room", 2)
+        await until(lambda: subscription.epoch(KEY) == shard_epoch(redis_client))
+        restore()
+        send(relay, engine, 2, channel=channel)
+        settle(relay, engine)
+        await until(lambda: 2 in heard.numbers)
+    assert (stream(redis_client), heard.numbers) == ([(1, 1), (2, 2)], [1, 2])
 
 
 @pytest.mark.extended
