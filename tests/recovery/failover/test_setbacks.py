@@ -236,6 +236,30 @@ def test_a_third_setback_that_keeps_half_of_the_list_keeps_the_order(
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
+def test_no_event_waits_for_a_replacement_that_was_replayed(engine, make_relay, relay, lossy_failover):
+    send(relay, engine, "x", "y")
+    application = make_relay(engine, STREAMS, worker=False)
+    send(application, engine, "z")
+    wait_until(lambda: statuses(engine).get("PUBLISHED") == 3)
+    application.stop()
+    relay._process.recovery.detector.run_once()
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER' WHERE sequence = 4")
+    settle(relay, engine)
+    send(relay, engine, "later")
+    settle(relay, engine)
+    relay.dead_letters.replay(DeadLetterFilter(channel="room:A"))
+    settle(relay, engine)
+    restore = back_up(engine)
+    send(relay, engine, "lost", channel="room:B")
+    settle(relay, engine)
+    restore()
+    send(relay, engine, "new", channel="room:B")
+    settle(relay, engine)
+    assert (len(undone(engine)), undone(engine, "REPLACED")) == (3, [("room:A", 4, "z")])
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
 def test_an_event_with_a_reused_sequence_can_slip_in_too(engine, make_relay, relay, lossy_failover, redis_client):
     wait_until(lambda: relay.run_once() == 0 and len(undone(engine)) == 2)
     restore = back_up(engine)

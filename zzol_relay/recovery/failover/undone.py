@@ -39,6 +39,12 @@ class RecordedRow(NamedTuple):
     occurred_at: datetime
     status: Status
     created_at: datetime
+    replays: int = 0
+
+    @property
+    def is_sent_in_order(self) -> bool:
+        """False if later events of its channel may have gone on without it."""
+        return not self.replays and self.status not in (Status.DEAD_LETTER, Status.DISCARDED)
 
     def is_row_of(self, event: InboundEvent) -> bool:
         """False if the event was recorded again with the same id, as a scheduled one is after a restore."""

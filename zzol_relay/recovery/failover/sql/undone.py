@@ -123,8 +123,7 @@ class UndoneStore:
             row = rows.get(_id(event))
             has_row = row is not None and row.is_row_of(event)
             if is_listed(event.entry_id, listed[_id(event)], has_row=has_row):
-                is_given_up = row is not None and row.status in (Status.DEAD_LETTER, Status.DISCARDED)
-                is_sent_again = has_row and not is_given_up
+                is_sent_again = row is not None and has_row and row.is_sent_in_order
                 classified.append(ClassifiedEntry(event, Verdict.UNDONE, is_listed=True, is_sent_again=is_sent_again))
                 broken.track_listed(entry, is_sent_again=is_sent_again)
                 continue
@@ -141,7 +140,7 @@ class UndoneStore:
 
     def _rows(self, connection: Connection, events: Sequence[InboundEvent]) -> dict[bytes, RecordedRow]:
         c = self._tables.outbox.c
-        columns = (c.event_id, c.id, c.channel, c.sequence, c.occurred_at, c.status, c.created_at)
+        columns = (c.event_id, c.id, c.channel, c.sequence, c.occurred_at, c.status, c.created_at, c.replays)
         found = connection.execute(select(*columns).where(c.event_id.in_([_id(event) for event in events])))
         return {
             bytes(row.event_id): RecordedRow(
@@ -151,6 +150,7 @@ class UndoneStore:
                 occurred_at=row.occurred_at,
                 status=Status(row.status),
                 created_at=row.created_at,
+                replays=row.replays,
             )
             for row in found
         }
