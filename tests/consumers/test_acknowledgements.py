@@ -10,7 +10,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay.consumers import acknowledgements
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.core.telemetry import ConsumerHandled
+from zzol_relay.core.telemetry import ConsumerHandled, EntriesTakenOver
 from zzol_relay.testing import run_consumers
 
 
@@ -22,7 +22,7 @@ def endless_interval(monkeypatch):
 @pytest.fixture
 def holding(endless_interval, effects, start_consumer, redis_client):
     """A relay that has applied three events, and acknowledged only the first."""
-    relay = start_consumer(consumer_idle=600)
+    relay = start_consumer()
     add_numbers(redis_client, "A", [1])
     wait_until(lambda: group_is_done(redis_client))
     for number in (2, 3):
@@ -36,6 +36,17 @@ def holding(endless_interval, effects, start_consumer, redis_client):
 def test_a_stop_acknowledges_them(holding, redis_client):
     holding.stop()
     assert pending(redis_client) == []
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_process_does_not_take_them_over_from_itself(holding, redis_client):
+    def claims():
+        return redis_client.info("commandstats")["cmdstat_xautoclaim"]["calls"]
+
+    before = claims()
+    wait_until(lambda: claims() >= before + 3)
+    assert (holding.facts.of(EntriesTakenOver), len(pending(redis_client))) == ([], 2)
 
 
 @pytest.mark.extended

@@ -22,27 +22,32 @@ class Acknowledgements:
     def __init__(self, group: Group, safeguards: Safeguards) -> None:
         self._group = group
         self._safeguards = safeguards
-        self._handled: list[Received] = []
+        self._handled: dict[tuple[str, str], Received] = {}
+        """By generation and id."""
         self._has_entries = asyncio.Event()
         self._is_urgent = asyncio.Event()
         self._sending = asyncio.Lock()
 
     def add(self, received: Received, *, is_applied: bool) -> None:
         """Only an applied first delivery waits. Others may have no row in the inbox, or lose attempts in each crash."""
-        self._handled.append(received)
+        self._handled[received.generation, received.id] = received
         self._has_entries.set()
         if received.needs_counting or not is_applied:
             self.flush_soon()
+
+    def holds(self, id_: str) -> bool:
+        return (self._group.generation, id_) in self._handled
 
     async def flush(self) -> None:
         """Acknowledge now. If that fails, the entries stay for the next call."""
         async with self._sending:
             self._is_urgent.clear()
             # More may be added while Redis responds.
-            count = len(self._handled)
-            if count:
-                await self._group.ack(self._handled[:count], self._safeguards.watermark(self._group.key))
-                del self._handled[:count]
+            sent = self._handled.copy()
+            if sent:
+                await self._group.ack(list(sent.values()), self._safeguards.watermark(self._group.key))
+            for key in sent:
+                del self._handled[key]
             if not self._handled:
                 self._has_entries.clear()
 

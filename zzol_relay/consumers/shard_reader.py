@@ -352,7 +352,7 @@ class ShardReader:
             return skipped is not None and entry_order(id_) >= entry_order(skipped)
 
         def is_ours(id_: str) -> bool:
-            return self._lanes.buffer.holds(self.group.key, id_) or is_skipped(id_)
+            return self._lanes.buffer.holds(self.group.key, id_) or self.acks.holds(id_) or is_skipped(id_)
 
         # Within a lease, do not read the backlog of a waiting channel again and again.
         skipped = self._lanes.buffer.first_skipped(self.group.key) if idle else None
