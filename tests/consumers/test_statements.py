@@ -15,7 +15,7 @@ from tests.support.consumers import add_numbers, group_is_done, inbox, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
-from zzol_relay import InboundEvent
+from zzol_relay import InboundEvent, RejectedError
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.consumers.sql import driver
 from zzol_relay.consumers.sql.inbox import Inbox, InboxState
@@ -109,6 +109,43 @@ def test_a_tracer_sees_the_statements_of_the_inbox(name, engine, make_engine):
 
 
 @ON_ONE_DATABASE
+def test_a_listener_for_errors_gets_their_context(engine, make_engine):
+    own = make_engine(engine.url)
+    seen = []
+    event.listen(own, "handle_error", lambda error: seen.append(error.execution_context.statement))
+    with pytest.raises(DBAPIError), own.begin() as connection:
+        driver.execute(connection, "DO nothing")
+    assert seen == ["DO nothing"]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("name", ["before_execute", "after_execute"])
+def test_a_listener_for_constructs_sees_the_writes_of_a_lone_event(name, engine):
+    statements, inbox_state = Inbox(Tables("zzol_", None), "billing"), InboxState()
+    paid = InboundEvent(channel="orders:A", type="paid", sequence=1, event_id=uuid.uuid4(), entry_id="1-0")
+    seen = []
+    with engine.begin() as connection:
+        statements.open(connection, inbox_state, ["orders:A"], [paid.event_id])
+        inbox_state.lanes["orders:A"].record(paid, "applied")
+        inbox_state.lanes["orders:A"].last = 1
+        event.listen(connection, name, lambda clauseelement, **_: seen.append(clauseelement.table.name), named=True)
+        statements.close(connection, inbox_state)
+    assert seen == ["zzol_inbox_event", "zzol_inbox_checkpoint"]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_reason_that_is_no_valid_unicode_is_stored(engine, start_consumer, redis_client):
+    def handler(session, event):
+        raise RejectedError("bad \ud800")
+
+    add_numbers(redis_client, "A", [1])
+    start_consumer(handler)
+    wait_until(lambda: group_is_done(redis_client))
+    assert column(engine, "SELECT reason FROM zzol_inbox_event") == ["bad ?"]
+
+
+@ON_ONE_DATABASE
 def test_the_log_of_the_engine_has_them_too(engine, caplog):
     with caplog.at_level("INFO", "sqlalchemy.engine"), engine.begin() as connection:
         driver.execute(connection, "DO 1")
@@ -116,17 +153,15 @@ def test_the_log_of_the_engine_has_them_too(engine, caplog):
 
 
 @ON_MYSQLDB_TOO
-def test_a_disconnect_reaches_the_listeners_and_renews_the_pool(engine, make_engine):
+def test_a_disconnect_renews_the_pool(engine, make_engine):
     own = make_engine(engine.url)
-    errors = []
-    event.listen(own, "handle_error", lambda context: errors.append(context.statement))
     with own.connect() as one, own.connect() as other:
         ids = [each.scalar(text("SELECT CONNECTION_ID()")) for each in (one, other)]
     for id_ in ids:
         execute(engine, f"KILL {id_}")
     with pytest.raises(DBAPIError) as raised, own.begin() as connection:
         driver.execute(connection, "DO 1")
-    assert (raised.value.connection_invalidated, errors) == (True, ["DO 1"])
+    assert raised.value.connection_invalidated
     assert column(own, "SELECT 1") == [1]
 
 

@@ -17,9 +17,7 @@ locked.
 from __future__ import annotations
 
 import gc
-import itertools
 import operator
-from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine
@@ -27,6 +25,8 @@ from sqlalchemy.engine.events import ConnectionEvents
 from sqlalchemy.event import RefCollection
 from sqlalchemy.ext.asyncio import AsyncSession, async_session
 from sqlalchemy.orm import Session, SessionEvents
+
+from zzol_relay.base.database.listeners import has_foreign
 
 _AROUND_TRANSACTION = operator.attrgetter(
     "after_transaction_create",
@@ -89,10 +89,10 @@ class Sharing:
     def has_plain_begin(self) -> bool:
         """Whether no class or listener of the application has taken part in the begin of the transaction."""
         of_connection = self._connection.dispatch
-        return self._is_possible and not _has_foreign([of_connection.engine_connect, of_connection.begin])
+        return self._is_possible and not has_foreign([of_connection.engine_connect, of_connection.begin])
 
     def listens_before_commit(self) -> bool:
-        return _has_foreign([self._session.dispatch.before_commit])
+        return has_foreign([self._session.dispatch.before_commit])
 
     def _may_have_changed_connection_info(self) -> bool:
         """Only a listener resets ``Connection.info`` between transactions. Without one, a commit would keep it too."""
@@ -100,9 +100,10 @@ class Sharing:
         return has_changed and _has_listeners_for_each_use(self._connection.engine)
 
     def _is_listened_to(self) -> bool:
+        """The relay's own listeners do nothing unless the session has recorded events."""
         of_connection = self._connection.dispatch
         around = _AROUND_TRANSACTION(self._session.dispatch)
-        return _has_foreign([*around, of_connection.commit, of_connection.rollback])
+        return has_foreign([*around, of_connection.commit, of_connection.rollback])
 
     def _count_listeners(self) -> int:
         """How many listeners these two objects have, without those of their classes and their engine."""
@@ -149,18 +150,8 @@ def _comparable(value: object) -> object:
 def _has_listeners_for_each_use(engine: Engine) -> bool:
     """Whether the application acts when a connection is taken, begins, or is returned. It may reset variables then."""
     of_pool = engine.pool.dispatch
-    return _has_foreign([of_pool.checkout, of_pool.checkin, of_pool.reset, engine.dispatch.begin])
+    return has_foreign([of_pool.checkout, of_pool.checkin, of_pool.reset, engine.dispatch.begin])
 
 
 def _is_plain(session: object, base: type) -> bool:
     return all(getattr(type(session), name, None) is getattr(base, name, None) for name in _LIFECYCLE_METHODS)
-
-
-def _has_foreign(collections: Iterable[Iterable[object]]) -> bool:
-    """Whether any listener is the application's. The relay's own do nothing unless the session has recorded events."""
-    for listener in itertools.chain.from_iterable(collections):
-        # A partial keeps its function in ``func``.
-        function = getattr(listener, "func", listener)
-        if not str(getattr(function, "__module__", "")).startswith("zzol_relay."):
-            return True
-    return False
