@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from sqlalchemy import event as events
@@ -11,8 +12,9 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import RetryLater
+from zzol_relay.consumers.runner import ConsumerRunner
 from zzol_relay.consumers.transactions.transaction import Transaction
-from zzol_relay.core.telemetry import ConsumerFailed
+from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
 from zzol_relay.testing import run_consumers
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects")]
@@ -125,12 +127,26 @@ def test_they_leave_room_for_wanted_events(capacity, channels, start, redis_clie
 
 
 @pytest.mark.extended
-def test_a_stop_refunds_them_and_the_next_process_does_not_wait(start, ignore, redis_client, effects, engine):
+def test_a_stop_finishes_them_at_once(start, ignore, redis_client, engine):
+    relay = start()
+    ignore("A", 1, 2)
+    ignore("B", 1)
+    add_numbers(redis_client, "C", [1])
+    relay.facts.wait_for(ConsumerHandled)
+    relay.stop()
+    assert (pending(redis_client), column(engine, CHECKPOINTS)) == ([], [2, 1, 1])
+
+
+@pytest.mark.extended
+def test_a_stop_in_a_pause_refunds_them_and_the_next_process_does_not_wait(
+    start, ignore, redis_client, effects, engine
+):
     relay = start()
     ignore("A", 1, 2)
     add_numbers(redis_client, "B", [1])
     effects.wait_for(1)
-    relay.stop()
+    with mock.patch.object(ConsumerRunner, "is_paused", return_value=True):
+        relay.stop()
     assert [each["times_delivered"] for each in pending(redis_client)] == [0, 0]
     start()
     wait_until(lambda: group_is_done(redis_client))

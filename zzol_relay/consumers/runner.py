@@ -202,6 +202,7 @@ class ConsumerRunner:
         ``time.monotonic()``. Other processes take over the remaining entries at once."""
         self._stopping = True
         self._lanes.close()
+        self._others.append(asyncio.create_task(self._finish_deferred(), name=f"zzol-relay-consumer {self.name} stop"))
         await end_tasks(self._readers)
         while self._busy and time.monotonic() < deadline:
             self._batch_done.clear()
@@ -271,35 +272,46 @@ class ConsumerRunner:
 
     async def _work(self) -> None:
         while True:
-            taken = TakenBatch(self._lanes, await self._next_batch())
-            self._busy += 1
-            self._progress.begin()
-            waits_ended = self._waits_ended
-            results = []
-            try:
-                results = await self._execute(taken)
-                await self._refund(results)
-            except BaseException:
-                for batch in taken.begun:
-                    self._lanes.release_batch(LaneResult(batch, retry_in=_POLL_SECONDS, alone=True))
-                raise
-            finally:
-                taken.put_back()
-                self._busy -= 1
-                self._progress.end(has_progressed=any(not result.is_stuck for result in results))
-                self._batch_done.set()
-            self._safeguards.committed([result.handled for result in results])
-            for result in results:
-                if result.failure_kind is FailureKind.ASKED_TO_WAIT and waits_ended != self._waits_ended:
-                    result.failure_kind = None
-                    result.retry_in = 0.0
-                self._finish(result)
+            results = await self._handle(await self._next_batch())
             stopped = next((result for result in results if result.failure_kind is FailureKind.OUTAGE_FOR_ALL), None)
             if stopped is not None:
                 await asyncio.sleep(self._outages.failed(stopped.why))
             else:
                 self._outages.recovered()
                 await asyncio.sleep(0)
+
+    async def _handle(self, lane_batches: Sequence[LaneBatch]) -> list[LaneResult]:
+        taken = TakenBatch(self._lanes, lane_batches)
+        self._busy += 1
+        self._progress.begin()
+        waits_ended = self._waits_ended
+        results = []
+        try:
+            results = await self._execute(taken)
+            await self._refund(results)
+        except BaseException:
+            for batch in taken.begun:
+                self._lanes.release_batch(LaneResult(batch, retry_in=_POLL_SECONDS, alone=True))
+            raise
+        finally:
+            taken.put_back()
+            self._busy -= 1
+            self._progress.end(has_progressed=any(not result.is_stuck for result in results))
+            self._batch_done.set()
+        self._safeguards.committed([result.handled for result in results])
+        for result in results:
+            if result.failure_kind is FailureKind.ASKED_TO_WAIT and waits_ended != self._waits_ended:
+                result.failure_kind = None
+                result.retry_in = 0.0
+            self._finish(result)
+        return results
+
+    async def _finish_deferred(self) -> None:
+        """Ignored events that stay pending after a stop would count as lag, and block a change of shards."""
+        if self.is_paused() or self._outages.failures:
+            return
+        if lane_batches := self._lanes.take_deferred_now():
+            await self._handle(lane_batches)
 
     async def _execute(self, taken: TakenBatch) -> list[LaneResult]:
         first = taken.begun[0]

@@ -303,8 +303,11 @@ class Lanes:
         """A batch of deferred lanes, if they are due. They alternate with other lanes, so that neither starve."""
         with self._lock:
             self._took_deferred = self._deferred.is_due and not self._took_deferred and not self._closed
-            if not self._took_deferred:
-                return []
+        return self.take_deferred_now() if self._took_deferred else []
+
+    def take_deferred_now(self) -> list[LaneBatch]:
+        """A batch of deferred lanes, also if they are not due, or after ``close``."""
+        with self._lock:
             batches = []
             for name in self._deferred.take():
                 lane = self._lanes[name]
