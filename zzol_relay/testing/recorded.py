@@ -131,7 +131,7 @@ def recorded_events(relay: Relay) -> Iterator[RecordedEvents]:
             create_room(session, host="ann")
         assert events.committed.one(type="created").data == {"host": "ann"}
 
-    You need neither Redis nor a started relay.
+    You need neither Redis nor a started relay. Scheduling an event with ``at`` does not count as recording it.
     """
     events = RecordedEvents()
     with listening(relay, RecordingListener(partial(events._add, relay=relay), events._commit)):
