@@ -357,6 +357,9 @@ class ConsumerRunner:
                 self._skipped.warn(received.skipped, _name_of(received))
         result.retry_in = max(result.retry_in, self._held.record(result))
         self._report_failure(result)
+        if len(result.handled) > 1:
+            # They share a command already, and the end of a backlog should not wait.
+            self._acks[result.handled[0].key].flush_soon()
         if result.handled:
             self._observe(ConsumerHandled(self.name, **{"applied": 0, **result.counts}))
         self._lanes.release_batch(result)
