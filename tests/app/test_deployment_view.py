@@ -262,6 +262,25 @@ def test_running_processes_note_the_number_again_after_a_loss(paused, make, no_d
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(("installed", "expected"), [(None, 4), (2, 2)])
+def test_during_a_change_they_note_it_only_if_redis_has_none(installed, expected, make, no_database, redis_client):
+    relay = make(4, start=False)
+    relay.run_once()
+    deployment = relay._process.deployment
+    deployment._pause_store.add("reshard", "room", "its shards change from 4 to 2", "test")
+    redis_client.flushall()
+    if installed:
+        an_hour_ago = (redis_client.time()[0] - 3600) * 1000
+        redis_client.hset("zzol:{room:0}:shard", mapping={"layout": installed, "layout_at": an_hour_ago})
+    deployment.refresh()
+    deployment.update_redis_cache()
+    script = make(1, on=no_database, start=False)
+    for room in ROOMS:
+        script.publish_sync(f"room:{room}", "t")
+    assert channels(redis_client, expected) == each_room(1)
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["emptied", "older copy"])
 def test_a_process_that_has_lost_the_database_corrects_the_note(loss, make, no_database, redis_client, monkeypatch):
     running, note = make(4), "zzol:{room:0}:shard"

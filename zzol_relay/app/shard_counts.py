@@ -56,8 +56,10 @@ class ShardCounts:
         with self._changing:
             before, self._has_read = self._layouts.shards(), True
             self._layouts.follow(shards)
-        changing = {pause.name for pause in pauses if pause.kind == "reshard"}
-        self._cache.reading = Reading({name: n for name, n in shards.items() if name not in changing}, started)
+        paused = {pause.name for pause in pauses if pause.kind == "reshard"}
+        stable = {name: count for name, count in shards.items() if name not in paused}
+        changing = {name: count for name, count in shards.items() if name in paused}
+        self._cache.reading = Reading(stable, started, changing)
         self._layouts.direct.confirm(started)
         if before != self._layouts.shards():
             self._on_change()
@@ -70,6 +72,7 @@ class ShardCounts:
     def update_redis_cache(self, epochs: Mapping[str, str]) -> None:
         """Cache the shard counts in Redis, and notify readers if a process without a database has used a wrong one."""
         reading, now = self._cache.reading, time.monotonic()
+        self._cache.compare(reading.changing)
         is_fresh = now - reading.at < self._ttl_seconds
         state = {name: (count, epochs.get(self._first_key(name))) for name, count in reading.shards.items()}
         # Without the database, the epochs in use do not show a loss.

@@ -20,13 +20,15 @@ from zzol_relay.base.redis.keys import ShardKeys, stream_key
 from zzol_relay.base.redis.scripts import read_script
 
 _SCRIPT = read_script(__package__, "layout_cache.lua")
+_LONG_AGO_MS = 10 * 365 * 24 * 3600 * 1000
 
 
 class Reading(NamedTuple):
-    """The shard counts in the database at this ``time.monotonic()``. None of them was being changed."""
+    """The shard counts in the database at this ``time.monotonic()``. Those that a reshard is ``changing`` are apart."""
 
     shards: Mapping[str, int]
     at: float
+    changing: Mapping[str, int] = {}
 
 
 class CachedLayout(NamedTuple):
@@ -92,6 +94,9 @@ class LayoutCache:
             if name in reading.shards:
                 read_ms_ago = round((now - reading.at) * 1000)
                 number = (reading.shards[name], read_ms_ago)
+            elif name in reading.changing:
+                # The reshard writes its number to Redis first. So ours only fills an empty cache.
+                number = (reading.changing[name], _LONG_AGO_MS)
             # Send the guess again, because Redis may have lost it while this process was sending.
             guessed, until = guesses.get(name, (0, 0.0))
             recent: tuple[int | str, int | str] = ("", "")
