@@ -200,6 +200,8 @@ def test_tables_that_are_made_anew_get_no_old_events(engine, shop, effects, star
     TABLES.metadata.drop_all(engine)
     TABLES.metadata.create_all(engine)
     start_consumer()
+    # If the shop learnt the id of the new tables after the refused 2, its 3 would follow the old 2.
+    shop._process.deployment.refresh()
     sell(shop, engine, 1, 2, 3)
     effects.wait_for(5)
     assert effects.of("A") == [-1, -2, 1, 2, 3]
