@@ -29,7 +29,7 @@ class Acknowledgements:
         self._sending = asyncio.Lock()
 
     def add(self, received: Received, *, is_applied: bool) -> None:
-        """Only an applied first delivery waits. Others may have no row in the inbox, or lose attempts in each crash."""
+        """Only an applied first delivery waits. For other entries, a crash in that time could cost an attempt."""
         self._handled[received.generation, received.id] = received
         self._has_entries.set()
         if received.needs_counting or not is_applied:

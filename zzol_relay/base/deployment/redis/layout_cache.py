@@ -24,7 +24,7 @@ _LONG_AGO_MS = 10 * 365 * 24 * 3600 * 1000
 
 
 class Reading(NamedTuple):
-    """The shard counts in the database at this ``time.monotonic()``. Those that a reshard is ``changing`` are apart."""
+    """The shard counts in the database at this ``time.monotonic()``. ``changing`` has the streams in a reshard."""
 
     shards: Mapping[str, int]
     at: float
