@@ -1,6 +1,7 @@
 """The command line in an incident: the result of a replay, the entry id from the log, and what a list leaves out."""
 
 import string
+import uuid
 from typing import Any
 
 import msgspec
@@ -85,3 +86,21 @@ def test_a_list_has_payloads_only_on_request(run, sqlite_engine):
     for command in ("dead-letters list --consumers", "dead-letters errors --consumers", "find 1-0"):
         assert "iban" not in run(command).out + run(f"{command} --json").out
     assert "iban" in run("dead-letters list --consumers --json --payload").out
+
+
+@pytest.mark.parametrize("which", ["1 2", "--all --consumers --yes"])
+def test_a_replay_names_the_dead_letter_that_has_reached_the_limit(run, sqlite_engine, which):
+    add_consumer_dead_letter(sqlite_engine, 1, replays=32_767)
+    add_consumer_dead_letter(sqlite_engine, 2)
+    answer = run(f"dead-letters replay {which}")
+    assert (answer.code, answer.out) == (0, "replayed 1\n")
+    assert "were skipped: 1. After 32,767 replays" in answer.err
+    assert "are not dead letters" not in answer.err
+
+
+def test_find_shows_the_dead_letter_of_an_event_that_is_gone(run, sqlite_engine):
+    add_consumer_dead_letter(sqlite_engine, 7, last_error="KeyError: price")
+    answer = run(f"find {uuid.UUID(int=7)}")
+    assert answer.code == 0
+    assert "KeyError: price" in answer.out
+    assert [each["id"] for each in run(f"find {uuid.UUID(int=7)} --json").json] == [7]

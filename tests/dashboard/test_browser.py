@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from tests.support import consumers
 from tests.support.browser import launch_options
 from tests.support.dashboard import PASSWORD, READONLY, served
+from tests.support.dead_letter_rows import add_dead_letters
 from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, execute, make_dead, record
 from tests.support.undone import add_undone
 from tests.support.waiting import wait_until
@@ -122,8 +123,9 @@ def open_page(browser: Browser) -> Iterator[Callable[..., OnCall]]:
             assert each.problems == []
 
 
-def test_no_page_of_the_menu_stands_alone_on_a_line(engine, make_relay, open_page):
-    add_consumer_dead_letter(engine, 1)
+@pytest.mark.parametrize("dead_letters", [1, 100_000])
+def test_no_page_of_the_menu_stands_alone_on_a_line(engine, make_relay, open_page, dead_letters):
+    add_dead_letters(engine, ["no"] * dead_letters)
     on_call: OnCall = open_page(make_relay(engine, STREAMS))
     on_call.log_in(READONLY, name="annabelle.richardson@example.com")
     on_call.page.goto(f"{on_call.url}/consumer-dead-letters")

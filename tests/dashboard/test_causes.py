@@ -129,7 +129,7 @@ def test_the_last_rows_lead_to_all_that_the_causes_leave_out(engine, admin, monk
     assert sorted(re.findall(r"(\w)Error in", words(first) + words(second))) == list("ABCDEFGHIJKL")
     monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_GROUPED_ROWS", 9)
     page = words(admin.get(LIST))
-    assert "1 with smaller causes 3 not checked" in page
+    assert "Estimated from a sample of the whole list" in page
     assert "billing (3), mail (9)" in page
 
 

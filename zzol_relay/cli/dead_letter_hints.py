@@ -13,9 +13,10 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
+from zzol_relay.base.database.failures.failure_list import MAX_REPLAYS, DeadLetterFilter
 from zzol_relay.cli.output import print_note
 from zzol_relay.consumers.sql.dead_letter_list import ConsumerDeadLetterStore
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.outbox.sql.dead_letters import OutboxDeadLetterStore
 
 _MAX_COUNTED_ROWS = 10_000
@@ -57,10 +58,14 @@ def point_to_numbers(relay: Relay, event_ids: Sequence[uuid.UUID], command: str)
     # The command has its result already, and a failed hint must not hide that.
     with suppress(SQLAlchemyError):
         for letter in _store_of_consumers(relay).of_events(event_ids, limit=_MAX_LISTED):
-            print_note(
-                f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
-                f" Run 'zzol-relay dead-letters {command} {letter.id}'."
-            )
+            point_to_number(letter, command)
+
+
+def point_to_number(letter: ConsumerDeadLetter, command: str) -> None:
+    print_note(
+        f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
+        f" Run 'zzol-relay dead-letters {command} {letter.id}'."
+    )
 
 
 def point_to_event_ids(relay: Relay, numbers: Sequence[int]) -> None:
@@ -75,6 +80,16 @@ def point_to_event_ids(relay: Relay, numbers: Sequence[int]) -> None:
             print_note(
                 f"{number} means a consumer's dead letter. For number {number} of the outbox, give its event id."
             )
+
+
+def report_exhausted(ids: Sequence[uuid.UUID | int]) -> None:
+    """Name the dead letters that a replay has skipped."""
+    if ids:
+        named = ", ".join(map(str, ids[:_MAX_LISTED]))
+        more = " and more" if len(ids) > _MAX_LISTED else ""
+        print_note(
+            f"these ids were skipped: {named}{more}. After {MAX_REPLAYS:,} replays, you can only discard a dead letter."
+        )
 
 
 def _store_of_consumers(relay: Relay) -> ConsumerDeadLetterStore:

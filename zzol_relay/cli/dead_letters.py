@@ -21,6 +21,7 @@ from zzol_relay.cli.dead_letter_hints import (
     point_to_numbers,
     point_to_other_consumers,
     point_to_other_kind,
+    report_exhausted,
 )
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import (
@@ -234,15 +235,20 @@ def move(
                 confirm(question.format(total, f" ({filters})" if filters else ""), yes)
             with progress(done, total) as report_progress:
                 moved = act(row_filter, progress=report_progress, tag=tag)
+            if replay and moved < total:
+                report_exhausted(letters.store.exhausted(row_filter))
         else:
             if consumers:
                 point_to_event_ids(relay, ids)
             if not replay:
                 confirm(question.format(len(ids), ""), yes)
+            exhausted = letters.store.exhausted(ids) if replay else []
             moved = act(ids, tag=tag)
-            if moved < len(ids):
+            report_exhausted(exhausted)
+            missing = len(ids) - moved - len(exhausted)
+            if missing:
                 kind = "dead letters" if consumers else "dead letters of the outbox"
-                print(f"zzol-relay: {len(ids) - moved} of {len(ids)} are not {kind}", file=sys.stderr)
+                print(f"zzol-relay: {missing} of {len(ids)} are not {kind}", file=sys.stderr)
                 if not consumers:
                     point_to_numbers(relay, ids, command)
         print(f"{done} {moved}", flush=True)

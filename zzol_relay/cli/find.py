@@ -8,15 +8,17 @@ from typing import Annotated
 
 import orjson
 import typer
+from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.cli.context import Json, open_relay, options_of
-from zzol_relay.cli.dead_letter_hints import point_to_numbers
+from zzol_relay.cli.dead_letter_hints import point_to_number
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_note, print_pairs, print_table, record_fields, undone_fields
+from zzol_relay.consumers.sql.dead_letter_list import ConsumerDeadLetterStore
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, reached_redis_at
 from zzol_relay.operations.formatting import format_duration, format_time, parse_event_id
@@ -57,16 +59,12 @@ def find(
         elif correlation:
             records = relay.events.of_correlation(correlation, limit=limit)
         else:
-            letters = EventFinder(process_of(relay).database).dead_letters_of_entry(text)
-            for letter in letters:
-                print_note(f"entry {text} is number {letter.id} among the dead letters of {letter.consumer}.")
+            letters = _find_dead_letters(relay, text)
             # A key or a correlation id may look like an entry id.
             records = _search(relay, text, limit)
             if letters and not records:
                 _print_dead_letters(relay, letters, json, payload)
                 return
-        if event_id is not None and not records:
-            point_to_numbers(relay, [event_id], "show")
     if json:
         print_json([record_fields(record, json=True) for record in records])
     elif records:
@@ -79,6 +77,26 @@ def find(
     if not records:
         typer.echo("zzol-relay: no such event was found; it may have been cleaned up", err=True)
         raise typer.Exit(Exit.FAILED)
+
+
+def _find_dead_letters(relay: Relay, text: str) -> list[ConsumerDeadLetter]:
+    """The consumer dead letters with this event id or entry id. Prints a note for each."""
+    database = process_of(relay).database
+    event_id = parse_event_id(text)
+    if event_id is None:
+        letters = EventFinder(database).dead_letters_of_entry(text)
+        for letter in letters:
+            print_note(f"entry {text} is number {letter.id} among the dead letters of {letter.consumer}.")
+        return letters
+    try:
+        letters = ConsumerDeadLetterStore(database, relay.settings).open_of_event(event_id)
+    except SQLAlchemyError as error:
+        print_note(f"the dead letters of consumers could not be searched ({type(error).__name__}).")
+        return []
+    for letter in letters:
+        if letter.status == Status.DEAD_LETTER:
+            point_to_number(letter, "show")
+    return letters
 
 
 def _search(relay: Relay, text: str, limit: int) -> list[OutboxRecord | DirectEvent]:

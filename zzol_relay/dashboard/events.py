@@ -36,6 +36,10 @@ class EventPages:
     def __init__(self, site: Site) -> None:
         self._site = site
 
+    @property
+    def _dead_letters(self) -> ConsumerDeadLetterStore:
+        return cast(ConsumerDeadLetterStore, self._site.parts.consumer_dead_letters.store)
+
     async def event(self, request: Request, viewer: Viewer) -> Response:
         event_id, parts = parse_event_id(request.path_params["id"]), self._site.parts
         entry_id = request.query_params.get("entry", "")
@@ -44,14 +48,15 @@ class EventPages:
         if event_id is not None:
             history = await self._site.fetch(read, event_id, seconds=_SEARCH_SECONDS / 4)
             history = history or await self._site.fetch(read, event_id, seconds=_LONG_SEARCH_SECONDS)
+            if history is None and await self._site.fetch(self._dead_letters.open_of_event, event_id):
+                return RedirectResponse(f"{root(request)}/find?q={event_id}", 303)
         if history is None:
             raise HTTPException(404, "This event was not found. The outbox and the streams delete old events.")
         record = history.record
         before = await self._site.fetch(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
         shown = self._site.shows_payload(record.event_type or None)
         settings = await self._site.fetch(self._deployment_settings)
-        store = cast(ConsumerDeadLetterStore, parts.consumer_dead_letters.store)
-        given_up = await self._site.fetch(store.in_channel, record.channel, record.event_id)
+        given_up = await self._site.fetch(self._dead_letters.in_channel, record.channel, record.event_id)
         return self._site.render(
             request, "event.html", viewer, history=history, record=record, before=before, given_up=given_up,
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
@@ -80,7 +85,11 @@ class EventPages:
                     )
                 except BrokerUnavailableError:
                     found[kind] = None
-        entries = await self._site.fetch(self._site.parts.finder.dead_letters_of_entry, wanted)
+        if event_id is not None and not only:
+            # A dead letter outlasts the event's row and its stream entry.
+            entries = await self._site.fetch(self._dead_letters.open_of_event, event_id)
+        else:
+            entries = await self._site.fetch(self._site.parts.finder.dead_letters_of_entry, wanted)
         return self._site.render(
             request, "find.html", viewer, entries=entries, wanted=wanted, found=found, limit=_MAX_RESULTS
         )

@@ -8,6 +8,7 @@ A preview shows their number and their errors. A background job then acts on the
 from __future__ import annotations
 
 import dataclasses
+import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -21,13 +22,22 @@ from starlette.routing import Route
 
 from zzol_relay.base.database.failures.error_causes import CauseSummary
 from zzol_relay.base.database.failures.error_groups import FIRST_KEYLESS_ID
-from zzol_relay.base.database.failures.failure_list import CauseFilter, Count, DeadLetterFilter, ListCursor, Order, Page
+from zzol_relay.base.database.failures.failure_list import (
+    MAX_REPLAYS,
+    CauseFilter,
+    DeadLetterFilter,
+    ListCursor,
+    Order,
+    Page,
+    PreviewCount,
+)
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy
+from zzol_relay.dashboard.menu import DeadLetterCounts
 from zzol_relay.dashboard.messages import fold
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.payloads import Payloads
@@ -51,14 +61,16 @@ _RETRY_ACTIONS = {EVENTS: "replay", CONSUMERS: "replay", RETRIES: "retry", UNDON
 
 _PAGE_SIZE = 50
 _MAX_SCANNED_ROWS = 10_000
-"""Dead letters that the search for one page reads at most."""
+"""Dead letters that one search of payloads reads at most."""
+_SEARCH_SECONDS = 5.0
+"""The time limit of a filter or a preview. The page then offers to continue."""
 _MAX_COUNTED_ROWS = 100_000
-"""Dead letters that the preview reads at most to count those that match."""
+"""The preview stops counting after this many dead letters, if many of them match."""
 _MAX_SLOWLY_COUNTED_ROWS = 25_000
 """The same for a cause, or a group that ignores keys. Their conditions are slower."""
 _CAUSES_PER_PAGE = 8
 _MAX_GROUPED_ROWS = 5_000
-"""Events that are grouped by cause at most, or whose errors a preview lists. The preview counts again."""
+"""The size of the sample that is grouped by cause, and the most events whose errors a preview lists."""
 _MAX_SELECTED_ROWS = 500
 
 
@@ -110,6 +122,8 @@ class _Choice:
     query: Query
     spared: int = 0
     """Results of a payload search that the action leaves alone."""
+    exhausted: int = 0
+    """Selected dead letters that have reached the limit of replays. They are not in ``ids``."""
 
 
 class ListPages:
@@ -173,22 +187,25 @@ class ListPages:
                 page = Page(letters, matches.next, complete=matches.next is None)
             else:
                 page = await fetch(
-                    store.page, row_filter, order=order, after=after, limit=_PAGE_SIZE, scan_limit=_MAX_SCANNED_ROWS
+                    store.search, row_filter, order=order, after=after, limit=_PAGE_SIZE, seconds=_SEARCH_SECONDS
                 )
                 has_errors = self._kind != UNDONE
-                if has_errors and page.letters and after is None and row_filter.group is None:
+                if has_errors and len(page.letters) > 1 and after is None and row_filter.group is None:
                     summary = await fetch(
                         store.causes, row_filter, offset=offset, limit=_CAUSES_PER_PAGE, scan_limit=_MAX_GROUPED_ROWS
                     )
-        # These lists are sorted by consumer, so the scan limit can leave out whole consumers.
-        may_miss_consumers = summary.unchecked and self._by_consumer and "consumer" not in query.given
+        # A sample can miss a consumer that has few events.
+        may_miss_consumers = summary.is_estimate and self._by_consumer and "consumer" not in query.given
         by_consumer = await fetch(store.count_by_consumer) if may_miss_consumers else {}
+        if self._kind in (EVENTS, CONSUMERS) and request.state.dead_letters.is_capped:
+            # The tabs of these two lists show their full lengths.
+            request.state.dead_letters = await fetch(DeadLetterCounts.read, self._site.parts, exact=True)
         previews = await fetch(self._payloads.previews, page.letters)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
             request, "failure_list.html", viewer, status=400 if error else 200, path=self._kind,
-            again=self._again, page=page, query=query, order=order, error=error, scanned=_MAX_SCANNED_ROWS,
-            summary=summary, grouped=_MAX_GROUPED_ROWS, by_consumer=by_consumer, is_paused=_is_paused,
+            again=self._again, page=page, query=query, order=order, error=error,
+            summary=summary, by_consumer=by_consumer, is_paused=_is_paused,
             previews=previews, searchable=self._site.shows_payloads, text=text, matches=matches,
             offset=offset, page_size=_PAGE_SIZE, cursor=values.get("after", ""), next_cursor=next_,
             begins=after is None, first=query.address(order=order),
@@ -227,16 +244,13 @@ class ListPages:
         now = await self._site.fetch(self.letters.store.now)
         scan_limit = None if choice.selected or form.get("count") == "all" else self._count_limit(choice.query)
         counted, errors = await self._site.fetch(self._covered, choice, scan_limit)
-        causes = []
-        if "cause" in choice.query.given and not choice.selected:
-            summary = await self._site.fetch(
-                self.letters.store.causes, choice.query.filter(), offset=0, limit=1, scan_limit=_MAX_GROUPED_ROWS
-            )
-            causes = summary.causes
+        cause = None
+        if "cause" in choice.query.given and counted.first_id is not None:
+            cause = await self._site.fetch(self.letters.store.cause_of, counted.first_id)
         spared = choice.spared
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
             count_spared = self._site.parts.retries.store.count_spared
-            spared = await self._site.fetch(count_spared, choice.query.filter(), scan_limit=scan_limit)
+            spared = await self._site.fetch(count_spared, choice.query.filter(), scan_limit=counted.scanned)
         await self._site.read_header(request)
         sample = await self._site.live.latest()
         settings = deployment_settings(sample, self._site.settings)
@@ -254,8 +268,8 @@ class ListPages:
             fields += [("id", id) for id in choice.ids]
         return self._site.render(
             request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice,
-            messages=fold(errors), checked=len(errors), causes=causes,
-            counted=counted, spared=spared, fields=fields, scan_limit=scan_limit,
+            messages=fold(errors), checked=len(errors), cause=cause,
+            counted=counted, spared=spared, fields=fields, max_replays=MAX_REPLAYS,
             worker=has_worker, redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
         )  # fmt: skip
@@ -275,7 +289,10 @@ class ListPages:
         move: Callable[..., int] = getattr(self.letters, choice.action)
 
         def work(tag: str, progress: Any) -> int:
-            return move(which, limit=number, actor=actor, progress=progress, tag=tag)
+            try:
+                return move(which, limit=number, actor=actor, progress=progress, tag=tag)
+            finally:
+                self._site.live.expire()
 
         noun = _NOUNS[self._kind]
         title = f"{choice.action.capitalize()} {number:,} {noun}{'' if number == 1 else 's'}"
@@ -291,17 +308,20 @@ class ListPages:
     def parse_id(self, value: Any) -> Any:
         return uuid.UUID(value) if self._kind == EVENTS else int(value)
 
-    def _covered(self, choice: _Choice, scan_limit: int | None) -> tuple[Count, Sequence[str]]:
+    def _covered(self, choice: _Choice, scan_limit: int | None) -> tuple[PreviewCount, Sequence[str]]:
         """How many events the action would move, and the errors of the first ones."""
         store = self.letters.store
         has_errors = self._kind != UNDONE
         if choice.selected:
             errors = store.errors_of(choice.ids[:_MAX_GROUPED_ROWS]) if has_errors else []
-            return Count(len(choice.ids), True), errors
+            return PreviewCount(len(choice.ids), exact=True, exhausted=choice.exhausted), errors
         wanted = choice.query.filter()
         if not has_errors:
-            return store.count(wanted, scan_limit=scan_limit), []
-        counted, errors = store.preview(choice.action, wanted, max_errors=_MAX_GROUPED_ROWS, scan_limit=scan_limit)
+            return PreviewCount(store.count(wanted).number, exact=True), []
+        seconds = math.inf if scan_limit is None else _SEARCH_SECONDS
+        counted, errors = store.preview(
+            choice.action, wanted, max_errors=_MAX_GROUPED_ROWS, scan_limit=scan_limit, seconds=seconds
+        )
         return counted, errors
 
     def _count_limit(self, query: Query) -> int | None:
@@ -313,6 +333,14 @@ class ListPages:
         return _MAX_SLOWLY_COUNTED_ROWS if is_slow else _MAX_COUNTED_ROWS
 
     async def _choice(self, form: Form) -> _Choice:
+        choice = await self._parse_choice(form)
+        if choice.action != "replay" or not choice.selected:
+            return choice
+        exhausted = set(await self._site.fetch(self.letters.store.exhausted, choice.ids))
+        ids = [id for id in choice.ids if id not in exhausted]
+        return dataclasses.replace(choice, ids=ids, exhausted=len(exhausted))
+
+    async def _parse_choice(self, form: Form) -> _Choice:
         action, _, scope = form.get("do").partition("-")
         if action not in (self._again, "discard") or scope not in ("selected", "matching", "found"):
             raise HTTPException(400, "This form asks for an unknown action.")

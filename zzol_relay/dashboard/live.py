@@ -45,6 +45,10 @@ class Live:
                 self._taken = time.monotonic()
             return self._latest
 
+    def expire(self) -> None:
+        """Give the next viewer a new sample, because an action has changed the figures. Thread-safe."""
+        self._taken = float("-inf")
+
     async def watch(self) -> AsyncGenerator[Sample]:
         """Yields the newest sample and then each new one. A slow viewer skips some. Raises ``Crowded``."""
         if self.watching >= self._max_viewers:

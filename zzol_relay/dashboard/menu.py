@@ -9,6 +9,9 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.operations.operator import OperatorTools
 from zzol_relay.operations.sample import Sample
 
+_MAX_BADGE = 9_999
+"""The menu counts no further. So each page can afford a fresh count, and the menu fits a phone."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DeadLetterCounts:
@@ -18,11 +21,13 @@ class DeadLetterCounts:
     consumers: int = 0
 
     @classmethod
-    def read(cls, tools: OperatorTools) -> DeadLetterCounts:
+    def read(cls, tools: OperatorTools, *, exact: bool = False) -> DeadLetterCounts:
+        """Count as far as the badge needs, or with ``exact`` to the end."""
         every = DeadLetterFilter()
+        scan_limit = None if exact else _MAX_BADGE + 1
         return cls(
-            outbox=tools.dead_letters.store.count(every).number,
-            consumers=tools.consumer_dead_letters.store.count(every).number,
+            outbox=tools.dead_letters.store.count(every, scan_limit=scan_limit).number,
+            consumers=tools.consumer_dead_letters.store.count(every, scan_limit=scan_limit).number,
         )
 
     @classmethod
@@ -38,6 +43,15 @@ class DeadLetterCounts:
     @property
     def total(self) -> int:
         return self.outbox + self.consumers
+
+    @property
+    def badge(self) -> str:
+        return f"{_MAX_BADGE:,}+" if self.total > _MAX_BADGE else format_badge(self.total)
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether a list may be longer than ``read`` has counted."""
+        return max(self.outbox, self.consumers) > _MAX_BADGE
 
     @property
     def default_path(self) -> str:

@@ -115,7 +115,8 @@ class DeadLetters(FailedEvents[Letter, Id]):
     ) -> int:
         """Try dead letters again. Returns how many were replayed.
 
-        A dead letter of the outbox gets all its attempts again. A consumer's gets one attempt.
+        A dead letter of the outbox gets all its attempts again. A consumer's gets one attempt. A dead letter that was
+        replayed 32,767 times is skipped, with a warning in the log.
 
         ``which`` is a list of ids, or a filter that selects up to ``limit`` dead letters. They move in batches of 500,
         each a transaction with its entry in ``relay_audit``. The entry names the ``actor`` (by default the user of this

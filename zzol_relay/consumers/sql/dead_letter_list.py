@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -12,7 +12,8 @@ from sqlalchemy import Row, select
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList, ListSchema
+from zzol_relay.base.database.failures.failure_list import BATCH, Action, DeadLetterFilter, FailureList, ListSchema
+from zzol_relay.base.database.row_status import Status
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter, to_dead_letter
 
 
@@ -37,6 +38,14 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         chosen = searched.with_only_columns(*self._columns(payloads=False)).where(is_wanted).limit(limit)
         return [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
 
+    def open_of_event(self, event_id: uuid.UUID) -> list[ConsumerDeadLetter]:
+        """An event's dead letters, with those whose replay is pending. This reads all of both kinds."""
+        c = self._t.c
+        is_open = c.status.in_((Status.DEAD_LETTER.value, Status.PENDING.value))
+        chosen = select(*self._columns(payloads=False)).where(is_open, c.event_id == event_id.bytes)
+        letters = [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
+        return sorted(letters, key=lambda letter: letter.id)
+
     def in_channel(self, channel: str, event_id: uuid.UUID) -> list[ConsumerDeadLetter]:
         """The dead letters of one event. With its channel and the consumers, the server can use an index."""
         c = self._t.c
@@ -53,6 +62,12 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
             with suppress(KeyError, msgspec.DecodeError):
                 found[number] = msgspec.msgpack.decode(fields, type=dict[str, bytes])["data"]
         return found
+
+    def _batches(self, action: Action, ids: Sequence[int]) -> Iterable[Sequence[int]]:
+        # A consumer starts on a batch at once, so no later batch may have an older dead letter of the same channel.
+        if action == "replay" and len(ids) > BATCH:
+            ids = sorted(ids, key=int)
+        return super()._batches(action, ids)
 
     def _payload_column(self) -> Any:
         return self._t.c.fields

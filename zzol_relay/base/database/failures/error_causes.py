@@ -41,11 +41,11 @@ class Cause:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CauseSummary:
-    """A page of ``causes``. ``others`` events have smaller ones, and ``unchecked`` are beyond the scan limit."""
+    """A page of ``causes``. ``others`` events have smaller ones, and ``is_estimate`` marks a sample's figures."""
 
     causes: list[Cause]
     others: int = 0
-    unchecked: int = 0
+    is_estimate: bool = False
 
 
 def cause_id(table: Table, location: Any) -> Any:
@@ -64,6 +64,13 @@ def _exception(table: Table) -> Any:
     return case((func.instr(error, " ") == colon + 1, func.substr(error, 1, colon - 1)), else_="")
 
 
+def describe_cause(connection: Connection, table: Table, id: int, *, location: Any) -> tuple[str, str]:
+    """The exception and the location of the row with this id."""
+    described = select(_exception(table), location).where(table.c.id == id)
+    exception, line = connection.execute(described).first() or ("", "")
+    return exception, line or ""
+
+
 def read_causes(
     connection: Connection, table: Table, buckets: Sequence[Row[Any]], *, location: Any, offset: int, limit: int
 ) -> CauseSummary:
@@ -73,16 +80,15 @@ def read_causes(
         by_id[int(bucket.cause_id)].append(bucket)
     ids = sorted(by_id, key=lambda id: (-count_events(by_id[id]), id))
     max_groups = _MAX_GROUPS_OF_ONLY_CAUSE if len(ids) == 1 else _MAX_GROUPS
-    described = select(_exception(table), location)
     causes = []
     for id in ids[offset : offset + limit]:
         members = by_id[id]
-        exception, line = connection.execute(described.where(table.c.id == members[0].example)).first() or ("", "")
+        exception, line = describe_cause(connection, table, members[0].example, location=location)
         cause = Cause(
             id=id,
             consumer=members[0].consumer_name,
             exception=exception,
-            location=line or "",
+            location=line,
             count=count_events(members),
             first_seen=min(bucket.first_seen for bucket in members),
             last_seen=max(bucket.last_seen for bucket in members),

@@ -96,17 +96,25 @@ def count_events(buckets: Sequence[Row[Any]]) -> int:
 
 
 def select_buckets(
-    table: Table, rows: Select[Any], first_at: Any, last_at: Any, *, location: Any = _UNUSED, cause: Any = _UNUSED
+    table: Table,
+    rows: Select[Any],
+    first_at: Any,
+    last_at: Any,
+    *,
+    location: Any = _UNUSED,
+    cause: Any = _UNUSED,
+    weight: Any = 1,
 ) -> Select[Any]:
     """One row for each combination of both fingerprints, consumer, location and cause.
 
-    The ``cause`` is read for each row, but the ``location`` only for one of the rows with the same text.
+    The ``cause`` is read for each row, but the ``location`` only for one of the rows with the same text. In a sample,
+    a row stands for ``weight`` events.
     """
     c = table.c
     # Equal texts are joined first, so that the slow regular expressions run once for each text.
     texts = rows.with_only_columns(
         func.max(c.id).label("example"),
-        func.count().label("number"),
+        func.sum(weight).label("number"),
         func.min(first_at).label("first_at"),
         func.max(last_at).label("last_at"),
         cause.label("cause"),

@@ -6,29 +6,61 @@ The lists are in ``dead_letters``, ``retries`` and ``undone``.
 from __future__ import annotations
 
 import dataclasses
+import math
 import sys
+import time
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Generic, Literal, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, Row, Select, and_, func, literal, or_, select, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Row,
+    Select,
+    String,
+    and_,
+    case,
+    cast,
+    false,
+    func,
+    literal,
+    or_,
+    select,
+    update,
+)
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
-from zzol_relay.base.database.failures.error_causes import CauseSummary, cause_id, read_causes
-from zzol_relay.base.database.failures.error_groups import ErrorGroup, in_group, read_groups, select_buckets
+from zzol_relay.base.database.failures.error_causes import CauseSummary, cause_id, describe_cause, read_causes
+from zzol_relay.base.database.failures.error_groups import (
+    ErrorGroup,
+    count_events,
+    in_group,
+    read_groups,
+    select_buckets,
+)
 from zzol_relay.base.database.failures.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 from zzol_relay.base.events.event import validate_channel
+from zzol_relay.base.log import get_logger
+
+_log = get_logger("zzol_relay")
 
 BATCH = 500
 """Rows moved per transaction."""
+MAX_REPLAYS = 32_767
+"""The column ``replays`` holds no more. Each replay needs a new number, or Redis would drop it as a duplicate."""
+_MAX_ROWS_PER_STATEMENT = 25_000
+"""A longer search takes several statements, so that none reaches the statement timeout."""
+_MAX_RECOUNTED_ROWS = 250_000
+"""In a list up to this length, the causes of a filter with few matches are exact."""
 
 Action = Literal["replay", "retry", "discard"]
 Order = Literal["newest", "oldest"]
@@ -110,6 +142,19 @@ class Count:
     exact: bool
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class PreviewCount(Count):
+    """An action would move ``number`` events, beginning with the row ``first_id``.
+
+    It would skip ``exhausted`` more, which have reached ``MAX_REPLAYS``. Unless ``exact``, both counts are of the first
+    ``scanned`` rows.
+    """
+
+    exhausted: int = 0
+    scanned: int | None = None
+    first_id: int | None = None
+
+
 class _PartlyMovedError(Exception):
     """Another operator has already changed some rows of a batch. The UPDATE's row count does not identify them."""
 
@@ -181,6 +226,30 @@ class FailureList(Generic[Letter, Id]):
 
         return self._db.run("dead_letters", read)
 
+    def search(
+        self,
+        wanted: DeadLetterFilter,
+        *,
+        order: Order,
+        after: ListCursor | None,
+        limit: int,
+        seconds: float = math.inf,
+        only: Sequence[ColumnElement[bool]] = (),
+    ) -> Page[Letter]:
+        """Like ``page``, in short statements. Reads until the page is full, the list ends, or ``seconds`` are over."""
+        deadline = time.monotonic() + seconds
+        letters: list[Letter] = []
+        scan_limit = limit
+        while True:
+            # Finding the end of a range reads all of it, so the first ranges are short.
+            scan_limit = min(2 * scan_limit, _MAX_ROWS_PER_STATEMENT)
+            missing = limit - len(letters)
+            page = self.page(wanted, order=order, after=after, limit=missing, scan_limit=scan_limit, only=only)
+            letters += page.letters
+            if page.complete or len(letters) == limit or time.monotonic() >= deadline:
+                return Page(letters, page.next, page.complete)
+            after = page.next
+
     def _limit_scan(
         self, connection: Connection, listed: Select[Any], chosen: Select[Any], order: Order, scan_limit: int
     ) -> tuple[Select[Any], ListCursor | None]:
@@ -245,18 +314,83 @@ class FailureList(Generic[Letter, Id]):
         return Count(number, exact)
 
     def preview(
-        self, action: Action, wanted: DeadLetterFilter, *, max_errors: int, scan_limit: int | None
-    ) -> tuple[Count, list[str]]:
-        """How many events an action by filter would move, and the errors of the first ones. Reads each row once."""
-        rows, exact = self._searched(wanted, "oldest", scan_limit)
-        rows = rows.where(*self._movable(action))
-        with_errors = rows.add_columns(self._t.c.last_error).order_by(self._sorted_by, self._t.c.id)
-        first = self._db.read("dead_letters", with_errors.limit(max_errors))
-        further = 0
-        if len(first) == max_errors:
-            rest = rows.where(self._after(_position(first[-1]), "oldest"))
-            [(further,)] = self._db.read("dead_letters", rest.with_only_columns(func.count()))
-        return Count(len(first) + further, exact), [row.last_error or "" for row in first]
+        self,
+        action: Action,
+        wanted: DeadLetterFilter,
+        *,
+        max_errors: int,
+        scan_limit: int | None,
+        seconds: float = math.inf,
+    ) -> tuple[PreviewCount, list[str]]:
+        """How many events an action by filter would move, and the errors of the first ones. Reads each row once.
+
+        The count stops early once it has read ``scan_limit`` rows and has found a fifth as many, or after ``seconds``.
+        So a small count is exact, wherever its rows are in the list.
+        """
+        deadline = time.monotonic() + seconds
+        size = min(scan_limit or sys.maxsize, _MAX_ROWS_PER_STATEMENT)
+        is_exhausted = case((self._is_exhausted(action), 1), else_=0).label("is_exhausted")
+        first: list[Row[Any]] = []
+        number = exhausted = scanned = 0
+        exact = True
+        for listed, is_last in self._ranges(wanted, size):
+            rows = listed.where(*self._matching(wanted), *self._movable(action))
+            missing = max_errors - len(first)
+            found = self._db.read("dead_letters", rows.add_columns(self._t.c.last_error, is_exhausted).limit(missing))
+            movable = [row for row in found if not row.is_exhausted]
+            first += movable
+            number += len(movable)
+            exhausted += len(found) - len(movable)
+            if len(found) == missing:
+                rest = rows.where(self._after(_position(found[-1]), "oldest")) if found else rows
+                totals = rest.order_by(None).with_only_columns(func.count(), func.coalesce(func.sum(is_exhausted), 0))
+                [(matches, skipped)] = self._db.read("dead_letters", totals)
+                number += matches - int(skipped)
+                exhausted += int(skipped)
+            scanned += size
+            has_enough = scan_limit is not None and scanned >= scan_limit and number >= scan_limit / 5
+            if has_enough or time.monotonic() >= deadline:
+                exact = is_last
+                break
+        counted = PreviewCount(
+            number=number,
+            exact=exact,
+            exhausted=exhausted,
+            scanned=None if exact else scanned,
+            first_id=first[0].id if first else None,
+        )
+        return counted, [row.last_error or "" for row in first]
+
+    def _ranges(self, wanted: DeadLetterFilter, size: int) -> Iterator[tuple[Select[Any], bool]]:
+        """Split the list into queries of ``size`` rows, oldest first. Also yields whether a query is the last."""
+        after: ListCursor | None = None
+
+        def read(connection: Connection) -> tuple[Select[Any], ListCursor | None]:
+            listed = self._listed(wanted, "oldest", after)
+            return self._limit_scan(connection, listed, listed, "oldest", size)
+
+        while True:
+            rows, after = self._db.run("dead_letters", read)
+            yield rows, after is None
+            if after is None:
+                return
+
+    def exhausted(self, which: Sequence[Id] | DeadLetterFilter) -> list[Id]:
+        """The ids of those dead letters that a replay skips, because they have reached ``MAX_REPLAYS``.
+
+        For a filter, the first 500.
+        """
+        letters: list[Any] = []
+        if isinstance(which, DeadLetterFilter):
+            only = [self._is_exhausted("replay")]
+            letters = self.search(which, order="oldest", after=None, limit=BATCH, only=only).letters
+        else:
+            for ids in batched(which, BATCH):
+                letters += self._find_open(ids)
+        return self._ids([letter for letter in letters if letter.replays >= MAX_REPLAYS])
+
+    def _is_exhausted(self, action: Action) -> Any:
+        return self._t.c.replays >= MAX_REPLAYS if action == "replay" else false()
 
     def errors_of(self, ids: Sequence[Id]) -> list[str]:
         """The errors of the rows with these ids."""
@@ -274,20 +408,54 @@ class FailureList(Generic[Letter, Id]):
         return self._db.run("dead_letters", read)
 
     def causes(self, wanted: DeadLetterFilter, *, offset: int, limit: int, scan_limit: int) -> CauseSummary:
-        """Group the matching events by cause, and count those that this page of causes leaves out."""
-        rows, is_complete = self._searched(wanted, "newest", scan_limit)
+        """A page of the causes of the matching events. A list of more than ``scan_limit`` rows is sampled."""
+        matching = self._matching(wanted)
+        listed = self._listed(wanted, "oldest", None).order_by(None)
         location = self._location_column()
-        chosen = select_buckets(self._t, rows, self._failed_at, self._failed_last_at, cause=cause_id(self._t, location))
+        cause = cause_id(self._t, location)
+
+        def read_buckets(rows: Select[Any], weight: Any = 1) -> Sequence[Row[Any]]:
+            times = (self._failed_at, self._failed_last_at)
+            chosen = select_buckets(self._t, rows.where(*matching), *times, cause=cause, weight=weight)
+            return self._db.read("dead_letters", chosen)
+
+        total = self.count(DeadLetterFilter(consumer=wanted.consumer)).number
+        is_estimate = total > scan_limit
+        if is_estimate:
+            is_sampled, weight = self._sample(wanted, total=total, size=scan_limit)
+            buckets = read_buckets(listed.where(is_sampled), weight)
+            has_few_matches = bool(matching) and count_events(buckets) <= scan_limit
+            is_estimate = not has_few_matches or total > _MAX_RECOUNTED_ROWS
+        if not is_estimate:
+            buckets = read_buckets(listed)
 
         def read(connection: Connection) -> CauseSummary:
-            buckets = connection.execute(chosen).all()
             return read_causes(connection, self._t, buckets, location=location, offset=offset, limit=limit)
 
-        summary = self._db.run("dead_letters", read)
-        if is_complete:
-            return summary
-        listed = self.count(DeadLetterFilter(consumer=wanted.consumer)).number
-        return dataclasses.replace(summary, unchecked=max(0, listed - scan_limit))
+        return dataclasses.replace(self._db.run("dead_letters", read), is_estimate=is_estimate)
+
+    def _sample(self, wanted: DeadLetterFilter, *, total: int, size: int) -> tuple[ColumnElement[bool], Any]:
+        """A condition that picks about ``size`` of ``total`` rows from the index, and how many rows each stands for.
+
+        Both ends of the list are complete. They show when an incident began, and a cause that has only just appeared.
+        """
+        per_end = size // 5
+        orders: tuple[Order, ...] = ("oldest", "newest")
+        at_an_end: ColumnElement[bool] = false()
+        for order in orders:
+            for row in self._db.read("dead_letters", self._listed(wanted, order, None).offset(per_end).limit(1)):
+                at_an_end |= self._before(_position(row), order)
+        # One of each ``stride`` ids. Its place in the block varies, because causes may alternate in a fixed pattern.
+        stride = math.ceil((total - 2 * per_end) / (size - 2 * per_end))
+        id = self._t.c.id
+        block = cast(id - id % stride, String)
+        is_picked = (id + func.crc32(block)) % stride == 0
+        return at_an_end | is_picked, case((at_an_end, 1), else_=stride)
+
+    def cause_of(self, number: int) -> tuple[str, str]:
+        """The exception and the location of the row with this number."""
+        location = self._location_column()
+        return self._db.run("dead_letters", lambda each: describe_cause(each, self._t, number, location=location))
 
     def count_by_consumer(self) -> dict[str, int]:
         """How many rows each consumer has. Only for lists that have consumers."""
@@ -310,6 +478,13 @@ class FailureList(Generic[Letter, Id]):
         letters = [self._letter(row, payloads) for row in self._db.read("dead_letters", chosen)]
         return {getattr(letter, self._id.name): letter for letter in letters}
 
+    def _find_open(self, ids: Sequence[Id]) -> list[Any]:
+        found: list[Any] = list(self.find(ids).values())
+        return [letter for letter in found if letter.status in self._open_statuses]
+
+    def _ids(self, letters: Sequence[Any]) -> list[Id]:
+        return [getattr(letter, self._id.name) for letter in letters]
+
     def _has_id(self, ids: Sequence[Id]) -> Any:
         return self._id.in_([id.bytes if isinstance(id, uuid.UUID) else id for id in ids])
 
@@ -328,9 +503,8 @@ class FailureList(Generic[Letter, Id]):
         """
         detail: dict[str, Any] = {} if tag is None else {"tag": tag}
         if not isinstance(which, DeadLetterFilter):
-            for ids in batched(which, BATCH):
-                found: list[Any] = list(self.find(ids).values())
-                dead = [letter for letter in found if letter.status in self._open_statuses]
+            for ids in self._batches(action, which):
+                dead = self._skip_exhausted(action, self._find_open(ids))
                 yield self._move(action, ids, dead, actor, detail)
             return
         detail["filter"] = which.given()
@@ -341,14 +515,29 @@ class FailureList(Generic[Letter, Id]):
         left = sys.maxsize if limit is None else limit
         position: ListCursor | None = None
         while left > 0:
-            page = self.page(which, order="oldest", after=position, limit=min(BATCH, left), only=self._movable(action))
-            if page.letters:
-                ids = [getattr(letter, self._id.name) for letter in page.letters]
-                yield self._move(action, ids, page.letters, actor, detail, now)
+            size = min(BATCH, left)
+            page = self.search(which, order="oldest", after=position, limit=size, only=self._movable(action))
+            letters = self._skip_exhausted(action, page.letters)
+            if letters:
+                yield self._move(action, self._ids(letters), letters, actor, detail, now)
             if page.next is None:
                 return
-            left -= len(page.letters)
+            left -= len(letters)
             position = page.next
+
+    def _batches(self, action: Action, ids: Sequence[Id]) -> Iterable[Sequence[Id]]:
+        return batched(ids, BATCH)
+
+    def _skip_exhausted(self, action: Action, letters: Sequence[Any]) -> Sequence[Any]:
+        """Leave out the dead letters that cannot be replayed again, and log them."""
+        if action != "replay":
+            return letters
+        for id in self._ids([letter for letter in letters if letter.replays >= MAX_REPLAYS]):
+            _log.warning(
+                "a dead letter was skipped, because it has reached the limit of replays; you can only discard it",
+                extra={"dead_letter": str(id), "replays": MAX_REPLAYS},
+            )
+        return [letter for letter in letters if letter.replays < MAX_REPLAYS]
 
     def _movable(self, action: Action) -> list[ColumnElement[bool]]:
         """Extra conditions for an action by filter. An operator can still move the others by their ids."""
@@ -392,6 +581,7 @@ class FailureList(Generic[Letter, Id]):
         """Apply the action, and return the letters that have changed. Raises ``_PartlyMovedError``."""
         # Check the status again: another operator may have moved a row since it was read.
         moving = update(self._t).where(self._t.c.id.in_(sorted(letter.id for letter in letters)), self._is_listed)
+        moving = moving.where(~self._is_exhausted(action))
         if failed_by is not None:
             moving = moving.where(self._failed_at <= failed_by)
         moved = connection.execute(moving.values(self._values(action))).rowcount
