@@ -4,8 +4,9 @@ The chaos run lets threads and timers decide the interleaving, and takes minutes
 relay runs: a step calls one of its jobs, and can freeze that before any of its requests. The clock moves only when the
 schedule moves it. So a schedule takes no waiting, plays the same way each time, and can be shrunk.
 
-1. ``steps``: what can happen. ``plan`` chooses steps for a seed.
-2. ``world``: plays them. ``ledger`` records what the application has committed.
+1. ``steps``: what can happen. ``plan`` chooses steps for a seed, and ``replay_plan`` does that for ``--replays``.
+2. ``world``: plays them. ``ledger`` records what the application has committed. ``dead_letters`` has the handler
+   that fails, and the operator.
 3. ``verdict``: compares the ``end`` with the promises. ``excuses`` has the anomalies that the manual allows.
 4. ``search``: plays seeds, and shrinks a schedule that fails. ``command`` prints that.
 

@@ -12,8 +12,7 @@ import typer
 
 from loadtest.harness.commands import exit_on_errors
 from loadtest.harness.shared_statements import share_statements
-from loadtest.schedules.plan import schedule_of
-from loadtest.schedules.search import play, report
+from loadtest.schedules.search import play, report, schedule_for
 from loadtest.schedules.servers import start_servers
 
 __all__ = ["schedules"]
@@ -25,6 +24,9 @@ def schedules(
     seconds: Annotated[float | None, typer.Option(min=1, help="Start no new seed after this many seconds.")] = None,
     keep_going: Annotated[
         bool, typer.Option("--keep-going", help="List every failing seed, without shrinking its schedule.")
+    ] = False,
+    replays: Annotated[
+        bool, typer.Option("--replays", help="Play schedules with dead letters, replays, discards and rollbacks.")
     ] = False,
 ) -> None:
     """Run deterministic fault schedules, one per seed.
@@ -45,7 +47,7 @@ def schedules(
         began = time.monotonic()
         try:
             for each_seed in range(seed, seed + count):
-                outcome = play(servers, schedule_of(each_seed))
+                outcome = play(servers, schedule_for(each_seed, replays=replays))
                 played += 1
                 excused.update(f"{each.kind} ({each.excuse})" for each in outcome.excused)
                 if outcome.findings:
@@ -53,7 +55,7 @@ def schedules(
                     typer.echo(f"Seed {each_seed}: {'; '.join(map(str, outcome.findings))}")
                     if not keep_going:
                         typer.echo("Shrinking its schedule, which can take a minute or two.")
-                        typer.echo(report(servers, each_seed, outcome))
+                        typer.echo(report(servers, each_seed, outcome, replays=replays))
                         break
                 if seconds is not None and time.monotonic() - began > seconds:
                     break

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from loadtest.schedules.ledger import Ledger, LedgerEvent
 from loadtest.schedules.process import Subscriber
-from loadtest.schedules.servers import Entry
+from loadtest.schedules.servers import DeadLetter, Entry
 from loadtest.schedules.steps import Schedule
 
 if TYPE_CHECKING:
@@ -51,6 +51,9 @@ class End:
     """The database identities that a process has registered in Redis."""
     retentions_ms: Collection[str] = ()
     """The retentions stored with the shards."""
+    dead_letters: Sequence[DeadLetter] = ()
+    declined: Collection[int] = ()
+    """The numbers of the events that the consumer has declined when they came from the stream."""
 
     @property
     def valid(self) -> list[Entry]:
@@ -96,6 +99,8 @@ class End:
             "consumer": map(str, self.effects),
             "subscriptions": (str(each.numbers) for each in self.subscribers),
         }
+        if self.dead_letters:
+            lines["dead letters"] = (f"{each.number} {each.status.lower()}" for each in self.dead_letters)
         return "\n".join(f"{name}: {', '.join(values)}" for name, values in lines.items())
 
 
@@ -120,4 +125,6 @@ def end_of(world: World) -> End:
         redis_has_failed=redis.has_failed,
         known_origins=redis.known_origins(),
         retentions_ms=redis.retentions_ms(),
+        dead_letters=world.servers.database.consumer_dead_letters(),
+        declined=world.servers.database.declined(),
     )

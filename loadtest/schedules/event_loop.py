@@ -48,6 +48,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         self._clock = clock
         self._connections: list[asyncio.Transport] = []
         self._is_cut_off = False
+        self.transaction_began_at = 0.0
         # asyncio adds this to the time to see which timers are due. A nanosecond would be lost in the sum.
         self._clock_resolution = 1e-5
 
@@ -89,6 +90,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
 
         async def transact() -> Any:
             with traps.request(self._clock):
+                self.transaction_began_at = self._clock.now()
                 result = func(*args)
             with traps.request(self._clock):
                 return result

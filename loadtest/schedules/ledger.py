@@ -9,6 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Mapping
 
+from loadtest.schedules.steps import EventKind, Queue
+
 
 @dataclasses.dataclass(eq=False)
 class LedgerEvent:
@@ -32,6 +34,15 @@ class LedgerEvent:
     """When the database reverted to a state in which the event was unsent."""
     replacements_undone_at: list[float] = dataclasses.field(default_factory=list)
     """When the database reverted to before the worker listed an entry of it as replaced."""
+    kind: EventKind = "old"
+    replayed_at: dict[Queue, float] = dataclasses.field(default_factory=dict)
+    """When an operator has last replayed it, in each queue."""
+    discarded_from: Queue | None = None
+    was_offered_to_old_reader: bool = False
+    """An old reader ran while it was in the stream."""
+    was_handled_undeclared: bool = False
+    was_passed_while_pending: bool = False
+    """The handler got a newer dead letter of its channel, while its own replay was pending."""
 
     @property
     def is_alive(self) -> bool:
@@ -55,8 +66,8 @@ class Ledger:
         self._in_backup: set[LedgerEvent] = set()
         self._backup_at = 0.0
 
-    def new(self, channel: str, *, is_scheduled: bool, has_poison: bool) -> LedgerEvent:
-        event = LedgerEvent(len(self.events), channel, is_scheduled=is_scheduled, has_poison=has_poison)
+    def new(self, channel: str, *, is_scheduled: bool, has_poison: bool, kind: EventKind = "old") -> LedgerEvent:
+        event = LedgerEvent(len(self.events), channel, is_scheduled=is_scheduled, has_poison=has_poison, kind=kind)
         self.events.append(event)
         return event
 

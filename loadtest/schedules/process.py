@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,20 +15,19 @@ from types import SimpleNamespace
 from typing import Any, Self
 from unittest import mock
 
-from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
 
 from loadtest.schedules.event_loop import SteppedLoop
 from loadtest.schedules.servers import Servers
 from loadtest.schedules.steps import Role
-from loadtest.schedules.traps import FrozenJob
-from zzol_relay import BrokerError, InboundEvent, Relay, Settings, Stream
+from loadtest.schedules.traps import FrozenJob, FrozenReplay
+from zzol_relay import BrokerError, Relay, Settings, Stream
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections import connection
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.telemetry import EntriesMissed, LoopSucceeded
+from zzol_relay.consumers.failures import failure_policy
 from zzol_relay.outbox import after_commit, poller
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.recovery.failover.timeline import Step
@@ -109,14 +109,16 @@ class SteppedProcess:
         detector._run = watched  # type: ignore[method-assign]
 
     def start_reading(self, subscriber: Subscriber) -> None:
-        @self.relay.consumer("effects", stream="room")
-        def save_effect(session: Session, event: InboundEvent) -> None:
-            session.execute(text("INSERT INTO effect (number) VALUES (:number)"), {"number": event.data})
-
+        """Start the consumer that was declared, and a subscription."""
         self.subscriber = subscriber
         self._subscription = self.relay.subscribe("room", subscriber.listen, on_loss=subscriber.record_loss)
         self._loop = SteppedLoop(self._servers.clock, self._servers.redises[0].client.ping)
         self._loop.run_until_idle(self._process.consumers.start(), self._subscription.start())
+
+    def transaction_began_at(self) -> float:
+        """When the consumer began its last transaction."""
+        assert self._loop is not None
+        return self._loop.transaction_began_at
 
     @property
     def is_frozen(self) -> bool:
@@ -149,7 +151,10 @@ class SteppedProcess:
 
     def freeze(self, job: str, request: int) -> None:
         """Run the job, and suspend it before its n-th ``request`` to a server, counted from 1."""
-        self._frozen = FrozenJob(functools.partial(self.run, job), request)
+        if job == "replay":
+            self._frozen = FrozenReplay(functools.partial(self.run, "read"), request)
+        else:
+            self._frozen = FrozenJob(functools.partial(self.run, job), request)
 
     def thaw(self) -> None:
         if self._frozen is not None and self._frozen.is_frozen:
@@ -242,5 +247,7 @@ def without_threads() -> Iterator[None]:
         mock.patch.object(ThreadPool, "run", run_here),
         mock.patch.object(poller, "ThreadPoolExecutor", _DeferredExecutor),
         mock.patch.object(CircuitBreaker, "_test_until_up"),
+        # For the backoff between a handler's attempts.
+        mock.patch.object(failure_policy, "random", SimpleNamespace(Random=lambda: random.Random(0))),
     ):
         yield

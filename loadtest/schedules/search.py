@@ -16,8 +16,9 @@ from loadtest.schedules import traps
 from loadtest.schedules.end import end_of
 from loadtest.schedules.plan import schedule_of
 from loadtest.schedules.process import without_threads
+from loadtest.schedules.replay_plan import replay_schedule_of
 from loadtest.schedules.servers import Servers
-from loadtest.schedules.steps import MAX_ATTEMPTS, Record, Round, Schedule, Wait
+from loadtest.schedules.steps import MAX_ATTEMPTS, Record, Replay, Round, Schedule, Wait
 from loadtest.schedules.verdict import Finding, Verdict
 from loadtest.schedules.world import World
 
@@ -26,7 +27,10 @@ _ROUND_DELAYS_SECONDS = (0, 0, 1, 3, 3, 8, 8, 8, 8, 8, 8, 8, 8, 200, 0, 0, 3, 8,
 ones pass the second lookup of the loss check, and the longest wait of a worker or a consumer."""
 _SECOND_LOOKUP_SECONDS = 200
 _RETRY_DELAY_SECONDS = 8
-_PERMANENT_FINDINGS = ("marked, but not sent", "sent, but rolled back", "consumed twice", "twice in a subscription")
+_PERMANENT_FINDINGS = (
+    "marked, but not sent", "sent, but rolled back", "consumed twice", "twice in a subscription",
+    "handled, but not declared", "replayed out of order", "not declined",
+)  # fmt: skip
 """Findings that no later round can heal."""
 
 
@@ -37,6 +41,10 @@ class Outcome:
     findings: list[Finding]
     excused: list[Finding]
     state: str
+
+
+def schedule_for(seed: int, *, replays: bool) -> Schedule:
+    return replay_schedule_of(seed) if replays else schedule_of(seed)
 
 
 def play(servers: Servers, schedule: Schedule) -> Outcome:
@@ -54,6 +62,10 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
             world.play(schedule.steps)
             world.end_faults()
             outcome = _let_it_heal(world)
+            if schedule.policies is not None and not outcome.findings:
+                # No cause of a failure is left, so what is still listed must be recoverable.
+                world.play([Replay("outbox"), Replay("consumer")])
+                outcome = _let_it_heal(world)
             if outcome.findings:
                 return outcome
             # The guarantees must keep holding, also for a new event. That is recorded only now, because it could have
@@ -80,11 +92,12 @@ def _let_it_heal(world: World) -> Outcome:
     return Outcome(findings, [each for each in found if each.excuse is not None], str(end))
 
 
-def report(servers: Servers, seed: int, outcome: Outcome) -> str:
+def report(servers: Servers, seed: int, outcome: Outcome, *, replays: bool = False) -> str:
     """The shortest schedule with the first finding of this seed: in words, with its end, and as code."""
-    shortest = shrink(servers, schedule_of(seed), outcome.findings[0].kind)
+    shortest = shrink(servers, schedule_for(seed, replays=replays), outcome.findings[0].kind)
     end = play(servers, shortest)
-    again = f"Play it again with 'python -m loadtest schedules --seed {seed} --count 1 --keep-going'."
+    command = "schedules --replays" if replays else "schedules"
+    again = f"Play it again with 'python -m loadtest {command} --seed {seed} --count 1 --keep-going'."
     return "\n".join([str(shortest), *map(str, end.findings), end.state, again, "As code for a test:", repr(shortest)])
 
 

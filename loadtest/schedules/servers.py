@@ -11,12 +11,14 @@ import itertools
 import json
 import tempfile
 import time
+import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import msgspec
 import pymysql
 import redis
 from pymysql.constants import CLIENT
@@ -58,6 +60,15 @@ def _fastest_engine(url: str) -> Engine:
         url = url.replace("pymysql", "mysqldb", 1)
         return create_engine(url, pool_size=10, connect_args={"ssl_mode": "DISABLED", **short_lock_timeout})
     return create_engine(url, pool_size=10, connect_args={"ssl_disabled": True, **short_lock_timeout})
+
+
+@dataclasses.dataclass(frozen=True)
+class DeadLetter:
+    """A dead letter of the consumer. ``number`` is that of its event."""
+
+    id: int
+    number: int
+    status: str
 
 
 class Database:
@@ -105,6 +116,23 @@ class Database:
         """The numbers of the events with an entry that is listed as replaced."""
         listed = self.rows("SELECT payload FROM zzol_outbox_undone WHERE status = 'REPLACED'")
         return {int(payload) for (payload,) in listed}
+
+    def outbox_dead_letters(self) -> list[tuple[uuid.UUID, int]]:
+        """The id and the number of each event, oldest first."""
+        rows = self.rows("SELECT event_id, payload FROM zzol_outbox_event WHERE status = 'DEAD_LETTER' ORDER BY id")
+        return [(uuid.UUID(bytes=event_id), int(payload)) for event_id, payload in rows]
+
+    def consumer_dead_letters(self) -> list[DeadLetter]:
+        """In any status, oldest first."""
+        rows = self.rows("SELECT id, fields, status FROM zzol_inbox_dead_letter ORDER BY id")
+        return [DeadLetter(id_, int(msgspec.msgpack.decode(fields)["data"]), status) for id_, fields, status in rows]
+
+    def declined(self) -> set[int]:
+        """The numbers of the events that the consumer's inbox lists as declined."""
+        rows = self.rows(
+            "SELECT payload FROM zzol_outbox_event JOIN zzol_inbox_event USING (event_id) WHERE outcome = 'declined'"
+        )
+        return {int(payload) for (payload,) in rows}
 
     def empty(self) -> None:
         self._run(*(f"DELETE FROM {table}" for table in self._tables))

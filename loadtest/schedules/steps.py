@@ -12,8 +12,12 @@ from typing import Literal
 
 MAX_ATTEMPTS = 4
 
-Role = Literal["worker", "app", "reader"]
-"""All record events. A worker also polls. A reader has a consumer and a subscription."""
+Role = Literal["worker", "app", "reader", "old reader"]
+"""All record events. A worker also polls. A reader has a consumer and a subscription. An old reader is of the
+release before, whose consumer declares only the old kind of event."""
+EventKind = Literal["old", "new version", "new type"]
+Queue = Literal["outbox", "consumer"]
+Selection = Literal["all", "the oldest", "the newest"]
 RecordMode = Literal["plainly", "in a savepoint", "in a savepoint that it rolls back", "for 5 s later", "with poison"]
 ScriptConfig = Literal["the defaults", "short retentions", "endless retentions"]
 Ending = Literal["commits", "rolls back", "commits after the server has rolled back", "leaves the transaction open"]
@@ -28,9 +32,11 @@ class Record:
     count: int = 1
     way: RecordMode = "plainly"
     ending: Ending = "commits"
+    kind: EventKind = "old"
 
     def __str__(self) -> str:
-        return f"{self.process} records {self.count} in {self.channel} {self.way}, and {self.ending}"
+        kind = "" if self.kind == "old" else f" of a {self.kind}"
+        return f"{self.process} records {self.count}{kind} in {self.channel} {self.way}, and {self.ending}"
 
 
 @dataclass(frozen=True)
@@ -54,7 +60,10 @@ class Run:
 
 @dataclass(frozen=True)
 class Freeze:
-    """Freezes a job before one of its requests: a transaction of the relay, or a pipeline to Redis."""
+    """Freezes a job before one of its requests: a transaction of the relay, or a pipeline to Redis.
+
+    The job "replay" is "read", in which only replays count. It freezes within one, while it locks the dead letter.
+    """
 
     process: str
     job: str
@@ -174,10 +183,51 @@ class Restore:
         return "all processes stop, and the copy of the database is loaded"
 
 
+@dataclass(frozen=True)
+class Handler:
+    """A broken handler fails for each event, in all processes."""
+
+    what: Literal["breaks", "is fixed"]
+
+    def __str__(self) -> str:
+        return f"the handler {self.what}"
+
+
+@dataclass(frozen=True)
+class Replay:
+    """Redis accepts the replay of an event with poison."""
+
+    queue: Queue
+    which: Selection = "all"
+
+    def __str__(self) -> str:
+        return f"an operator replays {self.which} of the {self.queue}'s dead letters"
+
+
+@dataclass(frozen=True)
+class Discard:
+    queue: Queue
+    which: Selection = "all"
+
+    def __str__(self) -> str:
+        return f"an operator discards {self.which} of the {self.queue}'s dead letters"
+
+
 Step = (
     Record | Commit | Run | Freeze | Thaw | LoseReply | Round | Wait | Start | Kill | Stop | StopAll | RedisFault
-    | Backup | Failover | Restore | Script
+    | Backup | Failover | Restore | Script | Handler | Replay | Discard
 )  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Policies:
+    """Arguments of ``Relay.consumer``."""
+
+    unknown: Literal["ack", "leave"] = "ack"
+    on_replay: Literal["apply", "decline"] = "apply"
+    on_gap: Literal["apply", "wait"] = "apply"
+    on_dead_letter: Literal["skip", "block"] = "skip"
+    max_attempts: int = 1
 
 
 @dataclass(frozen=True)
@@ -186,6 +236,8 @@ class Schedule:
 
     One event has been sent, and both servers have been copied. After the steps, the faults end, and the deployment runs
     with the Redis ``ends_on``. ``retention`` is that of the stream, in seconds. ``settings`` are those of all relays.
+
+    Only a consumer with ``policies`` declares types, can break, and may have dead letters.
     """
 
     steps: tuple[Step, ...]
@@ -194,6 +246,7 @@ class Schedule:
     readers: bool = False
     ends_on: int = 0
     settings: Mapping[str, float] = field(default_factory=dict)
+    policies: Policies | None = None
 
     @property
     def retention_of_rows(self) -> float:
@@ -203,6 +256,8 @@ class Schedule:
     def __str__(self) -> str:
         running = "The worker W, the app A and the reader R" if self.readers else "The worker W and the app A"
         begin = f"{running} use Redis 0. Shards: {self.shards}. Retention: {self.retention} s."
+        if self.policies is not None:
+            begin += f" The consumer has {self.policies}."
         first = "A has recorded and sent event 0 in room:A. Then the database and Redis 0 were copied."
         lines = (f"{number:4}. {step}" for number, step in enumerate(self.steps, 1))
         end = f"Then the faults end, and all processes {'move to' if self.ends_on else 'use'} Redis {self.ends_on}."

@@ -19,6 +19,7 @@ from sqlalchemy.exc import OperationalError
 from loadtest.schedules.clock import Clock
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.redis.connections import sync_client
+from zzol_relay.consumers.failures.replays import UnfinishedReplays
 
 _HANG_TIMEOUT_SECONDS = 60.0
 
@@ -94,8 +95,24 @@ class FrozenJob(Trap):
             raise failure
 
 
+class FrozenReplay(FrozenJob):
+    """Counts replays instead of requests. It freezes in an open transaction, which has locked the dead letter."""
+
+    def before_request(self) -> None:
+        if self._is_killed:
+            raise Killed
+
+    def in_replay(self) -> None:
+        super().before_request()
+
+    def _run(self, job: Callable[[], None]) -> None:
+        _current.replay_trap = self
+        super()._run(job)
+
+
 class _OfThread(threading.local):
     trap: Trap | None = None
+    replay_trap: FrozenReplay | None = None
 
 
 _current = _OfThread()
@@ -146,7 +163,13 @@ def at_each_request(clock: Clock) -> Iterator[None]:
             return [redis.ConnectionError("Connection closed by server.")] * len(replies)
         return replies
 
+    def begin_replay(*args: Any, **kwargs: Any) -> None:
+        """In place of the marker that counts crashes. It would wait for the event loop, which runs on this thread."""
+        if _current.replay_trap is not None:
+            _current.replay_trap.in_replay()
+
     with (
+        mock.patch.object(UnfinishedReplays, "begin", begin_replay),
         mock.patch.object(Database, "_transact", ask_database),
         mock.patch.object(sync_client, "_run_pipeline", ask_redis),
     ):

@@ -14,6 +14,7 @@ from loadtest.schedules.end import End
 from loadtest.schedules.excuses import Excuse, Excuses
 from loadtest.schedules.ledger import LedgerEvent
 from loadtest.schedules.process import Subscriber
+from loadtest.schedules.steps import Policies
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,6 +44,9 @@ class Verdict:
         found = [*self._of_rows(), *self._of_stream(), *self._of_undone_events(), *self._of_trimming()]
         if self._end.schedule.readers:
             found += self._of_consumer()
+        if self._end.schedule.policies is not None:
+            found += self._of_replays(self._end.schedule.policies)
+            found += self._of_dead_letters(self._end.schedule.policies)
         for subscriber in self._end.subscribers:
             found += self._of_subscription(subscriber)
         return found
@@ -102,11 +106,13 @@ class Verdict:
     def _of_consumer(self) -> Iterator[Finding]:
         effects = self._end.effects
         for event in self._missing(effects):
-            yield Finding("not consumed", event.number)
+            if not self._is_accounted_for(event):
+                yield Finding("not consumed", event.number)
         for event in self._repeated(effects):
             yield Finding("consumed twice", event.number)
         for event in self._overtaken(effects):
-            yield Finding("consumed out of order", event.number, self._excuses.overtaken(event))
+            if "consumer" not in event.replayed_at:
+                yield Finding("consumed out of order", event.number, self._excuses.overtaken(event))
         for number in effects:
             event = self._events[number]
             if not event.is_alive:
@@ -126,15 +132,77 @@ class Verdict:
             excuse = Excuse.SLIPPED_IN if self._excuses.undone_predecessors(event) else self._excuses.overtaken(event)
             yield Finding("out of order in a subscription", event.number, excuse)
 
+    # Dead letters and their replays
+
+    def _of_replays(self, policies: Policies) -> Iterator[Finding]:
+        for event in self._events:
+            if event.was_handled_undeclared:
+                yield Finding("handled, but not declared", event.number)
+            if event.was_passed_while_pending:
+                yield Finding("replayed out of order", event.number)
+            if event.discarded_from is not None and event.number in self._end.effects:
+                yield Finding("consumed, but discarded", event.number)
+            if policies.on_replay == "decline" and self._was_replayed_after_newer(event):
+                yield Finding("not declined", event.number)
+
+    def _of_dead_letters(self, policies: Policies) -> Iterator[Finding]:
+        end = self._end
+        for event in self._repeated(letter.number for letter in end.dead_letters):
+            yield Finding("twice a dead letter", event.number)
+        for letter in end.dead_letters:
+            event = self._events[letter.number]
+            is_dead = letter.status == "DEAD_LETTER"
+            was_replayed_after_fix = event.replayed_at.get("consumer", 0.0) > end.faults_ended_at
+            if letter.status == "PENDING":
+                yield Finding("replay stuck", event.number)
+            elif is_dead and event.number in end.effects:
+                yield Finding("consumed, but listed as dead", event.number)
+            elif is_dead and was_replayed_after_fix and not self._may_be_declined(event, policies):
+                yield Finding("dead again without a cause", event.number)
+
+    def _is_accounted_for(self, event: LedgerEvent) -> bool:
+        """Whether an event that was not applied is listed, or the consumer's declaration says not to apply it."""
+        policies = self._end.schedule.policies
+        if policies is None:
+            return False
+        statuses = {letter.number: letter.status for letter in self._end.dead_letters}
+        if event.number in statuses or "consumer" in event.replayed_at:
+            expected = "DISCARDED" if event.discarded_from == "consumer" else "DEAD_LETTER"
+            return statuses.get(event.number) == expected
+        if event.number in self._end.declined:
+            return "outbox" in event.replayed_at and self._may_be_declined(event, policies)
+        dead_channels = {self._events[number].channel for number, status in statuses.items() if status == "DEAD_LETTER"}
+        is_blocked = policies.on_dead_letter == "block" and event.channel in dead_channels
+        return is_blocked or self._may_be_ignored(event, policies)
+
+    def _may_be_ignored(self, event: LedgerEvent, policies: Policies) -> bool:
+        return policies.unknown == "ack" and event.kind != "old" and event.was_offered_to_old_reader
+
+    def _may_be_declined(self, event: LedgerEvent, policies: Policies) -> bool:
+        """Whether the consumer declines late replays, and has handled a later event of the channel."""
+        later = (each for each in self._alive if each.channel == event.channel and each.number > event.number)
+        has_gone_on = any(each.number in self._end.effects or self._may_be_ignored(each, policies) for each in later)
+        return policies.on_replay == "decline" and event.has_key and has_gone_on
+
+    def _was_replayed_after_newer(self, event: LedgerEvent) -> bool:
+        """Whether the consumer's own dead letter was applied after a later event of its channel."""
+        effects = self._end.effects
+        if not (event.has_key and "consumer" in event.replayed_at and event.number in effects):
+            return False
+        before = (self._events[number] for number in effects[: effects.index(event.number)])
+        return any(each.channel == event.channel and each.number > event.number for each in before)
+
     # Delivery violations among the surviving events
 
     def _missing(self, numbers: Iterable[int]) -> list[LedgerEvent]:
         """The surviving events that are not among ``numbers``.
 
-        A dead letter has a finding of its own.
+        A dead letter has a finding of its own. One that the operator has discarded is not missing.
         """
         dead = {row.number for row in self._end.rows.values() if row.status == "DEAD_LETTER"}
-        accounted_for = dead.union(numbers)
+        discarded = {row.number for row in self._end.rows.values() if row.status == "DISCARDED"}
+        discarded &= {event.number for event in self._alive if event.discarded_from == "outbox"}
+        accounted_for = dead.union(discarded, numbers)
         return [event for event in self._alive if event.number not in accounted_for]
 
     def _repeated(self, numbers: Iterable[int]) -> list[LedgerEvent]:
@@ -145,12 +213,14 @@ class Verdict:
         """The events that arrived after a later event of their channel.
 
         An event whose first recording was undone overtakes none: the reader may have received that recording.
+        An event that the operator has replayed from the outbox is late on purpose.
         """
         came: list[LedgerEvent] = []
         for event in (self._events[number] for number in dict.fromkeys(numbers)):
             if not (event.is_alive and event.has_key):
                 continue
-            if any(each.channel == event.channel and self._end.is_before(event, each) for each in came):
+            is_late = any(each.channel == event.channel and self._end.is_before(event, each) for each in came)
+            if is_late and "outbox" not in event.replayed_at:
                 yield event
             if not event.recordings_undone_at:
                 came.append(event)

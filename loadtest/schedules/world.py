@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from loadtest.schedules import traps
+from loadtest.schedules.dead_letters import TYPES_AND_VERSIONS, FailingConsumer, operate, save_effect
 from loadtest.schedules.ledger import Ledger, LedgerEvent
 from loadtest.schedules.process import LOCK_TIMEOUT, SteppedProcess, Subscriber
 from loadtest.schedules.servers import Servers
@@ -24,13 +25,16 @@ from loadtest.schedules.steps import (
     MAX_ATTEMPTS,
     Backup,
     Commit,
+    Discard,
     Ending,
     Failover,
     Freeze,
+    Handler,
     Kill,
     LoseReply,
     Record,
     RedisFault,
+    Replay,
     Restore,
     Role,
     Round,
@@ -78,6 +82,7 @@ class World:
         self.subscribers: list[Subscriber] = []
         self.faults_ended_at = 0.0
         self._clock = servers.clock
+        self._consumer = FailingConsumer(servers.database, self.ledger)
         self._transactions: dict[str, _Transaction] = {}
         self._keys = stream_keys("zzol", "room", schedule.shards)
         self._stream = Stream(
@@ -101,7 +106,11 @@ class World:
                 self._scan_streams()
 
     def end_faults(self) -> None:
-        """Heal all faults, stop the processes that do not use the final Redis, and start any missing role."""
+        """Heal all faults, stop the processes that do not use the final Redis, and start any missing role.
+
+        The handler is fixed, and old readers are upgraded.
+        """
+        self._consumer.is_broken = False
         redis = self.schedule.ends_on
         self.faults_ended_at = self._clock.now()
         self.play([RedisFault(0, "is up"), RedisFault(1, "is up")])
@@ -109,6 +118,8 @@ class World:
             self.play([Thaw(name), Commit(name)])
             if process.redis != redis:
                 self._stop(name)
+            elif process.role == "old reader":
+                self.play([Start(name, "reader", redis)])
         needed: list[Role] = ["worker", "reader"] if self.schedule.readers else ["worker"]
         for role in needed:
             if all(process.role != role for process in self.processes.values()):
@@ -138,6 +149,10 @@ class World:
                 self._start(name, role, redis)
             case Script():
                 self._run_script(step)
+            case Handler(what):
+                self._consumer.is_broken = what == "breaks"
+            case Replay() | Discard():
+                self._operate(step)
             case Kill(name):
                 self._kill(name)
             case Stop(name):
@@ -172,6 +187,10 @@ class World:
     def _scan_streams(self) -> None:
         for redis in self.servers.redises:
             redis.scan(self._keys)
+        for process in self.processes.values():
+            if process.role == "old reader":
+                for entry in self.servers.redises[process.redis].history:
+                    self.ledger.events[entry.number].was_offered_to_old_reader = True
 
     def _record_check(self, redis: int, began: float) -> None:
         """A check counts for the entries that were there from its beginning to its end."""
@@ -190,9 +209,22 @@ class World:
         process.on_check = functools.partial(self._record_check, redis)
         process.on_cleanup = self.ledger.cleanups.append
         self.processes[name] = process
-        if role == "reader":
+        if role in ("reader", "old reader"):
+            self._declare_consumer(process)
             self.subscribers.append(Subscriber(started_after=len(self.ledger.events) - 1))
             process.start_reading(self.subscribers[-1])
+
+    def _declare_consumer(self, process: SteppedProcess) -> None:
+        policies = self.schedule.policies
+        if policies is None:
+            process.relay.consumer("effects", stream="room")(save_effect)
+        else:
+            self._consumer.declare(process.relay, process.role, policies, process.transaction_began_at)
+
+    def _operate(self, step: Replay | Discard) -> None:
+        awake = [process for process in self.processes.values() if not process.is_frozen]
+        if awake:
+            operate(awake[0].relay, step, self.servers.database, self.ledger)
 
     def _run_script(self, step: Script) -> None:
         awake = [process for process in self.processes.values() if not process.is_frozen]
@@ -249,7 +281,9 @@ class World:
         transaction.locked.add(step.channel)
         is_scheduled = step.way == "for 5 s later"
         events = [
-            self.ledger.new(step.channel, is_scheduled=is_scheduled, has_poison=step.way == "with poison")
+            self.ledger.new(
+                step.channel, is_scheduled=is_scheduled, has_poison=step.way == "with poison", kind=step.kind
+            )
             for _ in range(step.count)
         ]
         savepoint = transaction.session.begin_nested() if "savepoint" in step.way else None
@@ -271,7 +305,8 @@ class World:
 
     def _write(self, process: SteppedProcess, session: Session, recorded: Sequence[LedgerEvent]) -> None:
         now = datetime.fromtimestamp(self._clock.now(), UTC)
-        events = [Event(each.channel, "happened", each.number, occurred_at=now) for each in recorded]
+        type_, version = TYPES_AND_VERSIONS[recorded[0].kind]
+        events = [Event(each.channel, type_, each.number, occurred_at=now, schema_version=version) for each in recorded]
         if recorded[0].is_scheduled:
             for each, event in zip(recorded, events, strict=True):
                 each.due_at = now.timestamp() + 5
