@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from tests.django.project import settings as project_settings
 from tests.django.project.shop.models import Order
-from tests.support.consumers import FAST, add_entry, add_numbers, group_is_done, hold, inbox
+from tests.support.consumers import FAST, add_entry, add_numbers, add_replays, group_is_done, hold, inbox
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.facts import Facts
 from tests.support.network import network  # noqa: F401 - a fixture
@@ -355,3 +355,17 @@ def test_linger_reaches_the_consumer(project):
     project(**OUTBOX)
     relay = start(lambda event: None, linger=0.025)
     assert relay._process.consumers.declared["billing"].linger == 0.025
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("unknown", "handled"), [("ack", ["A3", "B1"]), ("leave", ["B1"])])
+def test_a_replay_obeys_the_declaration(unknown, handled, project, engine):
+    def handler(event):
+        Order.objects.create(name=f"{event.key}{event.data}")
+
+    project(**OUTBOX)
+    add_replays(engine, [("A", 1)], schemaversion="2")
+    add_replays(engine, [("A", 3), ("A", 2), ("B", 1)])
+    start(handler, versions={"order.paid": 1}, unknown=unknown, on_replay="decline")
+    wait_until(lambda: "B1" in names(engine))
+    assert names(engine) == handled

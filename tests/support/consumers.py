@@ -3,9 +3,11 @@
 import dataclasses
 import uuid
 from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import redis
 from sqlalchemy import Engine, text
@@ -138,6 +140,10 @@ def record(relay: Relay, engine: Engine, events: Iterable[Event]) -> list[Event]
 
 def add_entry(client: Any, channel: str | None, data: Any, *, sequence: int | None = None, **fields: Any) -> str:
     """Write an entry directly to Redis: to send it again, out of order, or with broken ``fields``."""
+    return str(client.xadd(KEY, _entry(channel, data, sequence) | fields))
+
+
+def _entry(channel: str | None, data: Any, sequence: int | None) -> dict[str, Any]:
     entry: dict[str, Any] = {
         "specversion": "1.0",
         "id": str(uuid.uuid4()),
@@ -150,8 +156,26 @@ def add_entry(client: Any, channel: str | None, data: Any, *, sequence: int | No
         entry["subject"] = f"orders:{channel}"
     if sequence is not None:
         entry["sequence"] = f"{sequence:020}"
-    entry |= fields
-    return str(client.xadd(KEY, entry))
+    return entry
+
+
+def add_replays(engine: Engine, events: Iterable[tuple[str | None, int]], **fields: str) -> None:
+    """Add a replayed dead letter of ``billing`` for each channel and number, which is its sequence and its data."""
+    now = datetime.now(UTC).replace(tzinfo=None)
+    rows = []
+    for channel, number in events:
+        sequence = None if channel is None else number
+        entry = _entry(channel, number, sequence) | fields
+        event_id = uuid.UUID(entry["id"])
+        rows.append({
+            "consumer": "billing", "stream_key": KEY, "entry_id": f"1-{event_id.int >> 65}", "event_id": event_id.bytes,
+            "event_type": entry["type"], "channel": entry.get("subject", "orders"), "sequence": sequence,
+            "fields": msgspec.msgpack.encode({name: value.encode() for name, value in entry.items()}),
+            "status": "PENDING", "deliveries": 1, "replays": 1, "last_error": "no", "created_at": now,
+            "updated_at": now,
+        })  # fmt: skip
+    with engine.begin() as connection:
+        connection.execute(TABLES.inbox_dead_letter.insert(), rows)
 
 
 def add_numbers(client: Any, channel: str, numbers: Iterable[int], **fields: Any) -> list[str]:

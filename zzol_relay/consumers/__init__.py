@@ -30,7 +30,8 @@ stops no consumer.
 
 **How attempts survive a process.** Redis has each entry's delivery count. A process that takes the entry over adds one,
 because its handler may have crashed the previous process. So the count is stored before a handler runs. It is
-decremented again (*refunded*) while the entry waits without having failed, and when its shard is handed over.
+decremented again (*refunded*) while the entry waits without having failed, when its shard is handed over, and if
+it fails in a new process before its backoff has ended.
 
 **Why the inbox is a table.** Events are sent at least once, and duplicates are recognised by the event's id. A consumer
 stores that id in the database, because a write to Redis would not be a part of the handler's transaction.

@@ -24,7 +24,7 @@ from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.failures.replays import WaitingReplays
+from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.monitoring.handler_checks import SkippedVersions
 from zzol_relay.consumers.monitoring.stalls import HeldLanes, Progress
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
@@ -46,7 +46,7 @@ class BatchExecutor(Protocol):
     """Delivers a consumer's events: ``Execution`` to a handler, or ``WebhookExecution`` to a URL."""
 
     batch_size: BatchSize
-    waiting_replays: WaitingReplays
+    replays: ReplayQueue
     locks_replays: bool
     """Whether a replayed dead letter is locked while it is handled, so that every process may poll for one."""
 
@@ -136,7 +136,7 @@ class ConsumerRunner:
     def waiting(self) -> str:
         """The reason of an event whose handler has asked to wait, or an empty string. Thread-safe."""
         reasons = (each.error for key, (_, each) in self._waiting.copy().items() if self._lanes.buffer.holds(*key))
-        return next(reasons, "") or self._execution.waiting_replays.reason()
+        return next(reasons, "") or self._execution.replays.reason()
 
     async def end_waits(self) -> None:
         """For tests: try the events again whose handler has asked to wait. Await it on any event loop.
@@ -148,7 +148,7 @@ class ConsumerRunner:
             self._waits_ended += 1
             self._lanes.retry_now({lane for lane, _ in self._waiting.values()})
             self._waiting = {}
-            self._execution.waiting_replays.forget()
+            self._execution.replays.end_waits()
 
         if self._loop is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(end(), self._loop))
@@ -369,7 +369,7 @@ class ConsumerRunner:
     def _report_failure(self, result: LaneResult) -> None:
         first = result.batch.entries[0]
         match result.failure_kind:
-            case FailureKind.FAILED:
+            case FailureKind.FAILED | FailureKind.FAILED_EARLY:
                 self._record_failure(result.batch, result.why)
                 self._observe(ConsumerFailed(self.name, first.id, result.why, first.deliveries))
             case FailureKind.DEAD:
@@ -439,13 +439,14 @@ class ConsumerRunner:
             waits_ended = self._waits_ended
             try:
                 is_ours = self._execution.locks_replays or self._shards[0].has_lease
-                replayed = is_ours and not self._stopping and await self._execution.replay_next()
+                may_replay = is_ours and not self._stopping and self._execution.replays.is_due
+                replayed = may_replay and await self._execution.replay_next()
             finally:
                 self._busy -= 1
                 self._batch_done.set()
             if waits_ended != self._waits_ended:
-                self._execution.waiting_replays.forget()
-            if replayed and not self._execution.waiting_replays.channels:
+                self._execution.replays.end_waits()
+            if replayed and not self._execution.replays.has_waits:
                 # Live events may wait behind a long replay. That is no stall.
                 self._progress.mark_idle()
             if not replayed:

@@ -124,12 +124,17 @@ def _code_of(handler: Any) -> CodeType | None:
     return None if code is None or code.co_filename.startswith(_OURS) else code
 
 
-def _first_line(error: BaseException) -> str:
+def text_of(error: BaseException) -> str:
+    """``str(error)``, even if that raises."""
     try:
-        # Further lines have the statement and its parameters (SQLAlchemy), or the input (pydantic).
-        return str(error).strip().partition("\n")[0][: 4 * MAX_ERROR]
+        return str(error)
     except Exception:
         return "its message cannot be printed"
+
+
+def _first_line(error: BaseException) -> str:
+    # Further lines have the statement and its parameters (SQLAlchemy), or the input (pydantic).
+    return text_of(error).strip().partition("\n")[0][: 4 * MAX_ERROR]
 
 
 def _location(frame: traceback.FrameSummary) -> str:

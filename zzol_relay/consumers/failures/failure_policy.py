@@ -5,6 +5,7 @@ Handlers and webhooks share this policy. While an entry waits, so does its lane 
 | An entry's handler | Costs an attempt | Listed in ``retries`` |
 |---|---|---|
 | raises, or exceeds its ``timeout`` | yes | yes, and in the end it is a dead letter |
+| raises in a new process, before its stored backoff has ended | no | yes |
 | raises ``RetryLater`` | no | yes |
 | meets an outage, or causes what looks like one | no | yes, if the database is reachable |
 | cannot begin | no | no: the event is not the cause |
@@ -19,13 +20,12 @@ from typing import Any
 from zzol_relay.base.database.connections.errors import is_missing_table, is_retryable
 from zzol_relay.base.errors import InvalidEventError, PausedError, RejectedError, RetryLater
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.error_report import without_data
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.retry_policy import backoff, is_last_attempt
 from zzol_relay.base.telemetry import ConsumerDeadLettered
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_unavailable
-from zzol_relay.consumers.failures.replays import WaitingReplays
+from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.handler_calls import OutOfOrderError
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
@@ -116,7 +116,7 @@ class FailurePolicy:
         }
         event = self._recorder.event_fields(received)
         if isinstance(error, RejectedError):
-            reason = without_data(self._recorder.data(received), str(error))
+            reason = self._recorder.reason(received, error)
             _log.info("event rejected", extra={**log_fields, "reason": reason, **event})
             return await self._record(batch, lambda transaction: transaction.reject(batch, reason))
         text = self._recorder.text(received, error)
@@ -124,6 +124,12 @@ class FailurePolicy:
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
         is_non_retryable = is_permanent or is_no_event or isinstance(error, OutOfOrderError)
+        may_be_early = received.deliveries > 1 and not received.was_tried_here and not is_non_retryable
+        if may_be_early and (delay := await self._recorder.record_if_early(received, error, min_delay)):
+            _log.warning(
+                "handling an entry failed", extra={**log_fields, "again_in": round(delay, 3), **event}, exc_info=logged
+            )
+            return LaneResult(batch, FailureKind.FAILED_EARLY, text, alone=True, retry_in=delay, refunded=[received])
         if is_non_retryable or is_last_attempt(received.deliveries, self._settings.max_attempts):
             await self._recorder.record(received, error, None)
             result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, text))
@@ -168,7 +174,9 @@ class FailurePolicy:
         await self._recorder.put_back(dead, text)
         self._observe(ConsumerDeadLettered(self._consumer.name, dead.entry_id, text))
 
-    async def let_replay_wait(self, dead: ConsumerDeadLetter, error: Exception, waiting: WaitingReplays) -> bool:
+    async def let_replay_wait(
+        self, dead: ConsumerDeadLetter, error: Exception, queue: ReplayQueue, *, has_begun: bool
+    ) -> bool:
         """Let the replays of other channels continue, if this error costs no attempt and the database responds."""
         received = received_again(dead)
         reason = ""
@@ -176,13 +184,13 @@ class FailurePolicy:
             delay = _delay_for(error)
             reason = self._recorder.text(received, error)
             await self._recorder.record(received, error, delay)
-        elif is_unavailable(error):
+        elif has_begun and is_unavailable(error):
             delay = _BLOCKED_RETRY_SECONDS
             if not await self._recorder.record_outage(received, error, delay):
                 return False
         else:
             return False
-        waiting.add(dead, delay, reason)
+        queue.delay(dead, delay, reason)
         return True
 
     def may_repeat(self, name: str) -> bool:

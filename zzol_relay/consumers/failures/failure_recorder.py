@@ -11,7 +11,7 @@ from zzol_relay.base.database.connections.errors import is_missing_table, is_out
 from zzol_relay.base.database.failures.failed_attempts import WAITS_FOR_RELEASE, FailedAttempt, Wait
 from zzol_relay.base.errors import BrokerUnavailableError, RetryLater
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.error_report import ErrorReport, report_error
+from zzol_relay.base.reporting.error_report import ErrorReport, report_error, text_of, without_data
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
@@ -44,6 +44,17 @@ class FailureRecorder:
             log_failure(_log, "could not note a failed attempt", problem, event_id=event_id)
             return True
 
+    async def record_if_early(self, received: Received, error: Exception, min_delay: float) -> float:
+        """Record a failure if the stored backoff has not ended. Returns the seconds that are left of it, or else 0."""
+        attempt = self._attempt(received, self._report(received, error), min_delay)
+        if attempt is None:
+            return 0.0
+        try:
+            return await self._threads.run(self._stores.failures.record_if_early, self._consumer.name, attempt)
+        except Exception as problem:
+            log_failure(_log, "could not note a failed attempt", problem, entry_id=received.id)
+            return 0.0
+
     async def record_outage(self, received: Received, error: Exception, retry_in: float) -> bool:
         """Record an apparent outage. Returns True if the database responded, so that the event may be the cause.
 
@@ -62,7 +73,7 @@ class FailureRecorder:
 
     async def put_back(self, dead: ConsumerDeadLetter, text: str) -> None:
         """Make a replay that has failed a dead letter again."""
-        await self._threads.run(self._stores.dead_letters.fail, dead.id, text)
+        await self._threads.run(self._stores.dead_letters.fail, dead, text)
 
     async def due(self, event_ids: Collection[uuid.UUID]) -> Collection[uuid.UUID]:
         """Those of the waiting events that an operator has retried or discarded."""
@@ -73,6 +84,9 @@ class FailureRecorder:
     def text(self, received: Received, error: Exception) -> str:
         """The error as operators see it."""
         return self._report(received, error).text
+
+    def reason(self, received: Received, rejection: Exception) -> str:
+        return without_data(self.data(received), text_of(rejection))
 
     def event_fields(self, received: Received) -> dict[str, str | None]:
         """The log fields that identify the event. An invalid entry has none."""
@@ -85,10 +99,16 @@ class FailureRecorder:
         return None if event is None else event.data
 
     async def _store(self, received: Received, report: ErrorReport, retry_in: float | None) -> bool:
+        attempt = self._attempt(received, report, retry_in)
+        if attempt is None:
+            return True
+        return await self._threads.run(self._stores.failures.record, self._consumer.name, attempt)
+
+    def _attempt(self, received: Received, report: ErrorReport, retry_in: float | None) -> FailedAttempt | None:
         event = decode_or_none(self._consumer, received)
         if event is None or event.event_id is None:
-            return True
-        attempt = FailedAttempt(
+            return None
+        return FailedAttempt(
             event_id=event.event_id.bytes,
             stream_key=received.key,
             channel=event.channel,
@@ -97,11 +117,10 @@ class FailureRecorder:
             error=report,
             retry_in=retry_in,
         )
-        return await self._threads.run(self._stores.failures.record, self._consumer.name, attempt)
 
     def _report(self, received: Received, error: Exception) -> ErrorReport:
         # That reason has no data, and a discard recognises it by its words.
-        waits_for_release = isinstance(error, RetryLater) and str(error).startswith(WAITS_FOR_RELEASE)
+        waits_for_release = isinstance(error, RetryLater) and text_of(error).startswith(WAITS_FOR_RELEASE)
         data = None if waits_for_release else self.data(received)
         report = report_error(error, data, self._consumer.package, self._consumer.handler)
         if not isinstance(error, RetryLater):

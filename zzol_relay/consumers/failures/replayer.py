@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections import ChainMap
-from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
-
-from sqlalchemy import Connection
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from zzol_relay.base.database.connections.errors import is_retryable
 from zzol_relay.base.errors import RejectedError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.error_report import without_data
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.untraced import untraced
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.failures.failure_policy import FailurePolicy
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_unavailable
-from zzol_relay.consumers.failures.replays import OutageError, WaitingReplays
+from zzol_relay.consumers.failures.replay_queue import ReplayQueue
+from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan, SpanOf
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.consumers.sql.inbox import LaneHeldError
@@ -50,7 +47,7 @@ class Replayer:
         recorder: FailureRecorder,
         span_of: SpanOf | None,
     ) -> None:
-        self.waiting = WaitingReplays()
+        self.queue = ReplayQueue(stores.dead_letters, consumer.name)
         self._consumer = consumer
         self._adapter = adapter
         self._stores = stores
@@ -63,13 +60,11 @@ class Replayer:
         """Handle the next replay. False if there is none, or it has to wait. Raises ``OutageError``."""
         loop = asyncio.get_running_loop()
         rejected: dict[int, str] = {}
-        held: dict[str, Any] = {}
-        skipped_channels = ChainMap(held, self.waiting.channels)
         while True:
             try:
-                attempt = await self._adapter.run(self._attempt, skipped_channels, rejected, loop)
+                attempt = await self._adapter.run(self._attempt, rejected, loop)
                 if attempt is None:
-                    self.waiting.begin_round(await self._recorder.due(self.waiting.event_ids()))
+                    await self.queue.end_round(self._recorder.due)
                     return False
             except Exception as problem:
                 raise OutageError(repr(problem)) from problem
@@ -80,31 +75,31 @@ class Replayer:
                 self._policy.reset_conflicts(f"replay {dead.id}")
                 return True
             if isinstance(error, LaneHeldError):
-                held[dead.channel] = None
+                self.queue.skip(dead.channel)
             elif isinstance(error, RejectedError):
                 # Record it in a new transaction: this one was rolled back with the handler's changes.
-                rejected[dead.id] = without_data(self._recorder.data(received_again(dead)), str(error))
+                rejected[dead.id] = self._recorder.reason(received_again(dead), error)
+                self.queue.repeat(dead)
             else:
                 return await self._after_failure(dead, error, has_begun=has_begun)
 
-    def _attempt(
-        self, skipped_channels: Collection[str], rejected: Mapping[int, str], loop: asyncio.AbstractEventLoop
-    ) -> _Attempt | None:
+    def _attempt(self, rejected: Mapping[int, str], loop: asyncio.AbstractEventLoop) -> _Attempt | None:
         """Lock the next replay, and handle it. Raises only if it fails before it has found one."""
         if not self._has_replays:
             # The idle poll has its own transaction, because that of a handler must be traced.
             with untraced(), self._adapter.begin(HandlerSpan()) as transaction:
-                if self._lock_next(transaction.connection, skipped_channels) is None:
-                    return None
+                found = self.queue.lock_next(transaction.connection)
+            if found is None:
+                return None
+            self.queue.repeat(found)
         span = HandlerSpan(self._span_of)
         dead = None
         try:
             with self._adapter.begin(span) as transaction:
-                dead = self._lock_next(transaction.connection, skipped_channels)
+                dead = self.queue.lock_next(transaction.connection)
                 self._has_replays = dead is not None
                 if dead is None:
                     return None
-                self.waiting.position = dead.id
                 self._stores.unfinished_replays.begin(dead, loop, is_on_loop=self._consumer.is_async)
                 transaction.replay(dead, rejected.get(dead.id))
                 transaction.finish()
@@ -114,16 +109,13 @@ class Replayer:
             return _Attempt(dead, error, span.has_begun)
         return _Attempt(dead, None, span.has_begun)
 
-    def _lock_next(self, connection: Connection, skipped_channels: Collection[str]) -> ConsumerDeadLetter | None:
-        name = self._consumer.name
-        return self._stores.dead_letters.next_replay(connection, name, skipped_channels, self.waiting.position)
-
     async def _after_failure(self, dead: ConsumerDeadLetter, error: Exception, *, has_begun: bool) -> bool:
-        if has_begun and await self._policy.let_replay_wait(dead, error, self.waiting):
+        if await self._policy.let_replay_wait(dead, error, self.queue, has_begun=has_begun):
             return True
         if is_unavailable(error):
             raise OutageError(repr(error)) from error
         if is_retryable(error) and self._policy.may_repeat(f"replay {dead.id}"):
+            self.queue.repeat(dead)
             return False
         received = received_again(dead)
         log_fields = {"consumer": self._consumer.name, "dead_letter": dead.id, **self._recorder.event_fields(received)}

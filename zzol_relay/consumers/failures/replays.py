@@ -1,14 +1,10 @@
-"""Tracks replayed dead letters: which ones are delayed, and how many attempts have never finished."""
+"""Counts the attempts on a replayed dead letter that have never finished."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import secrets
-import time
-import uuid
-from collections.abc import Collection
-from typing import NamedTuple
 
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import RelayError
@@ -26,46 +22,6 @@ _EVENT_LOOP_TIMEOUT_SECONDS = 60.0
 
 class OutageError(Exception):
     """The database or Redis is unavailable. Nothing was changed, and no entry is at fault."""
-
-
-class _Wait(NamedTuple):
-    event_id: uuid.UUID | None
-    until: float
-    reason: str
-    """Empty unless the handler has requested the wait."""
-
-
-class WaitingReplays:
-    """The channels whose next replay waits.
-
-    While some wait, each search for a replay begins at ``position``, the id of the last one. So a round through all
-    replays reads each of them once. Waits end only between two rounds, or the first replays would come again and again.
-    """
-
-    def __init__(self) -> None:
-        self.position = 0
-        self.channels: dict[str, _Wait] = {}
-
-    def add(self, dead: ConsumerDeadLetter, seconds: float, reason: str) -> None:
-        self.channels[dead.channel] = _Wait(dead.event_id, time.monotonic() + seconds, reason)
-
-    def reason(self) -> str:
-        """The reason of any handler that has raised ``RetryLater``, or ''. Thread-safe."""
-        return next((each.reason for each in self.channels.copy().values() if each.reason), "")
-
-    def event_ids(self) -> list[uuid.UUID]:
-        return [each.event_id for each in self.channels.values() if each.event_id is not None]
-
-    def begin_round(self, due: Collection[uuid.UUID]) -> None:
-        """End the waits whose time is over, and those of the events that are ``due``."""
-        now = time.monotonic()
-        self.position = 0
-        self.channels = {
-            channel: each for channel, each in self.channels.items() if each.until > now and each.event_id not in due
-        }
-
-    def forget(self) -> None:
-        self.channels = {}
 
 
 class UnfinishedReplays:

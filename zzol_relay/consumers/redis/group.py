@@ -88,6 +88,8 @@ class Received:
     is_counted: bool = True
     skipped: NewerVersion | None = dataclasses.field(default=None, compare=False)
     """Set if the entry is finished, and no handler has got it because of its version. ``Group.ack`` counts these."""
+    was_tried_here: bool = dataclasses.field(default=False, compare=False)
+    """Whether this process has tried the entry, and so has waited for its backoff."""
 
     @property
     def needs_counting(self) -> bool:

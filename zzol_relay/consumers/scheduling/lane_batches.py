@@ -33,6 +33,8 @@ class FailureKind(Enum):
 
     FAILED = auto()
     """Its handler has failed, and it is tried again."""
+    FAILED_EARLY = auto()
+    """The same, but a new process has tried it before its backoff had ended."""
     DEAD = auto()
     """It has become a dead letter."""
     ASKED_TO_WAIT = auto()

@@ -110,7 +110,8 @@ class LaneBuffer:
                     one = by_key.get(key_of(item.received))
                     if one is not None:
                         deliveries = max(one.deliveries, item.received.deliveries)
-                        item.received = dataclasses.replace(one, deliveries=deliveries)
+                        was_tried = item.received.was_tried_here
+                        item.received = dataclasses.replace(one, deliveries=deliveries, was_tried_here=was_tried)
                         item.loaded = True
                         self._loaded += 1
                 self._on_refill(lane)

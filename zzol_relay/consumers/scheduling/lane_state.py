@@ -76,7 +76,8 @@ class Lane:
         self.limit = result.limit
         self.seconds = result.seconds
         # If a first try has failed together with other lanes, any of them may have been the slow one.
-        has_failed = result.failure_kind in (FailureKind.FAILED, FailureKind.DEAD) or (was_retry and not result.handled)
+        has_raised = result.failure_kind in (FailureKind.FAILED, FailureKind.FAILED_EARLY, FailureKind.DEAD)
+        has_failed = has_raised or (was_retry and not result.handled)
         self.failed_slowly = has_failed and now - self.taken_at >= _SLOW_FAILURE_SECONDS
 
     def stop_waiting(self) -> None:

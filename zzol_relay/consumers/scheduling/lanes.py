@@ -38,6 +38,7 @@ SLOW_HANDLER_SECONDS = 0.01
 _FULL_BATCH_ENTRIES = 100
 """A batch with this many entries takes no further lane."""
 _UNORDERED_LANES = 64
+_HANDLER_RETURNED = (FailureKind.FAILED, FailureKind.FAILED_EARLY, FailureKind.ASKED_TO_WAIT)
 _MAX_QUEUED_RETRIES = 16
 """At most this many lanes whose backoff has ended are queued ahead of a lane that has not failed."""
 
@@ -355,7 +356,7 @@ class Lanes:
         waiting = _identities(result.waiting)
         refunded = {key_of(one) for one in result.refunded}
         failed = key_of(result.batch.entries[0]) if result.failure_kind is FailureKind.FAILED else None
-        postponed = key_of(result.batch.entries[0]) if result.failure_kind is FailureKind.ASKED_TO_WAIT else None
+        tried = key_of(result.batch.entries[0]) if result.failure_kind in _HANDLER_RETURNED else None
         remaining: list[QueuedEntry] = []
         keep = 1
         # Look at the lane's own entries: some of the batch may have been dropped meanwhile.
@@ -369,7 +370,10 @@ class Lanes:
                 item.waiting_since = item.waiting_since or now
             else:
                 remaining.append(item)
-                item.has_returned |= key_of(one) in (failed, postponed)
+                if key_of(one) == tried:
+                    item.has_returned = True
+                    one = dataclasses.replace(one, was_tried_here=True)
+                    item.received = one
                 if key_of(one) == failed:
                     item.received = dataclasses.replace(one, deliveries=one.deliveries + 1)
                     keep = len(remaining)

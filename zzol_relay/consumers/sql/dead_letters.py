@@ -6,21 +6,24 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import uuid
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import ColumnElement, Connection, Row, func, select, update
+from sqlalchemy import Connection, Row, Select, Table, bindparam, exists, null, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.base.reporting.error_report import MAX_ERROR
+from zzol_relay.consumers.sql.error_text import storable
 
-_SEARCH_PAGE_ROWS = 100
+_PAGE_ROWS = 200
+_MAX_EARLIER_ROWS = 50
+"""How far ``has_newer_done`` looks back. Sequences have no index, so a long channel would take quadratic time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -48,6 +51,55 @@ class ConsumerDeadLetter:
     updated_at: datetime
 
 
+class PendingReplay(NamedTuple):
+    id: int
+    channel: str
+
+    @property
+    def is_ordered(self) -> bool:
+        """False for an event without a key."""
+        return ":" in self.channel
+
+
+class _ReplayStatements:
+    """Built once, because that takes longer than running them.
+
+    Each names its index. To sort by id, MySQL would read the primary key, with all the rows that are not pending.
+    """
+
+    def __init__(self, table: Table) -> None:
+        c = table.c
+        other = table.alias("other")
+        o = other.c
+
+        def by_index(name: str, *columns: Any) -> Select[Any]:
+            hint = f"FORCE INDEX (ix_{table.name}_{name})"
+            chosen = select(*columns).where(o.consumer == bindparam("consumer"))
+            return chosen.with_hint(other, hint, "mysql").with_hint(other, hint, "mariadb")
+
+        page = by_index("status", o.id, o.channel).where(o.status == "PENDING", o.id > bindparam("row"))
+        self.page = page.order_by(o.id).limit(_PAGE_ROWS)
+
+        # The character set of the application's connection may lack characters of the error or the channel.
+        columns = [null().label(each.name) if each is c.last_error else each for each in c]
+        found = table.alias("found")
+        channel = select(found.c.channel).where(found.c.id == bindparam("row")).scalar_subquery()
+        # A subquery does not skip locked rows. So if the oldest is locked, the statement returns nothing.
+        oldest = by_index("channel", o.id).where(o.channel == channel, o.status == "PENDING").order_by(o.id).limit(1)
+        lock = select(*columns).where(c.status == "PENDING").with_for_update(skip_locked=True)
+        self.lock = lock.where(c.id == bindparam("row"))
+        self.lock_oldest = lock.where(c.id == oldest.scalar_subquery())
+
+        done = by_index("channel", o.sequence).where(o.channel == bindparam("channel"), o.status == "DONE")
+        later = done.where(o.id > bindparam("row"), o.sequence > bindparam("sequence"))
+        earlier = done.where(o.id < bindparam("row")).order_by(o.id.desc()).limit(_MAX_EARLIER_ROWS).subquery()
+        self.has_newer_done = select(later.exists() | exists().where(earlier.c.sequence > bindparam("sequence")))
+
+        # An operator may have replayed it once more since.
+        is_same_replay = (c.id == bindparam("row"), c.status == "PENDING", c.replays == bindparam("replay"))
+        self.leave_pending = update(table).where(*is_same_replay).values(updated_at=utc_now())
+
+
 class DeadLetterQueue:
     """A consumer adds a DEAD_LETTER. An operator's replay makes it PENDING. The consumer then handles it again, and it
     becomes DONE or a DEAD_LETTER once more."""
@@ -55,6 +107,10 @@ class DeadLetterQueue:
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.inbox_dead_letter
+
+    @functools.cached_property
+    def _statements(self) -> _ReplayStatements:
+        return _ReplayStatements(self._t)
 
     def add(
         self,
@@ -90,7 +146,7 @@ class DeadLetterQueue:
                         status="DEAD_LETTER",
                         deliveries=deliveries,
                         replays=0,
-                        last_error=error[:MAX_ERROR],
+                        last_error=storable(connection, error),
                         created_at=utc_now(),
                         updated_at=utc_now(),
                     )
@@ -99,30 +155,23 @@ class DeadLetterQueue:
             return False
         return True
 
-    def next_replay(
-        self, connection: Connection, consumer: str, skipped_channels: Collection[str] = (), first_id: int = 0
-    ) -> ConsumerDeadLetter | None:
-        """The oldest replayed dead letter of a consumer, locked until the commit.
+    def pending_after(self, connection: Connection, consumer: str, last_id: int) -> list[PendingReplay]:
+        """A page of the consumer's replays, by id."""
+        rows = connection.execute(self._statements.page, {"consumer": consumer, "row": last_id})
+        return [PendingReplay(*row) for row in rows]
 
-        With ``skipped_channels``, find the first replay from ``first_id`` on that is in another channel, and return the
-        oldest replay of that channel.
-        """
-        c = self._t.c
-        is_replayed = (c.status == "PENDING") & (c.consumer == consumer)
-        if not skipped_channels:
-            return self._lock_first(connection, is_replayed)
-        while True:
-            chosen = (
-                select(c.id, c.channel).where(is_replayed, c.id >= first_id).order_by(c.id).limit(_SEARCH_PAGE_ROWS)
-            )
-            rows = connection.execute(chosen).all()
-            for channel in dict.fromkeys(row.channel for row in rows if row.channel not in skipped_channels):
-                oldest = connection.scalar(select(func.min(c.id)).where(is_replayed, c.channel == channel))
-                if dead := self._lock_first(connection, is_replayed & (c.id == oldest)):
-                    return dead
-            if len(rows) < _SEARCH_PAGE_ROWS:
-                return None
-            first_id = rows[-1].id + 1
+    def lock_oldest(self, connection: Connection, consumer: str, pending: PendingReplay) -> ConsumerDeadLetter | None:
+        """Lock the oldest replay in the channel of ``pending``. None if there is none, or another process has it."""
+        statement = self._statements.lock_oldest if pending.is_ordered else self._statements.lock
+        row = connection.execute(statement, {"consumer": consumer, "row": pending.id}).one_or_none()
+        return None if row is None else to_dead_letter(row)
+
+    def has_newer_done(self, connection: Connection, dead: ConsumerDeadLetter) -> bool:
+        """Whether a dead letter with a higher sequence is done in this channel. Hold the channel's lock."""
+        if dead.sequence is None:
+            return False
+        values = {"consumer": dead.consumer, "channel": dead.channel, "row": dead.id, "sequence": dead.sequence}
+        return bool(connection.scalar(self._statements.has_newer_done, values))
 
     def open_replays(self, consumer: str, limit: int) -> list[int]:
         """The ids of replayed dead letters that wait for the consumer, or are being handled."""
@@ -130,26 +179,18 @@ class DeadLetterQueue:
         waiting = select(t.c.id).where(t.c.status == "PENDING", t.c.consumer == consumer).limit(limit)
         return self._db.run("inbox_replay", lambda connection: list(connection.scalars(waiting)))
 
-    def finish(self, connection: Connection, id: int) -> None:
+    def finish(self, connection: Connection, dead: ConsumerDeadLetter) -> None:
         """Mark a replay as done, in the handler's transaction."""
-        self._leave_pending(connection, id, {"status": "DONE"})
+        connection.execute(self._statements.leave_pending, {"row": dead.id, "replay": dead.replays, "status": "DONE"})
 
-    def put_back(self, connection: Connection, id: int, error: str) -> None:
+    def put_back(self, connection: Connection, dead: ConsumerDeadLetter, error: str) -> None:
         """Make a replay that failed a dead letter again."""
-        self._leave_pending(connection, id, {"status": "DEAD_LETTER", "last_error": error[:MAX_ERROR]})
+        statement = self._statements.leave_pending.values(status="DEAD_LETTER", last_error=storable(connection, error))
+        connection.execute(statement, {"row": dead.id, "replay": dead.replays})
 
-    def fail(self, id: int, error: str) -> None:
+    def fail(self, dead: ConsumerDeadLetter, error: str) -> None:
         """``put_back`` in a transaction of its own."""
-        self._db.run("inbox_replay", lambda connection: self.put_back(connection, id, error))
-
-    def _lock_first(self, connection: Connection, condition: ColumnElement[bool]) -> ConsumerDeadLetter | None:
-        chosen = select(self._t).where(condition).order_by(self._t.c.id).limit(1)
-        row = connection.execute(chosen.with_for_update(skip_locked=True)).one_or_none()
-        return None if row is None else to_dead_letter(row)
-
-    def _leave_pending(self, connection: Connection, id: int, values: dict[str, Any]) -> None:
-        pending = (self._t.c.id == id, self._t.c.status == "PENDING")
-        connection.execute(update(self._t).where(*pending).values(updated_at=utc_now(), **values))
+        self._db.run("inbox_replay", lambda connection: self.put_back(connection, dead, error))
 
 
 def to_dead_letter(row: Row[Any], *, payload: bool = True) -> ConsumerDeadLetter:

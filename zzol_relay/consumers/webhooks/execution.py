@@ -34,14 +34,20 @@ from zzol_relay.base.retry_policy import is_last_attempt
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_policy import FailurePolicy
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
-from zzol_relay.consumers.failures.replays import OutageError, WaitingReplays
+from zzol_relay.consumers.failures.replay_queue import ReplayQueue
+from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
-from zzol_relay.consumers.sql.inbox import LaneProgress
+from zzol_relay.consumers.sql.inbox import LaneHeldError, LaneProgress
 from zzol_relay.consumers.transactions.stores import ConsumerStores
-from zzol_relay.consumers.transactions.transaction import Transaction, decode_or_none, received_again
+from zzol_relay.consumers.transactions.transaction import (
+    Transaction,
+    UndeclaredEventError,
+    decode_or_none,
+    received_again,
+)
 from zzol_relay.consumers.webhooks.inputs import RefusedInputs, player_of
 from zzol_relay.consumers.webhooks.requests import WebhookClient, WebhookError
 from zzol_relay.consumers.webhooks.sender import Cause, Failure, Penalty, WebhookSender
@@ -98,8 +104,7 @@ class WebhookExecution:
         consumer = context.consumer
         assert consumer.webhook is not None
         self.batch_size = BatchSize(context.settings.consumer_batch, shares=not consumer.own_transaction)
-        # Always empty, because only a handler can postpone a replay.
-        self.waiting_replays = WaitingReplays()
+        self.replays = ReplayQueue(stores.dead_letters, consumer.name)
         self._consumer = consumer
         self._settings = context.settings
         self._lanes = context.lanes
@@ -137,17 +142,29 @@ class WebhookExecution:
 
     async def replay_next(self) -> bool:
         try:
-            return await self._in_transaction(self._begin_replay)
+            if not await self._in_transaction(self._begin_replay):
+                await self.replays.end_round(self._recorder.due)
+                return False
         except _UnsentError as unsent:
-            dead = unsent.dead
-            failure = await self._sender.send([unsent.event], Penalty.LAST_ATTEMPT)
+            await self._send_replay(unsent.dead, unsent.event)
+        return True
+
+    async def _send_replay(self, dead: ConsumerDeadLetter, event: InboundEvent) -> None:
+        failure = await self._sender.send([event], Penalty.LAST_ATTEMPT)
         if failure is None:
             await self._in_transaction(lambda steps: steps.replay(dead))
-        elif failure.cause in (Cause.UNREACHED, Cause.DOWN):
-            raise OutageError(str(failure.error))
-        else:
+            return
+        if failure.cause is Cause.EVENTS:
             await self._policy.fail_replay(dead, failure.error)
-        return True
+            return
+        if failure.cause is Cause.LATER or _may_crash_backend(failure):
+            delay = max(failure.error.retry_after, self._settings.reconnect_delay_max)
+            await self._recorder.record(received_again(dead), failure.error, delay)
+            self.replays.delay(dead, delay)
+        else:
+            self.replays.repeat(dead)
+        if failure.cause is not Cause.LATER:
+            raise OutageError(str(failure.error))
 
     async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
         def run(connection: Connection) -> T:
@@ -266,8 +283,7 @@ class WebhookExecution:
         if failure.cause is Cause.UNREACHED:
             return [_unsent(batch, str(error)) for batch in batches]
         if failure.cause is Cause.DOWN:
-            if entry is not None and error.status in (None, 502):
-                # It may crash the backend each time. Operators can discard it in their list.
+            if entry is not None and _may_crash_backend(failure):
                 await self._recorder.record(entry, error, self._settings.reconnect_delay_max)
             return [LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, str(error), limit=_half(batch)) for batch in batches]
         delay = 0.0 if error.refuses_content else error.retry_after
@@ -319,18 +335,25 @@ class WebhookExecution:
 
     def _begin_replay(self, steps: _Steps) -> bool:
         """Finish a replay that needs no request, or raise ``_UnsentError``."""
-        dead = self._stores.dead_letters.next_replay(steps.connection, self._consumer.name)
+        dead = self.replays.lock_next(steps.connection)
         if dead is None:
             return False
         try:
             steps.replay(dead)
-        except InvalidEventError as error:
-            self._stores.dead_letters.put_back(
-                steps.connection, dead.id, self._recorder.text(received_again(dead), error)
-            )
+        except LaneHeldError:
+            self.replays.skip(dead.channel)
+        except (InvalidEventError, UndeclaredEventError) as error:
+            self._stores.dead_letters.put_back(steps.connection, dead, self._recorder.text(received_again(dead), error))
+            if dead.event_id is not None:
+                self._stores.failures.end(steps.connection, dead.consumer, dead.event_id)
         if steps.handlers.events:
             raise _UnsentError(dead, steps.handlers.events[0])
         return True
+
+
+def _may_crash_backend(failure: Failure) -> bool:
+    """Whether the event may cause this outage each time. Operators can then discard it in their list."""
+    return failure.cause is Cause.DOWN and failure.error.status in (None, 502)
 
 
 def _only_entry(sent: list[_Part]) -> Received | None:

@@ -134,7 +134,7 @@ class Database:
         return engine
 
     def _prepare(self, connection: Any, entry: ConnectionPoolEntry) -> None:
-        if getattr(connection, "charset", "utf8mb4") != "utf8mb4":
+        if getattr(connection, "character_set_name", lambda: "utf8mb4")() != "utf8mb4":
             connection.set_character_set("utf8mb4")
         with connection.cursor() as cursor:
             cursor.execute(

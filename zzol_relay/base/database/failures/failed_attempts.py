@@ -15,6 +15,7 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, update
 
+from zzol_relay.base.batches import batched
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.row_status import UNPUBLISHED
@@ -185,6 +186,29 @@ class FailedAttempts:
 
         return self._db.run("failures", work)
 
+    def record_if_early(self, consumer: str, attempt: FailedAttempt) -> float:
+        """Record a try that came before the stored ``next_at``, and keep that time unless ``retry_in`` ends later.
+
+        Returns the seconds until then. Returns 0, and records nothing, if the try was due.
+        """
+        c = self._t.c
+        of_event = (c.consumer == consumer, c.event_id == attempt.event_id)
+        # The lock keeps us from overwriting an operator's retry.
+        chosen = select(c.next_at, utc_now().label("now")).where(*of_event).with_for_update()
+
+        def work(connection: Connection) -> float:
+            stored = connection.execute(chosen).first()
+            if stored is None or stored.next_at <= stored.now:
+                return 0.0
+            record_attempts(connection, self._db.tables, consumer, [attempt])
+            connection.execute(
+                update(self._t).where(*of_event, c.next_at < stored.next_at), {"next_at": stored.next_at}
+            )
+            left: timedelta = stored.next_at - stored.now
+            return max(left.total_seconds(), attempt.retry_in or 0)
+
+        return self._db.run("failures", work)
+
     def end(self, connection: Connection, consumer: str, event_id: uuid.UUID) -> None:
         """Mark an event's retries as ended, although the inbox has no new outcome."""
         connection.execute(update(self._t).filter_by(consumer=consumer, event_id=event_id.bytes).values(status=ENDED))
@@ -192,10 +216,12 @@ class FailedAttempts:
     def due(self, consumer: str, event_ids: Collection[uuid.UUID]) -> set[uuid.UUID]:
         """Return the events whose next attempt is due. An operator can end a backoff early."""
         c = self._t.c
-        ids = [each.bytes for each in event_ids]
-        chosen = select(c.event_id).where(c.consumer == consumer, c.event_id.in_(ids), c.next_at <= utc_now())
-        found = self._db.run("failures", lambda connection: connection.execute(chosen).scalars().all())
-        return {uuid.UUID(bytes=bytes(each)) for each in found}
+        chosen = select(c.event_id).where(c.consumer == consumer, c.next_at <= utc_now())
+        found: set[uuid.UUID] = set()
+        for ids in batched([each.bytes for each in event_ids], _BATCH_ROWS):
+            rows = self._db.read("failures", chosen.where(c.event_id.in_(ids)))
+            found.update(uuid.UUID(bytes=bytes(row.event_id)) for row in rows)
+        return found
 
     def end_finished(self) -> None:
         """Mark the rows of events that are no longer retried, so that the list of retries need not read them."""
