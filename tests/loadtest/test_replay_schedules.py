@@ -1,0 +1,90 @@
+"""A few seeds of ``python -m loadtest schedules --replays``, and planted faults that its verdict must find."""
+
+import pytest
+
+from loadtest.schedules.replay_plan import replay_schedule_of
+from loadtest.schedules.search import play, report
+from loadtest.schedules.servers import start_servers
+from loadtest.schedules.steps import Discard, Freeze, Handler, Policies, Record, Replay, Round, Schedule, Start, Wait
+from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay
+from zzol_relay.consumers.transactions.transaction import Transaction
+
+pytestmark = [pytest.mark.load, pytest.mark.slow]
+
+SEEDS = (1, 3, 4, 5, 7)
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with start_servers() as started:
+        yield started
+
+
+def after_two_dead_letters(*steps, kind="old", **policies):
+    incident = (Handler("breaks"), Record("A", "room:A", 2, kind=kind), Round(), Round(), Handler("is fixed"))
+    return Schedule((*incident, *steps), readers=True, policies=Policies(**policies))
+
+
+ROLLBACK = (Start("R", "old reader"), Replay("consumer"), Round())
+CASES = {
+    "a rollback to fewer types": after_two_dead_letters(*ROLLBACK, kind="new type"),
+    "a rollback that leaves a version": after_two_dead_letters(*ROLLBACK, kind="new version", unknown="leave"),
+    "a second process": after_two_dead_letters(
+        Replay("consumer"), Wait(1), Freeze("R", "replay", 1), Start("S", "reader"), Round()
+    ),
+    "the newer one first": after_two_dead_letters(Replay("consumer", "the newest"), Round(), on_replay="decline"),
+    "a discard": after_two_dead_letters(Discard("consumer", "the oldest")),
+}
+
+
+def kinds_found(servers, schedule):
+    return {each.kind for each in play(servers, schedule).findings}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_replays_keep_every_promise(servers, seed):
+    outcome = play(servers, replay_schedule_of(seed))
+    assert not outcome.findings, report(servers, seed, outcome, replays=True)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_replay_obeys_the_rules_of_a_live_event(servers, name):
+    outcome = play(servers, CASES[name])
+    assert (outcome.findings, outcome.excused) == ([], []), outcome.state
+    assert "2 done" in outcome.state
+
+
+def test_an_undeclared_event_is_found(servers, monkeypatch):
+    monkeypatch.setattr(Consumer, "knows", lambda *_: True)
+    assert kinds_found(servers, CASES["a rollback to fewer types"]) == {"handled, but not declared"}
+
+
+def test_a_replay_that_passes_an_older_one_is_found(servers, monkeypatch):
+    lock_oldest = DeadLetterQueue.lock_oldest
+
+    def lock_any(queue, connection, consumer, _):
+        pending = queue.pending_after(connection, consumer, 0)
+        return next(filter(None, (lock_oldest(queue, connection, consumer, each) for each in pending)), None)
+
+    monkeypatch.setattr(PendingReplay, "is_ordered", False)
+    monkeypatch.setattr(DeadLetterQueue, "lock_oldest", lock_any)
+    assert kinds_found(servers, CASES["a second process"]) == {"replayed out of order"}
+
+
+def test_a_replay_that_is_not_declined_is_found(servers, monkeypatch):
+    monkeypatch.setattr(DeadLetterQueue, "has_newer_done", lambda *_: False)
+    assert kinds_found(servers, CASES["the newer one first"]) == {"not declined"}
+
+
+def test_a_replay_that_is_done_without_its_handler_is_found(servers, monkeypatch):
+    def only_finish(transaction, dead, *_):
+        transaction._stores.dead_letters.finish(transaction.connection, dead)
+
+    monkeypatch.setattr(Transaction, "replay", only_finish)
+    assert kinds_found(servers, CASES["a discard"]) == {"not consumed"}
+
+
+def test_a_replay_that_stays_pending_is_found(servers, monkeypatch):
+    monkeypatch.setattr(DeadLetterQueue, "pending_after", lambda *_: [])
+    assert "replay stuck" in kinds_found(servers, CASES["a discard"])
