@@ -135,6 +135,7 @@ def test_no_page_of_the_menu_stands_alone_on_a_line(engine, make_relay, open_pag
         tops = entries.evaluate_all("all => all.map(each => Math.round(each.getBoundingClientRect().top))")
         assert (len(tops), len(set(tops))) == (5, 1), width
         assert on_call.page.evaluate("document.documentElement.scrollWidth") <= width
+        assert on_call.page.locator(".tabs").evaluate("tabs => tabs.scrollWidth <= tabs.clientWidth"), width
 
 
 def test_the_menu_follows_the_count_of_dead_letters_and_closes_again(producer, engine, open_page):

@@ -62,7 +62,7 @@ _RETRY_ACTIONS = {EVENTS: "replay", CONSUMERS: "replay", RETRIES: "retry", UNDON
 _PAGE_SIZE = 50
 _MAX_SCANNED_ROWS = 10_000
 """Dead letters that one search of payloads reads at most."""
-_SEARCH_SECONDS = 5.0
+_SEARCH_SECONDS = 10.0
 """The time limit of a filter or a preview. The page then offers to continue."""
 _MAX_COUNTED_ROWS = 100_000
 """The preview stops counting after this many dead letters, if many of them match."""

@@ -9,7 +9,7 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.operations.operator import OperatorTools
 from zzol_relay.operations.sample import Sample
 
-_MAX_BADGE = 9_999
+_MAX_BADGE = 999
 """The menu counts no further. So each page can afford a fresh count, and the menu fits a phone."""
 
 
