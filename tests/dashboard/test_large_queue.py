@@ -60,13 +60,13 @@ def test_the_first_page_of_a_filter_has_its_only_match(engine, admin, monkeypatc
 
 @ON_ONE_DATABASE
 def test_the_badge_is_capped_and_is_true_right_after_an_action(engine, admin):
-    add_dead_letters(engine, [OLD] * 990 + [NEW] * 30)
+    add_dead_letters(engine, [OLD] * 9_990 + [NEW] * 30)
     for path in ("/audit", "/"):
-        assert "Dead letters 999+" in words(admin.get(path))
-    assert "Of consumers 1,020" in words(admin.get(LIST))
+        assert "Dead letters 9,999+" in words(admin.get(path))
+    assert "Of consumers 10,020" in words(admin.get(LIST))
     confirm(admin, LIST, admin.post(f"{LIST}/preview", {"do": "discard-matching", "error": "closed"}))
     for path in ("/", "/audit"):
-        assert "Dead letters 990 Retries" in words(admin.get(path))
+        assert "Dead letters 9,990 Retries" in words(admin.get(path))
 
 
 @ON_ONE_DATABASE

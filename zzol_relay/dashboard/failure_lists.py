@@ -37,7 +37,6 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy
-from zzol_relay.dashboard.menu import DeadLetterCounts
 from zzol_relay.dashboard.messages import fold
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.payloads import Payloads
@@ -160,10 +159,11 @@ class ListPages:
         if not text:
             address = Query(values).address(order=values["order"])
             return RedirectResponse(f"{root(request)}/{self._kind}?{address}", 303)
-        await self._site.read_header(request)
         return await self._show(request, viewer, values, text=text)
 
     async def _show(self, request: Request, viewer: Viewer, values: Mapping[str, str], *, text: str) -> Response:
+        # The tabs of these two lists show their full lengths.
+        await self._site.read_header(request, exact=self._kind in (EVENTS, CONSUMERS))
         fetch = self._site.fetch
         store = self.letters.store
         query = Query(values)
@@ -197,9 +197,6 @@ class ListPages:
         # A sample can miss a consumer that has few events.
         may_miss_consumers = summary.is_estimate and self._by_consumer and "consumer" not in query.given
         by_consumer = await fetch(store.count_by_consumer) if may_miss_consumers else {}
-        if self._kind in (EVENTS, CONSUMERS) and request.state.dead_letters.is_capped:
-            # The tabs of these two lists show their full lengths.
-            request.state.dead_letters = await fetch(DeadLetterCounts.read, self._site.parts, exact=True)
         previews = await fetch(self._payloads.previews, page.letters)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         return self._site.render(
@@ -386,7 +383,7 @@ def failure_routes(site: Site) -> list[Route]:
     ]
     for kind, each in pages.items():
         routes += [
-            Route(f"/{kind}", site.page(each.list)),
+            Route(f"/{kind}", site.page(each.list, pauses=False)),
             Route(f"/{kind}", site.action(each.search, readers=True), methods=["POST"]),
             Route(f"/{kind}/preview", site.action(each.preview), methods=["POST"]),
             Route(f"/{kind}/act", site.action(each.act), methods=["POST"]),

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+from typing import Any
 
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
+from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.operations.operator import OperatorTools
 from zzol_relay.operations.sample import Sample
 
-_MAX_BADGE = 999
+_MAX_BADGE = 9_999
 """The menu counts no further. So each page can afford a fresh count, and the menu fits a phone."""
 
 
@@ -23,12 +24,12 @@ class DeadLetterCounts:
     @classmethod
     def read(cls, tools: OperatorTools, *, exact: bool = False) -> DeadLetterCounts:
         """Count as far as the badge needs, or with ``exact`` to the end."""
-        every = DeadLetterFilter()
-        scan_limit = None if exact else _MAX_BADGE + 1
-        return cls(
-            outbox=tools.dead_letters.store.count(every, scan_limit=scan_limit).number,
-            consumers=tools.consumer_dead_letters.store.count(every, scan_limit=scan_limit).number,
-        )
+
+        def count(store: FailureList[Any, Any]) -> int:
+            counted = store.count(DeadLetterFilter(), scan_limit=None if exact else _MAX_BADGE)
+            return counted.number if counted.exact else _MAX_BADGE + 1
+
+        return cls(outbox=count(tools.dead_letters.store), consumers=count(tools.consumer_dead_letters.store))
 
     @classmethod
     def of(cls, sample: Sample) -> DeadLetterCounts:
@@ -47,11 +48,6 @@ class DeadLetterCounts:
     @property
     def badge(self) -> str:
         return f"{_MAX_BADGE:,}+" if self.total > _MAX_BADGE else format_badge(self.total)
-
-    @property
-    def is_capped(self) -> bool:
-        """Whether a list may be longer than ``read`` has counted."""
-        return max(self.outbox, self.consumers) > _MAX_BADGE
 
     @property
     def default_path(self) -> str:

@@ -108,10 +108,10 @@ class Site:
 
         return endpoint
 
-    async def read_header(self, request: Request) -> None:
+    async def read_header(self, request: Request, *, exact: bool = False) -> None:
         """Load the data for the page header: the dead letter counts and the active pauses."""
         request.state.pauses = await self.fetch(self.parts.pauses.list)
-        request.state.dead_letters = await self.fetch(DeadLetterCounts.read, self.parts)
+        request.state.dead_letters = await self.fetch(DeadLetterCounts.read, self.parts, exact=exact)
 
     def action(self, action: Action, *, readers: bool = False) -> Endpoint:
         """The endpoint of a form for admins; with ``readers=True`` also for read-only viewers."""

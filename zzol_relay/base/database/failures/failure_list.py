@@ -310,6 +310,8 @@ class FailureList(Generic[Letter, Id]):
     def count(self, wanted: DeadLetterFilter, *, scan_limit: int | None = None) -> Count:
         """How many dead letters match. With ``scan_limit``, only the first ones are searched."""
         rows, exact = self._searched(wanted, "oldest", scan_limit)
+        if scan_limit is not None and not exact and not self._matching(wanted):
+            return Count(scan_limit, exact=False)
         [(number,)] = self._db.read("dead_letters", rows.with_only_columns(func.count()))
         return Count(number, exact)
 
