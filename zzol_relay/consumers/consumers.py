@@ -99,6 +99,7 @@ class Consumers(Part):
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started = False
+        self._runs_for_test = False
         self._checked: set[str] = set()
 
     def adopt(self, previous: Consumers) -> None:
@@ -231,10 +232,12 @@ class Consumers(Part):
         if self._started:
             yield
             return
+        self._runs_for_test = True
         try:
             await self.start()
             yield
         finally:
+            self._runs_for_test = False
             await self.stop(time.monotonic() + self._settings.shutdown_timeout)
             self._stopping = asyncio.Event()
             self._isolation = CrashIsolation()
@@ -340,7 +343,13 @@ class Consumers(Part):
             unfinished_replays=UnfinishedReplays(groups[0]),
             safeguards=safeguards,
         )
-        context = ConsumerContext(consumer, settings, self._activity[consumer.name].observe, lanes)
+        context = ConsumerContext(
+            consumer,
+            settings,
+            self._activity[consumer.name].observe,
+            lanes,
+            refunds_early_tries=not self._runs_for_test,
+        )
         execution: BatchExecutor
         if consumer.webhook:
             execution = WebhookExecution(context, self._database, stores)

@@ -20,3 +20,5 @@ class ConsumerContext:
     observe: Observer
     lanes: Lanes
     """The queues of its channels."""
+    refunds_early_tries: bool = True
+    """False for ``run_consumers``: each of its calls is a retry that the test has asked for, and not a deploy."""

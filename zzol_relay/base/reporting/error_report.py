@@ -125,9 +125,9 @@ def _code_of(handler: Any) -> CodeType | None:
 
 
 def text_of(error: BaseException) -> str:
-    """``str(error)``, even if that raises."""
+    """``str(error)`` as valid Unicode, even if that call raises."""
     try:
-        return str(error)
+        return str(error).encode(errors="replace").decode()
     except Exception:
         return "its message cannot be printed"
 

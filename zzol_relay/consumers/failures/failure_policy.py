@@ -28,7 +28,7 @@ from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_u
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.handler_calls import OutOfOrderError
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letters import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.timeouts import HandlerTimeoutError
 from zzol_relay.consumers.transactions.transaction import Transaction, received_again
@@ -59,6 +59,7 @@ class FailurePolicy:
         self._consumer = context.consumer
         self._settings = context.settings
         self._observe = context.observe
+        self._refunds_early_tries = context.refunds_early_tries
         self._recorder = recorder
         self._in_transaction = in_transaction
         self._is_sqlite = is_sqlite
@@ -124,7 +125,8 @@ class FailurePolicy:
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Another attempt cannot succeed if the entry is not an event, or if events before it are missing.
         is_non_retryable = is_permanent or is_no_event or isinstance(error, OutOfOrderError)
-        may_be_early = received.deliveries > 1 and not received.was_tried_here and not is_non_retryable
+        is_taken_over = received.deliveries > 1 and not received.was_tried_here
+        may_be_early = is_taken_over and self._refunds_early_tries and not is_non_retryable
         if may_be_early and (delay := await self._recorder.record_if_early(received, error, min_delay)):
             _log.warning(
                 "handling an entry failed", extra={**log_fields, "again_in": round(delay, 3), **event}, exc_info=logged
@@ -167,16 +169,14 @@ class FailurePolicy:
             )
         return result
 
-    async def fail_replay(self, dead: ConsumerDeadLetter, error: Exception) -> None:
+    async def fail_replay(self, dead: Replay, error: Exception) -> None:
         received = received_again(dead)
         text = self._recorder.text(received, error)
         await self._recorder.record(received, error, None)
         await self._recorder.put_back(dead, text)
         self._observe(ConsumerDeadLettered(self._consumer.name, dead.entry_id, text))
 
-    async def let_replay_wait(
-        self, dead: ConsumerDeadLetter, error: Exception, queue: ReplayQueue, *, has_begun: bool
-    ) -> bool:
+    async def let_replay_wait(self, dead: Replay, error: Exception, queue: ReplayQueue, *, has_begun: bool) -> bool:
         """Let the replays of other channels continue, if this error costs no attempt and the database responds."""
         received = received_again(dead)
         reason = ""

@@ -14,7 +14,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import ErrorReport, report_error, text_of, without_data
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letters import Replay
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import decode_or_none
 
@@ -71,7 +71,7 @@ class FailureRecorder:
             return False
         return True
 
-    async def put_back(self, dead: ConsumerDeadLetter, text: str) -> None:
+    async def put_back(self, dead: Replay, text: str) -> None:
         """Make a replay that has failed a dead letter again."""
         await self._threads.run(self._stores.dead_letters.fail, dead, text)
 

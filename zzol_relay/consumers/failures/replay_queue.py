@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter, DeadLetterQueue, PendingReplay
+from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay, Replay
 
 _MAX_BUSY_CHANNELS = 10_000
 _MAX_SKIPPED_ROWS_PER_SECOND = 20_000
@@ -49,7 +49,7 @@ class ReplayQueue:
     def has_waits(self) -> bool:
         return bool(self._waits)
 
-    def lock_next(self, connection: Connection) -> ConsumerDeadLetter | None:
+    def lock_next(self, connection: Connection) -> Replay | None:
         """The next replay, locked until the transaction ends. None at the end of the round."""
         while self._page or self._read_page(connection):
             pending = self._page.popleft()
@@ -61,7 +61,7 @@ class ReplayQueue:
             self._skipped_rows += 1
         return None
 
-    def repeat(self, dead: ConsumerDeadLetter) -> None:
+    def repeat(self, dead: Replay) -> None:
         """Let this replay come next again."""
         self._page.appendleft(PendingReplay(dead.id, dead.channel))
 
@@ -71,7 +71,7 @@ class ReplayQueue:
             self._busy_channels.clear()
         self._busy_channels.add(channel)
 
-    def delay(self, dead: ConsumerDeadLetter, seconds: float, reason: str = "") -> None:
+    def delay(self, dead: Replay, seconds: float, reason: str = "") -> None:
         """Let a replay wait, and with it the later ones of its channel."""
         self._waits[dead.channel] = _Wait(dead.event_id, time.monotonic() + seconds, reason)
 

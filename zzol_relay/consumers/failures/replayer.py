@@ -17,7 +17,7 @@ from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_u
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan, SpanOf
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letters import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.transactions.adapter import TransactionAdapter
 from zzol_relay.consumers.transactions.stores import ConsumerStores
@@ -29,7 +29,7 @@ _log = get_logger("zzol_relay.consumer")
 class _Attempt(NamedTuple):
     """``error`` has rolled the transaction back. ``has_begun``: the handler was called."""
 
-    dead: ConsumerDeadLetter
+    dead: Replay
     error: Exception | None
     has_begun: bool
 
@@ -64,16 +64,18 @@ class Replayer:
             try:
                 attempt = await self._adapter.run(self._attempt, rejected, loop)
                 if attempt is None:
+                    await self._stores.unfinished_replays.flush()
                     await self.queue.end_round(self._recorder.due)
                     return False
             except Exception as problem:
                 raise OutageError(repr(problem)) from problem
             dead, error, has_begun = attempt
-            # Not in a "finally": an attempt that a shutdown cancels must count as unfinished.
-            await self._stores.unfinished_replays.end(dead)
             if error is None:
+                self._stores.unfinished_replays.end_later(dead)
                 self._policy.reset_conflicts(f"replay {dead.id}")
                 return True
+            # Not in a "finally": an attempt that a shutdown cancels must count as unfinished.
+            await self._stores.unfinished_replays.end(dead)
             if isinstance(error, LaneHeldError):
                 self.queue.skip(dead.channel)
             elif isinstance(error, RejectedError):
@@ -109,7 +111,7 @@ class Replayer:
             return _Attempt(dead, error, span.has_begun)
         return _Attempt(dead, None, span.has_begun)
 
-    async def _after_failure(self, dead: ConsumerDeadLetter, error: Exception, *, has_begun: bool) -> bool:
+    async def _after_failure(self, dead: Replay, error: Exception, *, has_begun: bool) -> bool:
         if await self._policy.let_replay_wait(dead, error, self.queue, has_begun=has_begun):
             return True
         if is_unavailable(error):

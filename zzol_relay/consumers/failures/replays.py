@@ -10,7 +10,7 @@ from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.redis.group import Group
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letters import Replay
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -33,8 +33,9 @@ class UnfinishedReplays:
     def __init__(self, group: Group) -> None:
         self._group = group
         self._token = secrets.token_hex(8)
+        self._committed: list[Replay] = []
 
-    def begin(self, dead: ConsumerDeadLetter, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
+    def begin(self, dead: Replay, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
         """Set the marker, or raise if too many were left behind. Hold the dead letter's lock, to exclude others."""
         unfinished = 0
         if is_on_loop:
@@ -47,20 +48,30 @@ class UnfinishedReplays:
         if unfinished >= _MAX_UNFINISHED_ATTEMPTS:
             raise RelayError(f"begun {unfinished} times and never finished: does its handler end the process?")
 
-    async def end(self, dead: ConsumerDeadLetter) -> None:
+    def end_later(self, dead: Replay) -> None:
+        """A committed replay does not run again. So its marker can wait for the next ``begin``, or for ``flush``."""
+        self._committed = [dead]
+
+    async def flush(self) -> None:
+        if self._committed:
+            await self.end(self._committed.pop())
+
+    async def end(self, dead: Replay) -> None:
         try:
             await self._group.end_replay(_name_of(dead), self._token)
         except Exception as error:
             _log.info("could not note the end of a replay", extra={"consumer": dead.consumer, "error": repr(error)})
 
-    async def _begin(self, dead: ConsumerDeadLetter) -> int:
+    async def _begin(self, dead: Replay) -> int:
+        ended = [_name_of(each) for each in self._committed]
+        self._committed = []
         try:
-            return await self._group.begin_replay(_name_of(dead), self._token)
+            return await self._group.begin_replay(_name_of(dead), self._token, ended)
         except Exception as error:
             _log.info("could not count a replay", extra={"consumer": dead.consumer, "error": repr(error)})
             return 0
 
 
-def _name_of(dead: ConsumerDeadLetter) -> str:
+def _name_of(dead: Replay) -> str:
     """Each replay that an operator asks for is counted by itself."""
     return f"{dead.id}-{dead.replays}"

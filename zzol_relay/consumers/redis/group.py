@@ -325,11 +325,18 @@ class Group:
             received.append(self._received(one[0], fields, int(one[3])))
         return received
 
-    async def begin_replay(self, replay: str, token: str) -> int:
-        """Record that the process ``token`` begins a replay. Returns how many others have begun it, and not ended
-        it."""
+    async def begin_replay(self, replay: str, token: str, ended: Collection[str]) -> int:
+        """Record that the process ``token`` has ``ended`` some replays, and begins one.
+
+        Returns how many other processes have begun it, and not ended it.
+        """
         key = self._replay_key(replay)
-        replies = await self._pipeline(("HSET", key, token, 1), ("PEXPIRE", key, _KEEP_REPLAY_MS), ("HLEN", key))
+        replies = await self._pipeline(
+            *(("HDEL", self._replay_key(each), token) for each in ended),
+            ("HSET", key, token, 1),
+            ("PEXPIRE", key, _KEEP_REPLAY_MS),
+            ("HLEN", key),
+        )
         unfinished = int(replies[-1])
         return unfinished - 1
 

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Connection, Row, Select, Table, bindparam, exists, null, select, update
+from sqlalchemy import Connection, Row, Select, Table, bindparam, exists, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
@@ -51,6 +51,21 @@ class ConsumerDeadLetter:
     updated_at: datetime
 
 
+class Replay(NamedTuple):
+    """What a consumer needs of a replayed ``ConsumerDeadLetter``."""
+
+    id: int
+    consumer: str
+    stream_key: str
+    entry_id: str
+    event_id: uuid.UUID | None
+    channel: str
+    sequence: int | None
+    fields: Mapping[str, bytes]
+    deliveries: int
+    replays: int
+
+
 class PendingReplay(NamedTuple):
     id: int
     channel: str
@@ -80,13 +95,16 @@ class _ReplayStatements:
         page = by_index("status", o.id, o.channel).where(o.status == "PENDING", o.id > bindparam("row"))
         self.page = page.order_by(o.id).limit(_PAGE_ROWS)
 
-        # The character set of the application's connection may lack characters of the error or the channel.
-        columns = [null().label(each.name) if each is c.last_error else each for each in c]
+        # By id, because the character set of the application's connection may lack characters of the channel.
         found = table.alias("found")
         channel = select(found.c.channel).where(found.c.id == bindparam("row")).scalar_subquery()
         # A subquery does not skip locked rows. So if the oldest is locked, the statement returns nothing.
         oldest = by_index("channel", o.id).where(o.channel == channel, o.status == "PENDING").order_by(o.id).limit(1)
-        lock = select(*columns).where(c.status == "PENDING").with_for_update(skip_locked=True)
+        # PyMySQL decodes each column in Python, so one column of JSON is faster.
+        about = func.json_array(
+            c.id, c.stream_key, c.entry_id, func.hex(c.event_id), c.sequence, c.deliveries, c.replays
+        )
+        lock = select(about, c.fields).where(c.status == "PENDING").with_for_update(skip_locked=True)
         self.lock = lock.where(c.id == bindparam("row"))
         self.lock_oldest = lock.where(c.id == oldest.scalar_subquery())
 
@@ -160,13 +178,27 @@ class DeadLetterQueue:
         rows = connection.execute(self._statements.page, {"consumer": consumer, "row": last_id})
         return [PendingReplay(*row) for row in rows]
 
-    def lock_oldest(self, connection: Connection, consumer: str, pending: PendingReplay) -> ConsumerDeadLetter | None:
+    def lock_oldest(self, connection: Connection, consumer: str, pending: PendingReplay) -> Replay | None:
         """Lock the oldest replay in the channel of ``pending``. None if there is none, or another process has it."""
         statement = self._statements.lock_oldest if pending.is_ordered else self._statements.lock
         row = connection.execute(statement, {"consumer": consumer, "row": pending.id}).one_or_none()
-        return None if row is None else to_dead_letter(row)
+        if row is None:
+            return None
+        id_, stream_key, entry_id, event_id, sequence, deliveries, replays = msgspec.json.decode(row[0])
+        return Replay(
+            id=id_,
+            consumer=consumer,
+            stream_key=stream_key,
+            entry_id=entry_id,
+            event_id=uuid.UUID(event_id) if event_id else None,
+            channel=pending.channel,
+            sequence=sequence,
+            fields=msgspec.msgpack.decode(bytes(row.fields), type=dict[str, bytes]),
+            deliveries=deliveries,
+            replays=replays,
+        )
 
-    def has_newer_done(self, connection: Connection, dead: ConsumerDeadLetter) -> bool:
+    def has_newer_done(self, connection: Connection, dead: Replay) -> bool:
         """Whether a dead letter with a higher sequence is done in this channel. Hold the channel's lock."""
         if dead.sequence is None:
             return False
@@ -179,16 +211,16 @@ class DeadLetterQueue:
         waiting = select(t.c.id).where(t.c.status == "PENDING", t.c.consumer == consumer).limit(limit)
         return self._db.run("inbox_replay", lambda connection: list(connection.scalars(waiting)))
 
-    def finish(self, connection: Connection, dead: ConsumerDeadLetter) -> None:
+    def finish(self, connection: Connection, dead: Replay) -> None:
         """Mark a replay as done, in the handler's transaction."""
         connection.execute(self._statements.leave_pending, {"row": dead.id, "replay": dead.replays, "status": "DONE"})
 
-    def put_back(self, connection: Connection, dead: ConsumerDeadLetter, error: str) -> None:
+    def put_back(self, connection: Connection, dead: Replay, error: str) -> None:
         """Make a replay that failed a dead letter again."""
         statement = self._statements.leave_pending.values(status="DEAD_LETTER", last_error=storable(connection, error))
         connection.execute(statement, {"row": dead.id, "replay": dead.replays})
 
-    def fail(self, dead: ConsumerDeadLetter, error: str) -> None:
+    def fail(self, dead: Replay, error: str) -> None:
         """``put_back`` in a transaction of its own."""
         self._db.run("inbox_replay", lambda connection: self.put_back(connection, dead, error))
 

@@ -39,7 +39,7 @@ from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letters import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError, LaneProgress
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import (
@@ -75,7 +75,7 @@ class _Part(NamedTuple):
 class _UnsentError(Exception):
     """Rolls a replay back, because its event must be sent first."""
 
-    def __init__(self, dead: ConsumerDeadLetter, event: InboundEvent) -> None:
+    def __init__(self, dead: Replay, event: InboundEvent) -> None:
         self.dead = dead
         self.event = event
 
@@ -149,7 +149,7 @@ class WebhookExecution:
             await self._send_replay(unsent.dead, unsent.event)
         return True
 
-    async def _send_replay(self, dead: ConsumerDeadLetter, event: InboundEvent) -> None:
+    async def _send_replay(self, dead: Replay, event: InboundEvent) -> None:
         failure = await self._sender.send([event], Penalty.LAST_ATTEMPT)
         if failure is None:
             await self._in_transaction(lambda steps: steps.replay(dead))
