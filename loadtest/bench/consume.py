@@ -6,13 +6,15 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Literal
 
+import msgspec
 import orjson
 import redis
 from sqlalchemy import Engine, text
@@ -54,13 +56,50 @@ class _Backlog:
 
     def reset(self) -> None:
         """Fill the stream, and forget what was handled."""
+        self._clear()
+        pipeline = self._client.pipeline(transaction=False)
+        for _, fields in self._entries(_CHANNELS):
+            pipeline.xadd(_KEY, fields)
+        pipeline.execute()
+
+    def reset_as_replays(self, channels: int) -> None:
+        """Store the events as dead letters that an operator has replayed."""
+        self._clear()
+        now = datetime.now(UTC).replace(tzinfo=None)
+        encode = self._client.get_encoder().encode
+        inbox_rows = []
+        dead_letters = []
+        for number, (event, fields) in enumerate(self._entries(channels)):
+            assert event.event_id is not None
+            row = {
+                "consumer": _GROUP,
+                "event_id": event.event_id.bytes,
+                "channel": event.channel,
+                "sequence": event.sequence,
+            }
+            inbox_rows.append(row | {"outcome": "dead", "processed_at": now})
+            packed = msgspec.msgpack.encode({encode(name).decode(): encode(value) for name, value in fields.items()})
+            entry = {"stream_key": _KEY, "entry_id": f"1-{number}", "event_type": event.type, "fields": packed}
+            state = {"status": "PENDING", "deliveries": 10, "replays": 1, "created_at": now, "updated_at": now}
+            dead_letters.append(row | entry | state)
         with self._engine.begin() as connection:
-            for table in ("bench_result", self._tables.inbox.name, self._tables.checkpoint.name):
+            connection.execute(self._tables.inbox.insert(), inbox_rows)
+            connection.execute(self._tables.inbox_dead_letter.insert(), dead_letters)
+
+    def results(self) -> int:
+        with self._engine.connect() as connection:
+            return int(connection.execute(text("SELECT COUNT(*) FROM bench_result")).scalar_one())
+
+    def _clear(self) -> None:
+        tables = self._tables
+        with self._engine.begin() as connection:
+            for table in ("bench_result", tables.inbox.name, tables.checkpoint.name, tables.inbox_dead_letter.name):
                 connection.execute(text(f"TRUNCATE TABLE {table}"))
         self._client.flushdb()
-        pipeline = self._client.pipeline(transaction=False)
+
+    def _entries(self, channels: int) -> Iterator[tuple[Event, dict[Any, Any]]]:
         for number in range(self.events):
-            played, index = divmod(number, _CHANNELS)
+            played, index = divmod(number, channels)
             room = f"R{index:08d}"
             event = Event(
                 f"results:{room}",
@@ -71,8 +110,7 @@ class _Backlog:
             )
             data = {"room": room, "round": played + 1, "game": "racing", "winner": "ann", "points": [30, 20, 10]}
             fields: Any = entry_fields(event, orjson.dumps(data), "bench")
-            pipeline.xadd(_KEY, dict(zip(fields[::2], fields[1::2], strict=True)))
-        pipeline.execute()
+            yield event, dict(zip(fields[::2], fields[1::2], strict=True))
 
     def unacknowledged(self) -> int:
         """How many entries were read but not acknowledged."""
@@ -175,6 +213,31 @@ class _BareConsumer:
             session.execute(self._advance, key)
 
 
+def _replay_rate(services: Services, backlog: _Backlog, channels: int, on_replay: Literal["apply", "decline"]) -> float:
+    """Replays per second, from the start of one process to its last handler."""
+    backlog.reset_as_replays(channels)
+    left = backlog.events
+    finished = threading.Event()
+    settings = Settings.load({}, redis_url=services.redis_url)
+    relay = Relay(services.engine, [Stream(name="results", groups=True)], settings=settings, worker=False)
+
+    @relay.consumer(_GROUP, stream="results", on_replay=on_replay)
+    def handle(session: Session, event: InboundEvent) -> None:
+        nonlocal left
+        _handle(session, event)
+        left -= 1
+        if not left:
+            finished.set()
+
+    started = time.perf_counter()
+    with relay:
+        finished.wait(120 + backlog.events / 50)
+        seconds = time.perf_counter() - started
+    if backlog.results() != backlog.events:
+        raise RuntimeError(f"the consumer has replayed {backlog.results()} of {backlog.events} dead letters")
+    return backlog.events / seconds
+
+
 def _run(services: Services, options: Options) -> Findings:
     """One process handles a backlog, from its start to the last acknowledgement."""
     rounds = options.rounds or options.choose(1, 3)
@@ -221,7 +284,12 @@ def _run(services: Services, options: Options) -> Findings:
             return time.perf_counter() - started
 
     rates = interleave(
-        {"bare": rate(with_bare_consumer), "relay": rate(with_relay)},
+        {
+            "bare": rate(with_bare_consumer),
+            "relay": rate(with_relay),
+            "replays": functools.partial(_replay_rate, services, backlog, _CHANNELS, "apply"),
+            "replays_one_channel": functools.partial(_replay_rate, services, backlog, 1, "decline"),
+        },
         rounds=rounds,
         warmup=options.choose(0, 1),
     )
@@ -241,7 +309,11 @@ def _run(services: Services, options: Options) -> Findings:
         },
         variants=variants,
         aims={"ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 2.5)},
-        figures={"per_s": variants["relay"]["per_s"], "bare_per_s": variants["bare"]["per_s"]},
+        figures={
+            "per_s": variants["relay"]["per_s"],
+            "bare_per_s": variants["bare"]["per_s"],
+            "replays_to_bare": round(median_ratio(rates["replays"], rates["bare"]), 2),
+        },
     )
 
 
@@ -252,6 +324,8 @@ BENCHMARK = Benchmark(
     {
         "bare": f"a loop: XREADGROUP of {_READ}, a transaction an event (checkpoint, inbox, handler, checkpoint), XACK",
         "relay": "relay.consumer with its defaults",
+        "replays": "the same events as replayed dead letters, a transaction each",
+        "replays_one_channel": 'the replays in one channel, with on_replay="decline"',
         **consume_cpu.VARIANTS,
     },
     second_table=tuple(consume_cpu.VARIANTS),
