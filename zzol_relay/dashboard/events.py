@@ -48,7 +48,8 @@ class EventPages:
         if event_id is not None:
             history = await self._site.fetch(read, event_id, seconds=_SEARCH_SECONDS / 4)
             history = history or await self._site.fetch(read, event_id, seconds=_LONG_SEARCH_SECONDS)
-            if history is None and await self._site.fetch(self._dead_letters.open_of_event, event_id):
+            letters = [] if history else await self._site.fetch(self._dead_letters.open_of_event, event_id)
+            if letters:
                 return RedirectResponse(f"{root(request)}/find?q={event_id}", 303)
         if history is None:
             raise HTTPException(404, "This event was not found. The outbox and the streams delete old events.")
