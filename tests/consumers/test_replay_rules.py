@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy import text
 
 from tests.support.backend import SECRET, Backend
-from tests.support.consumers import add_numbers, add_replays, inbox, write
+from tests.support.consumers import add_numbers, add_replays, inbox, order, record, write
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
-from tests.support.outbox import column, execute
+from tests.support.outbox import column, execute, make_dead
 from tests.support.rows import COUNTERS
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, PausedError, RetryLater
@@ -140,6 +140,18 @@ def test_a_replay_is_declined_after_a_newer_dead_letter(died_in_order, engine, s
     # An event in flight is not stale.
     add_numbers(redis_client, "A", [1])
     wait_until(lambda: effects.of("A") == [4, 1])
+
+
+@pytest.mark.extended
+def test_a_replay_is_declined_after_a_newer_one_of_the_outbox(engine, start_consumer, effects):
+    relay = start_consumer(declare={"on_replay": "decline"}, mode="polling")
+    record(relay, engine, [order("A", 3, sequence=3)])
+    make_dead(engine)
+    relay.dead_letters.replay(DeadLetterFilter())
+    wait_until(lambda: relay.run_once() == 0 and effects.count())
+    add_replays(engine, [("A", 1), ("B", 1)])
+    wait_until(lambda: effects.of("B"))
+    assert effects.of("A") == [3]
 
 
 @ON_ONE_DATABASE

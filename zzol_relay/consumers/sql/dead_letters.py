@@ -13,17 +13,18 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Connection, Row, Select, Table, bindparam, exists, func, select, update
+from sqlalchemy import Connection, Exists, Row, Select, bindparam, exists, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.sql.error_text import storable
 
 _PAGE_ROWS = 200
-_MAX_EARLIER_ROWS = 50
-"""How far ``has_newer_done`` looks back. Sequences have no index, so a long channel would take quadratic time."""
+_MAX_NEIGHBOURS = 50
+"""How far ``has_newer_done`` searches where no index has the answer. A long channel would take quadratic time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -82,7 +83,8 @@ class _ReplayStatements:
     Each names its index. To sort by id, MySQL would read the primary key, with all the rows that are not pending.
     """
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, tables: Tables) -> None:
+        table = tables.inbox_dead_letter
         c = table.c
         other = table.alias("other")
         o = other.c
@@ -110,12 +112,23 @@ class _ReplayStatements:
 
         done = by_index("channel", o.sequence).where(o.channel == bindparam("channel"), o.status == "DONE")
         later = done.where(o.id > bindparam("row"), o.sequence > bindparam("sequence"))
-        earlier = done.where(o.id < bindparam("row")).order_by(o.id.desc()).limit(_MAX_EARLIER_ROWS).subquery()
-        self.has_newer_done = select(later.exists() | exists().where(earlier.c.sequence > bindparam("sequence")))
+        earlier = done.where(o.id < bindparam("row")).order_by(o.id.desc()).limit(_MAX_NEIGHBOURS).subquery()
+        came_out_of_order = exists().where(earlier.c.sequence > bindparam("sequence"))
+        self.has_newer_done = select(later.exists() | came_out_of_order | _has_applied_successor(tables))
 
         # An operator may have replayed it once more since.
         is_same_replay = (c.id == bindparam("row"), c.status == "PENDING", c.replays == bindparam("replay"))
         self.leave_pending = update(table).where(*is_same_replay).values(updated_at=utc_now())
+
+
+def _has_applied_successor(tables: Tables) -> Exists:
+    """Whether the consumer has applied one of the channel's next events in the outbox, such as a republished one."""
+    outbox = tables.outbox.c
+    inbox = tables.inbox.c
+    is_later = (outbox.channel == bindparam("channel"), outbox.sequence > bindparam("sequence"))
+    later = select(outbox.event_id).where(*is_later).order_by(outbox.sequence).limit(_MAX_NEIGHBOURS).subquery()
+    outcome = select(inbox.outcome).where(inbox.consumer == bindparam("consumer"), inbox.event_id == later.c.event_id)
+    return exists().select_from(later).where(outcome.scalar_subquery() == "applied")
 
 
 class DeadLetterQueue:
@@ -128,7 +141,7 @@ class DeadLetterQueue:
 
     @functools.cached_property
     def _statements(self) -> _ReplayStatements:
-        return _ReplayStatements(self._t)
+        return _ReplayStatements(self._db.tables)
 
     def add(
         self,
@@ -199,7 +212,7 @@ class DeadLetterQueue:
         )
 
     def has_newer_done(self, connection: Connection, dead: Replay) -> bool:
-        """Whether a dead letter with a higher sequence is done in this channel. Hold the channel's lock."""
+        """Whether the replay of a higher sequence is done in this channel. Hold the channel's lock."""
         if dead.sequence is None:
             return False
         values = {"consumer": dead.consumer, "channel": dead.channel, "row": dead.id, "sequence": dead.sequence}
