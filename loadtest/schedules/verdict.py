@@ -180,8 +180,12 @@ class Verdict:
 
     def _may_be_declined(self, event: LedgerEvent, policies: Policies) -> bool:
         """Whether the consumer declines late replays, and has handled a later event of the channel."""
+        handled = set(self._end.effects)
+        if policies.on_gap == "wait" and policies.on_dead_letter == "skip":
+            # Such a consumer counts a dead letter as handled.
+            handled.update(letter.number for letter in self._end.dead_letters)
         later = (each for each in self._alive if each.channel == event.channel and each.number > event.number)
-        has_gone_on = any(each.number in self._end.effects or self._may_be_ignored(each, policies) for each in later)
+        has_gone_on = any(each.number in handled or self._may_be_ignored(each, policies) for each in later)
         return policies.on_replay == "decline" and event.has_key and has_gone_on
 
     def _was_replayed_after_newer(self, event: LedgerEvent) -> bool:
