@@ -103,4 +103,6 @@ def test_find_shows_the_dead_letter_of_an_event_that_is_gone(run, sqlite_engine)
     answer = run(f"find {uuid.UUID(int=7)}")
     assert answer.code == 0
     assert "KeyError: price" in answer.out
-    assert [each["id"] for each in run(f"find {uuid.UUID(int=7)} --json").json] == [7]
+    for_script = run(f"find {uuid.UUID(int=7)} --json")
+    assert (for_script.code, for_script.out.strip()) == (1, "[]")
+    assert "dead-letters show 7" in for_script.err

@@ -62,7 +62,9 @@ def find(
             letters = _find_dead_letters(relay, text)
             # A key or a correlation id may look like an entry id.
             records = _search(relay, text, limit)
-            if letters and not records:
+            # For an event id, a script expects a history with exit code 0. It gets only the notes.
+            expects_history = json and event_id is not None
+            if letters and not records and not expects_history:
                 _print_dead_letters(relay, letters, json, payload)
                 return
     if json:
