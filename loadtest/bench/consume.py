@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import threading
 import time
 import uuid
@@ -66,7 +65,6 @@ class _Backlog:
         """Store the events as dead letters that an operator has replayed."""
         self._clear()
         now = datetime.now(UTC).replace(tzinfo=None)
-        encode = self._client.get_encoder().encode
         inbox_rows = []
         dead_letters = []
         for number, (event, fields) in enumerate(self._entries(channels)):
@@ -78,7 +76,7 @@ class _Backlog:
                 "sequence": event.sequence,
             }
             inbox_rows.append(row | {"outcome": "dead", "processed_at": now})
-            packed = msgspec.msgpack.encode({encode(name).decode(): encode(value) for name, value in fields.items()})
+            packed = msgspec.msgpack.encode({name: _as_bytes(value) for name, value in fields.items()})
             entry = {"stream_key": _KEY, "entry_id": f"1-{number}", "event_type": event.type, "fields": packed}
             state = {"status": "PENDING", "deliveries": 10, "replays": 1, "created_at": now, "updated_at": now}
             dead_letters.append(row | entry | state)
@@ -137,6 +135,10 @@ class _Backlog:
     def close(self) -> None:
         """Close the connection to Redis."""
         self._client.close()
+
+
+def _as_bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else value
 
 
 def _handle(session: Session, event: InboundEvent) -> None:
@@ -287,8 +289,8 @@ def _run(services: Services, options: Options) -> Findings:
         {
             "bare": rate(with_bare_consumer),
             "relay": rate(with_relay),
-            "replays": functools.partial(_replay_rate, services, backlog, _CHANNELS, "apply"),
-            "replays_one_channel": functools.partial(_replay_rate, services, backlog, 1, "decline"),
+            "replays": lambda: _replay_rate(services, backlog, _CHANNELS, "apply"),
+            "replays_one_channel": lambda: _replay_rate(services, backlog, 1, "decline"),
         },
         rounds=rounds,
         warmup=options.choose(0, 1),

@@ -14,6 +14,7 @@ from tests.support.outbox import column, execute, make_dead
 from tests.support.rows import COUNTERS
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, PausedError, RetryLater
+from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
 from zzol_relay.core.telemetry import ConsumerDeadLettered
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -165,6 +166,58 @@ def test_the_last_event_is_not_declined_for_the_checkpoint_that_it_has_moved(eng
     relay.consumer_dead_letters.replay(DeadLetterFilter())
     wait_until(lambda: "PENDING" not in column(engine, "SELECT status FROM zzol_inbox_dead_letter"))
     assert inbox(engine) == {"applied": 1}
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_waiting_replay_holds_up_neither_older_ones_nor_all_without_a_key(engine, start_consumer, effects):
+    add_replays(engine, [("A", 3)])
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DEAD_LETTER'")
+    add_replays(engine, [("A", 4), (None, 1)], type="refunded")
+    add_replays(engine, [(None, 2)])
+    relay = start_consumer(declare=OLD_RELEASE | {"unknown": "leave"})
+    wait_until(lambda: relay.retries.count() == 2)
+    relay.consumer_dead_letters.replay(DeadLetterFilter())
+    wait_for_statuses(engine, "DONE", "PENDING", "PENDING", "DONE")
+
+
+@pytest.mark.extended
+def test_a_discarded_replay_makes_no_older_one_be_declined(engine, start_consumer, effects):
+    add_replays(engine, [("A", 4)], type="refunded")
+    add_replays(engine, [("A", 3)])
+    relay = start_consumer(declare=OLD_RELEASE | {"unknown": "leave", "on_replay": "decline"})
+    wait_until(relay.retries.list)
+    relay.retries.discard([relay.retries.list()[0].id])
+    wait_until(lambda: "PENDING" not in column(engine, "SELECT status FROM zzol_inbox_dead_letter"))
+    assert effects.of("A") == [3]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_no_second_process_runs_a_replay_whose_failure_is_being_stored(engine, start_consumer, monkeypatch):
+    calls = []
+    is_storing, may_store = threading.Event(), threading.Event()
+    fail = DeadLetterQueue.fail
+
+    def fail_slowly(*arguments):
+        if not is_storing.is_set():
+            is_storing.set()
+            may_store.wait(MAX_WAIT)
+        fail(*arguments)
+
+    def handler(session, event):
+        calls.append(event.key)
+        assert event.key == "B"
+        may_store.set()
+        first.facts.wait_for(ConsumerDeadLettered)
+
+    monkeypatch.setattr(DeadLetterQueue, "fail", fail_slowly)
+    add_replays(engine, [("A", 1), ("B", 1)])
+    first = start_consumer(handler)
+    assert is_storing.wait(MAX_WAIT)
+    start_consumer(handler)
+    wait_for_statuses(engine, "DEAD_LETTER", "DONE")
+    assert calls == ["A", "B"]
 
 
 @pytest.fixture

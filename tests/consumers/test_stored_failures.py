@@ -6,7 +6,7 @@ from tests.support.consumers import add_numbers, group_is_done, inbox, pending
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
-from zzol_relay import DeadLetterFilter, RejectedError
+from zzol_relay import DeadLetterFilter, RejectedError, RetryLater
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -78,3 +78,20 @@ def test_restarts_during_a_backoff_cost_no_attempt_but_a_retry_does(start_consum
     relay.retries.retry([retry.id])
     relay.facts.wait_for(ConsumerDeadLettered)
     assert counted == [1, 2, 2, 2, 2, 2]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_the_wait_that_a_handler_has_asked_for_is_no_backoff(engine, start_consumer, redis_client):
+    errors = [ValueError(), RetryLater(after=3600), ValueError()]
+
+    def handler(session, event):
+        if errors:
+            raise errors.pop()
+
+    add_numbers(redis_client, "A", [1])
+    relay = start_consumer(handler)
+    wait_until(lambda: len(errors) == 1)
+    relay.stop()
+    start_consumer(handler)
+    wait_until(lambda: inbox(engine) == {"applied": 1})

@@ -16,12 +16,14 @@ from sqlalchemy import Connection
 
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay, Replay
 
+_UNORDERED_LANES = 64
 _MAX_BUSY_CHANNELS = 10_000
 _MAX_SKIPPED_ROWS_PER_SECOND = 20_000
 """A round that has skipped many replays delays the next one, so that the polls of a large queue have a fixed cost."""
 
 
 class _Wait(NamedTuple):
+    id: int
     event_id: uuid.UUID | None
     until: float
     reason: str
@@ -53,11 +55,11 @@ class ReplayQueue:
         """The next replay, locked until the transaction ends. None at the end of the round."""
         while self._page or self._read_page(connection):
             pending = self._page.popleft()
-            if pending.channel not in self._waits and pending.channel not in self._busy_channels:
+            if not self._must_wait(pending):
                 if dead := self._dead_letters.lock_oldest(connection, self._consumer, pending):
                     return dead
                 if pending.is_ordered:
-                    self.skip(pending.channel)
+                    self.skip(pending)
             self._skipped_rows += 1
         return None
 
@@ -65,15 +67,15 @@ class ReplayQueue:
         """Let this replay come next again."""
         self._page.appendleft(PendingReplay(dead.id, dead.channel))
 
-    def skip(self, channel: str) -> None:
+    def skip(self, replay: Replay | PendingReplay) -> None:
         """Leave a channel that another transaction holds to the next round."""
         if len(self._busy_channels) >= _MAX_BUSY_CHANNELS:
             self._busy_channels.clear()
-        self._busy_channels.add(channel)
+        self._busy_channels.add(_lane_of(replay))
 
     def delay(self, dead: Replay, seconds: float, reason: str = "") -> None:
         """Let a replay wait, and with it the later ones of its channel."""
-        self._waits[dead.channel] = _Wait(dead.event_id, time.monotonic() + seconds, reason)
+        self._waits[_lane_of(dead)] = _Wait(dead.id, dead.event_id, time.monotonic() + seconds, reason)
 
     def reason(self) -> str:
         """The reason of any handler that has raised ``RetryLater``, or ''. Thread-safe."""
@@ -94,6 +96,11 @@ class ReplayQueue:
     def end_waits(self) -> None:
         self._waits = {}
 
+    def _must_wait(self, pending: PendingReplay) -> bool:
+        lane = _lane_of(pending)
+        wait = self._waits.get(lane)
+        return lane in self._busy_channels or (wait is not None and wait.id <= pending.id)
+
     def _read_page(self, connection: Connection) -> bool:
         if not (self._skipped_rows or self._waits or self._busy_channels):
             # All earlier rows are finished, unless an operator has replayed one since. That one comes first.
@@ -103,3 +110,8 @@ class ReplayQueue:
             return False
         self._last_id = self._page[-1].id
         return True
+
+
+def _lane_of(replay: Replay | PendingReplay) -> str:
+    """The replays that wait together: a channel's, or a share of those without a key, as with live events."""
+    return replay.channel if ":" in replay.channel else f"{replay.channel}/{replay.id % _UNORDERED_LANES}"

@@ -74,16 +74,18 @@ class Replayer:
                 self._stores.unfinished_replays.end_later(dead)
                 self._policy.reset_conflicts(f"replay {dead.id}")
                 return True
-            # Not in a "finally": an attempt that a shutdown cancels must count as unfinished.
-            await self._stores.unfinished_replays.end(dead)
-            if isinstance(error, LaneHeldError):
-                self.queue.skip(dead.channel)
-            elif isinstance(error, RejectedError):
-                # Record it in a new transaction: this one was rolled back with the handler's changes.
-                rejected[dead.id] = self._recorder.reason(received_again(dead), error)
-                self.queue.repeat(dead)
-            else:
-                return await self._after_failure(dead, error, has_begun=has_begun)
+            # An attempt that a shutdown cancels does not come here, so it counts as unfinished.
+            try:
+                if isinstance(error, LaneHeldError):
+                    self.queue.skip(dead)
+                elif isinstance(error, RejectedError):
+                    # Record it in a new transaction: this one was rolled back with the handler's changes.
+                    rejected[dead.id] = self._recorder.reason(received_again(dead), error)
+                    self.queue.repeat(dead)
+                else:
+                    return await self._after_failure(dead, error, has_begun=has_begun)
+            finally:
+                await self._stores.unfinished_replays.end(dead)
 
     def _attempt(self, rejected: Mapping[int, str], loop: asyncio.AbstractEventLoop) -> _Attempt | None:
         """Lock the next replay, and handle it. Raises only if it fails before it has found one."""

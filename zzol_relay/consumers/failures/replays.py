@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+from collections import deque
 
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.sql.dead_letters import Replay
+from zzol_relay.consumers.sql.inbox import LaneHeldError
 
 _log = get_logger("zzol_relay.consumer")
 
 _MAX_UNFINISHED_ATTEMPTS = 3
 """More than one, because another event's handler may have crashed the process."""
+_MAX_SKIPPED_REPLAYS = 1000
 _EVENT_LOOP_TIMEOUT_SECONDS = 60.0
 """Seconds that a handler's thread waits for the event loop, which may have ended."""
 
@@ -33,6 +36,7 @@ class UnfinishedReplays:
     def __init__(self, group: Group) -> None:
         self._group = group
         self._token = secrets.token_hex(8)
+        self._skipped: deque[str] = deque(maxlen=_MAX_SKIPPED_REPLAYS)
         self._committed: list[Replay] = []
 
     def begin(self, dead: Replay, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
@@ -45,6 +49,10 @@ class UnfinishedReplays:
                 unfinished = asyncio.run_coroutine_threadsafe(self._begin(dead), loop).result(
                     _EVENT_LOOP_TIMEOUT_SECONDS
                 )
+        if unfinished and _name_of(dead) not in self._skipped:
+            # The other process may be alive, and store a failure after its rollback. Give it one round.
+            self._skipped.append(_name_of(dead))
+            raise LaneHeldError(dead.channel, ends_transaction=False)
         if unfinished >= _MAX_UNFINISHED_ATTEMPTS:
             raise RelayError(f"begun {unfinished} times and never finished: does its handler end the process?")
 

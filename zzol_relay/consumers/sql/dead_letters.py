@@ -13,7 +13,19 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Connection, Exists, Row, Select, bindparam, exists, func, select, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    Exists,
+    FromClause,
+    Row,
+    Select,
+    bindparam,
+    exists,
+    func,
+    select,
+    update,
+)
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
@@ -110,10 +122,10 @@ class _ReplayStatements:
         self.lock = lock.where(c.id == bindparam("row"))
         self.lock_oldest = lock.where(c.id == oldest.scalar_subquery())
 
-        done = by_index("channel", o.sequence).where(o.channel == bindparam("channel"), o.status == "DONE")
-        later = done.where(o.id > bindparam("row"), o.sequence > bindparam("sequence"))
+        done = by_index("channel", o.sequence, o.event_id).where(o.channel == bindparam("channel"), o.status == "DONE")
+        later = done.where(o.id > bindparam("row"), _is_newer(tables, other))
         earlier = done.where(o.id < bindparam("row")).order_by(o.id.desc()).limit(_MAX_NEIGHBOURS).subquery()
-        came_out_of_order = exists().where(earlier.c.sequence > bindparam("sequence"))
+        came_out_of_order = exists().where(_is_newer(tables, earlier))
         self.has_newer_done = select(later.exists() | came_out_of_order | _has_applied_successor(tables))
 
         # An operator may have replayed it once more since.
@@ -121,14 +133,23 @@ class _ReplayStatements:
         self.leave_pending = update(table).where(*is_same_replay).values(updated_at=utc_now())
 
 
+def _outcome(tables: Tables, events: FromClause) -> ColumnElement[str]:
+    inbox = tables.inbox.c
+    of_event = (inbox.consumer == bindparam("consumer"), inbox.event_id == events.c.event_id)
+    return select(inbox.outcome).where(*of_event).scalar_subquery()
+
+
+def _is_newer(tables: Tables, done: FromClause) -> ColumnElement[bool]:
+    # A replay that was discarded while it waited is done too.
+    return (done.c.sequence > bindparam("sequence")) & (func.coalesce(_outcome(tables, done), "") != "discarded")
+
+
 def _has_applied_successor(tables: Tables) -> Exists:
     """Whether the consumer has applied one of the channel's next events in the outbox, such as a republished one."""
     outbox = tables.outbox.c
-    inbox = tables.inbox.c
     is_later = (outbox.channel == bindparam("channel"), outbox.sequence > bindparam("sequence"))
     later = select(outbox.event_id).where(*is_later).order_by(outbox.sequence).limit(_MAX_NEIGHBOURS).subquery()
-    outcome = select(inbox.outcome).where(inbox.consumer == bindparam("consumer"), inbox.event_id == later.c.event_id)
-    return exists().select_from(later).where(outcome.scalar_subquery() == "applied")
+    return exists().select_from(later).where(_outcome(tables, later) == "applied")
 
 
 class DeadLetterQueue:

@@ -341,7 +341,7 @@ class WebhookExecution:
         try:
             steps.replay(dead)
         except LaneHeldError:
-            self.replays.skip(dead.channel)
+            self.replays.skip(dead)
         except (InvalidEventError, UndeclaredEventError) as error:
             self._stores.dead_letters.put_back(steps.connection, dead, self._recorder.text(received_again(dead), error))
             if dead.event_id is not None:

@@ -189,16 +189,16 @@ class FailedAttempts:
     def record_if_early(self, consumer: str, attempt: FailedAttempt) -> float:
         """Record a try that came before the stored ``next_at``, and keep that time unless ``retry_in`` ends later.
 
-        Returns the seconds until then. Returns 0, and records nothing, if the try was due.
+        Returns the seconds until then. Returns 0, and records nothing, if the try was due, or had no backoff.
         """
         c = self._t.c
         of_event = (c.consumer == consumer, c.event_id == attempt.event_id)
         # The lock keeps us from overwriting an operator's retry.
-        chosen = select(c.next_at, utc_now().label("now")).where(*of_event).with_for_update()
+        chosen = select(c.next_at, c.last_error, utc_now().label("now")).where(*of_event).with_for_update()
 
         def work(connection: Connection) -> float:
             stored = connection.execute(chosen).first()
-            if stored is None or stored.next_at <= stored.now:
+            if stored is None or stored.next_at <= stored.now or stored.last_error.startswith(Wait.ASKED.before("")):
                 return 0.0
             record_attempts(connection, self._db.tables, consumer, [attempt])
             connection.execute(
