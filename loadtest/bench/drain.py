@@ -11,6 +11,7 @@ import pymysql
 import redis
 from sqlalchemy import Engine, create_engine, text
 
+from loadtest.bench import drain_faults
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.harness.measuring import interleave, median_ratio, rates_of
@@ -93,7 +94,7 @@ def _run(services: Services, options: Options) -> Findings:
     settings = Settings.load(redis_url=services.redis_url, batch_rows=_BATCH)
     unpublished = text(f"SELECT COUNT(*) FROM {tables.outbox.name} WHERE status <> 'PUBLISHED'")
 
-    def prepare() -> None:
+    def prepare(rows: Rows = rows) -> None:
         replace_rows(engine, tables, rows)
         with engine.begin() as connection:
             # Otherwise the relay would treat the empty Redis as data loss.
@@ -136,8 +137,10 @@ def _run(services: Services, options: Options) -> Findings:
     if importlib.util.find_spec("MySQLdb"):
         mysqldb = create_engine(engine.url.set(drivername="mysql+mysqldb"))
         measured["relay_mysqldb"] = lambda: relay_rate(mysqldb)
-    rates = interleave(measured, rounds=rounds, warmup=options.choose(0, 1))
+    disturbed = drain_faults.DisturbedDrains(services, settings, rows, prepare)
+    rates = interleave(measured | disturbed.variants(), rounds=rounds, warmup=options.choose(0, 1))
     rates["watched"] = watched[-rounds:]
+    undisturbed_seconds = [rows.count / rate for rate in rates["long_channels"]]
     bare.close()
     admin.close()
     variants = {name: rates_of(each, "row") for name, each in rates.items()}
@@ -156,6 +159,11 @@ def _run(services: Services, options: Options) -> Findings:
         aims={
             "ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 0.8),
             "watched_ratio": Aim(median_ratio(rates["watched"], rates["relay"]), "at least", 0.85),
+            "stall_ratio": Aim(median_ratio(rates["stall"], rates["long_channels"]), "at least", 0.8),
+            "retry_ratio": Aim(median_ratio(rates["retry"], rates["long_channels"]), "at least", 0.8),
+            "new_event_wait_ratio": Aim(
+                median_ratio(disturbed.longest_waits[-rounds:], undisturbed_seconds), "at most", 0.15
+            ),
         },
         figures={"per_s": variants["relay"]["per_s"], "bare_per_s": variants["bare"]["per_s"]},
     )
@@ -170,5 +178,6 @@ BENCHMARK = Benchmark(
         "relay": "Relay.run_once(): order proven, dedup script, fenced settle",
         "watched": "the same run, and the check for losses after it",
         "relay_mysqldb": "the relay with mysqlclient instead of PyMySQL, if it is installed",
+        **drain_faults.VARIANTS,
     },
 )

@@ -116,6 +116,12 @@ class DueRows:
             self.has_resumed_rows = bool(rows)
         return rows
 
+    def lock_by_id(self, connection: Connection, ids: Sequence[int]) -> list[OutgoingEvent]:
+        """Lock those of the rows that are still due. They keep the order of ``ids``."""
+        rows = connection.execute(self._lock_by_id, {"ids": ids}).all() if ids else []
+        positions = {id_: position for position, id_ in enumerate(ids)}
+        return sorted(itertools.starmap(to_outgoing, rows), key=lambda row: positions[row.id])
+
     def _lock(
         self,
         connection: Connection,
@@ -130,9 +136,7 @@ class DueRows:
         ids = connection.execute(any_row.limit(self._batch), values).scalars().all()
         if not ids:
             return []
-        rows = connection.execute(self._lock_by_id, {"ids": ids}).all() or connection.execute(lock, values).all()
-        positions = {id_: position for position, id_ in enumerate(ids)}
-        return sorted(itertools.starmap(to_outgoing, rows), key=lambda row: positions.get(row.id, len(ids)))
+        return self.lock_by_id(connection, ids) or [to_outgoing(*row) for row in connection.execute(lock, values)]
 
     def _lock_any(
         self, connection: Connection, any_row: Prepared, lock: Prepared, values: dict[str, int]

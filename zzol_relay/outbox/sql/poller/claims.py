@@ -27,9 +27,10 @@ from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport
 from zzol_relay.base.retry_policy import batch_limit, is_last_attempt
-from zzol_relay.outbox.ordering import ChannelPosition, OutgoingEvent, plan_batch
+from zzol_relay.outbox.ordering import BatchPlan, ChannelPosition, OutgoingEvent, plan_batch
 from zzol_relay.outbox.sql.poller.claim_query import DueRows
 from zzol_relay.outbox.sql.poller.clock import rewind
+from zzol_relay.outbox.sql.poller.new_rows import NewRows
 from zzol_relay.outbox.sql.poller.parking import Hold
 from zzol_relay.outbox.sql.poller.predecessor_query import (
     Predecessor,
@@ -38,6 +39,7 @@ from zzol_relay.outbox.sql.poller.predecessor_query import (
     predecessors_of_recorded,
     probably_sent,
 )
+from zzol_relay.outbox.sql.poller.requeue import Requeuer
 from zzol_relay.outbox.sql.prepared import IDS, Prepared
 
 _POLLER_DIED = "its poller died or hung"
@@ -63,6 +65,8 @@ class Claim:
     waiting: tuple[uuid.UUID, ...]
     more: bool
     probably_sent: Mapping[ChannelPosition, uuid.UUID] = dataclasses.field(default_factory=dict)
+    has_requeued: bool = False
+    """Postponed rows were moved back to the front of the queue."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -102,6 +106,8 @@ class ClaimStore:
         # Small payloads are read with the claim. Large ones are read later: 500 rows of 256 KiB would take 128 MB.
         inline_bytes = max(1024, settings.batch_bytes // settings.batch_rows)
         self._due_rows = DueRows(database.tables, settings.batch_rows, inline_bytes)
+        self._new_rows = NewRows(database.tables, settings.batch_rows)
+        self._requeuer = Requeuer(database.tables)
 
         t = self._t = database.tables.outbox
         self._table_name = database.engine.dialect.identifier_preparer.format_table(t)
@@ -120,14 +126,19 @@ class ClaimStore:
         """Let the next claim skip its non-locking read, because the waker's frequent query has just found due rows."""
         self._due_rows.expect_rows()
 
-    def claim(self, in_flight: Collection[ChannelPosition] = (), holds: Collection[Hold] = ()) -> Claim:
+    def claim(
+        self,
+        in_flight: Collection[ChannelPosition] = (),
+        holds: Collection[Hold] = (),
+        silent_shards: Collection[str] = (),
+    ) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
         ``in_flight`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
-        ``holds`` cover are not claimed.
+        ``holds`` cover are not claimed, and those of ``silent_shards`` only in their turn.
         """
         token = self._process[:_TOKEN_PREFIX_BYTES] + os.urandom(_TOKEN_PREFIX_BYTES)
-        return self._db.run("claim", lambda connection: self._claim(connection, token, in_flight, holds))
+        return self._db.run("claim", lambda connection: self._claim(connection, token, in_flight, holds, silent_shards))
 
     @property
     def on_dead_letter(self) -> Literal["skip", "block"]:
@@ -140,12 +151,63 @@ class ClaimStore:
         token: bytes,
         in_flight: Collection[ChannelPosition],
         holds: Collection[Hold] = (),
+        silent_shards: Collection[str] = (),
     ) -> Claim:
+        if self._new_rows.is_due:
+            left_out = [*holds, *(Hold("outage", stream_key=key) for key in silent_shards)]
+            ids = self._new_rows.search(connection, left_out, self.on_dead_letter)
+            if rows := self._due_rows.lock_by_id(connection, ids):
+                return self._claim_new(connection, token, rows, in_flight)
         rows = self._due_rows.lock(connection, holds)
+        is_full = len(rows) == self._settings.batch_rows
+        self._new_rows.after_main_claim(connection, is_full=is_full)
         if not rows:
             return Claim(token, (), (), False)
         predecessors = predecessors_of_locked(connection, self._t, rows, in_flight)
         unconfirmed = probably_sent(rows, predecessors)
+        plan = self._claim_proven(connection, token, rows, predecessors, in_flight, unconfirmed)
+        send = tuple(row for row, _ in plan.send)
+
+        requeued: set[str] = set()
+        if is_full and plan.wait:
+            waiting = {row.id for row in plan.wait if row.stream_key not in silent_shards}
+            in_claim_order = [row for row in rows if row.id in waiting]
+            sending = {*in_flight, *(row.position for row in send)}
+            requeued = self._requeuer.requeue(connection, in_claim_order, sending, self.on_dead_letter)
+        postponed = [row for row in plan.wait if row.event.channel not in requeued]
+        postpone(connection, self._t, postponed, predecessors, self._settings)
+        return Claim(
+            token,
+            send,
+            waiting=tuple(row.event_id for row in postponed),
+            more=is_full or bool(plan.leave) or self._due_rows.has_resumed_rows,
+            probably_sent=unconfirmed,
+            has_requeued=bool(requeued),
+        )
+
+    def _claim_new(
+        self,
+        connection: Connection,
+        token: bytes,
+        rows: Sequence[OutgoingEvent],
+        in_flight: Collection[ChannelPosition],
+    ) -> Claim:
+        """Claim rows of the second cursor. Those that have to wait keep their place."""
+        predecessors = predecessors_of_locked(connection, self._t, rows, in_flight)
+        plan = self._claim_proven(connection, token, rows, predecessors, in_flight, ())
+        self._new_rows.after_own_claim(plan)
+        return Claim(token, tuple(row for row, _ in plan.send), waiting=(), more=True)
+
+    def _claim_proven(
+        self,
+        connection: Connection,
+        token: bytes,
+        rows: Sequence[OutgoingEvent],
+        predecessors: Mapping[int, Predecessor],
+        in_flight: Collection[ChannelPosition],
+        unconfirmed: Collection[ChannelPosition],
+    ) -> BatchPlan:
+        """Plan a batch from the locked ``rows``, and write the claim to those that it sends."""
         plan = plan_batch(
             rows,
             {id_: each.status for id_, each in predecessors.items()},
@@ -161,10 +223,7 @@ class ClaimStore:
         if send:
             self._mark_claimed.execute(connection, {"ids": [row.id for row in send], "token": token})
             self._reassign_shards(connection, send)
-        if plan.wait:
-            postpone(connection, self._t, plan.wait, predecessors, self._settings)
-        more = len(rows) == self._settings.batch_rows or bool(plan.leave) or self._due_rows.has_resumed_rows
-        return Claim(token, send, tuple(row.event_id for row in plan.wait), more, probably_sent=unconfirmed)
+        return plan
 
     def _reassign_shards(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
         """Correct the rows that were recorded for another number of shards."""

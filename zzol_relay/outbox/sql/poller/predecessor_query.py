@@ -96,7 +96,7 @@ def _columns_of(before: FromClause) -> tuple[Any, ...]:
     return before.c.status, is_owned, seconds_since(before.c.due_at), func.hex(before.c.event_id)
 
 
-def _is_before(before: FromClause, row: FromClause) -> ColumnElement[bool]:
+def is_before(before: FromClause, row: FromClause) -> ColumnElement[bool]:
     return (before.c.channel == row.c.channel) & (before.c.sequence == row.c.prev_sequence)
 
 
@@ -105,7 +105,7 @@ def _select_with_predecessors(outbox: Table) -> Prepared:
     row = outbox.alias("r")
     before = outbox.alias("p")
     statement = select(func.json_array(func.hex(row.c.event_id), *_columns_of(before)))
-    return Prepared(statement.select_from(row.outerjoin(before, _is_before(before, row))).where(row.c.id.in_(IDS)))
+    return Prepared(statement.select_from(row.outerjoin(before, is_before(before, row))).where(row.c.id.in_(IDS)))
 
 
 @functools.lru_cache(16)
@@ -116,7 +116,7 @@ def _select_predecessors(outbox: Table) -> Prepared:
     # The result is usually empty, and PyMySQL then spends its time on the description of each column.
     statement = select(func.json_array(row.c.id, *_columns_of(before)))
     is_open = [before.c.status != status.value for status in sorted(SETTLED)]
-    return Prepared(statement.select_from(row.join(before, _is_before(before, row))).where(*is_open, row.c.id.in_(IDS)))
+    return Prepared(statement.select_from(row.join(before, is_before(before, row))).where(*is_open, row.c.id.in_(IDS)))
 
 
 def predecessors_of_locked(

@@ -1,0 +1,132 @@
+"""During a drain, a fault costs a few batches, and new events do not wait for the backlog of other channels."""
+
+import pytest
+
+from loadtest.bench.outbox_rows import Rows, add_rows
+from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, TABLES
+from tests.support.outbox import KEY, before_sending, column, execute, record
+from tests.support.streams import entries_in_order, statuses
+from tests.support.waiting import wait_until
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.core.telemetry import Deferred
+from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
+from zzol_relay.outbox.redis.publisher import OutboxPublisher
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended]
+
+BATCH = 50
+ROWS = 60 * BATCH
+
+
+@pytest.fixture
+def worker(make_worker):
+    """Its delays end before its next claim, so that the counts do not depend on the machine's speed."""
+    return make_worker(batch_rows=BATCH, predecessor_wait=0.001, retry_delay=0.001)
+
+
+@pytest.fixture
+def refuse(monkeypatch):
+    """``refuse(rule)``: an event does not reach Redis if ``rule(batch number, row)`` returns an ``OutcomeKind``."""
+    publish = OutboxPublisher.publish
+    batches = []
+
+    def install(rule):
+        def publish_the_others(publisher, rows):
+            batches.append(rows)
+            kinds = [rule(len(batches), row) for row in rows]
+            outcomes = iter(publish(publisher, [row for row, kind in zip(rows, kinds, strict=True) if not kind]))
+            return [Outcome(kind, "refused") if kind else next(outcomes) for kind in kinds]
+
+        monkeypatch.setattr(OutboxPublisher, "publish", publish_the_others)
+        return batches
+
+    return install
+
+
+def add_backlog(engine, channels, shards=1):
+    add_rows(engine, TABLES, Rows(ROWS, Status.PENDING, channels=channels, each=ROWS // channels, shards=shards))
+
+
+def drain(worker, engine):
+    wait_until(lambda: worker.run_once() == 0 and set(statuses(engine)) == {"PUBLISHED"})
+
+
+def postponed_batches(facts):
+    return sum(len(fact.event_ids) for fact in facts.of(Deferred) if fact.reason == "order") / BATCH
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("channels", [1, 50])
+def test_each_stall_costs_a_batch(channels, engine, worker, refuse, redis_client, facts):
+    add_backlog(engine, channels)
+    refuse(lambda batch, row: batch in (3, 20) and OutcomeKind.UNAVAILABLE)
+    drain(worker, engine)
+    assert postponed_batches(facts) <= 2
+    assert len(entries_in_order(redis_client)) == ROWS
+
+
+@ON_MARIADB_11_TOO
+@pytest.mark.parametrize("channels", [1, 25])
+def test_the_drain_goes_on_after_a_first_row_that_is_refused_once(
+    channels, engine, worker, refuse, redis_client, facts
+):
+    add_backlog(engine, channels)
+    refuse(lambda batch, row: row.event.sequence == 1 and not row.retry_count and OutcomeKind.EVENT)
+    drain(worker, engine)
+    assert postponed_batches(facts) <= 20
+    assert len(entries_in_order(redis_client)) == ROWS
+
+
+@ON_ONE_DATABASE
+def test_the_drain_goes_on_after_the_claim_of_a_killed_leader_is_recovered(engine, make_worker, worker, redis_client):
+    add_backlog(engine, 1)
+    make_worker(batch_rows=BATCH)._process.outbox.claims.claim()
+    other = make_worker(batch_rows=BATCH, predecessor_wait=0.001)._process.outbox.claims
+    assert [len(other.claim().waiting) for _ in range(3)] == 3 * [BATCH]
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6) WHERE status = 'IN_PROGRESS'")
+    assert worker.recover() == BATCH
+    drain(worker, engine)
+    assert postponed_batches(worker.facts) <= 20
+    assert len(entries_in_order(redis_client)) == ROWS
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("kind", "max_tries"), [(OutcomeKind.UNAVAILABLE, 5), (OutcomeKind.HELD, 60)])
+def test_a_shard_that_accepts_nothing_does_not_stop_the_others(kind, max_tries, engine, worker, refuse):
+    add_backlog(engine, 10, shards=2)
+    batches = refuse(lambda batch, row: row.stream_key == KEY and kind)
+    others = f"SELECT id FROM zzol_outbox_event WHERE stream_key <> '{KEY}' AND status = 'PENDING' LIMIT 1"
+    poller = worker._process.outbox.poller
+    assert column(engine, others)
+    wait_until(lambda: not poller.run_once(lambda: column(engine, others) and len(batches) < 200))
+    assert not column(engine, others)
+    assert 0 < sum(any(row.stream_key == KEY for row in rows) for rows in batches) <= max_tries
+
+
+def test_a_backoff_is_not_cut_short(engine, make_worker, refuse):
+    add_backlog(engine, 1)
+    batches = refuse(lambda batch, row: row.event.sequence == 1 and OutcomeKind.EVENT)
+    assert make_worker(retry_delay=600, retry_delay_max=600).run_once() == 0
+    assert len(batches) == 1
+
+
+@ON_MARIADB_11_TOO
+def test_new_events_pass_the_backlog_under_steady_traffic(engine, producer, worker, redis_client, facts):
+    add_backlog(engine, 5)
+    batches = []
+    recorded_in = {}
+
+    def record_more(rows):
+        batches.append({row.event_id for row in rows})
+        if len(batches) <= 20:
+            # More than a batch between two searches, which must wait for their channel's backlog.
+            record(producer, engine, "R00000000", 20)
+            for channel in ("steady", f"new {len(batches)}", None):
+                recorded_in.update({event.event_id: len(batches) for event in record(producer, engine, channel, 2)})
+
+    with before_sending(record_more):
+        drain(worker, engine)
+    waits = [number - recorded_in[id_] for number, ids in enumerate(batches, 1) for id_ in ids & recorded_in.keys()]
+    assert (len(waits), postponed_batches(facts)) == (120, 0)
+    assert max(waits) <= 7
+    assert len(entries_in_order(redis_client)) == ROWS + 520

@@ -1,0 +1,82 @@
+"""A second cursor, for the rows that become due while the poller drains a backlog: timers, SQL events and retries.
+
+The main claim reads the index of due rows from its old end, and would reach them last. Every few batches, this cursor
+reads the new end. It takes the channels whose first waiting row is there, and writes nothing to the other rows. It only
+saves time: the main claim finds every row that it misses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime, timedelta
+from typing import Any
+
+from sqlalchemy import Connection, select
+
+from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import Tables
+from zzol_relay.outbox.ordering import BatchPlan, DeadLetterPolicy, predecessor_done
+from zzol_relay.outbox.sql.poller.parking import Hold
+from zzol_relay.outbox.sql.poller.predecessor_query import is_before
+
+_BATCHES_BETWEEN_SEARCHES = 4
+_OVERLAP = timedelta(seconds=3)
+"""A row is read again for this long, because its commit, or the mark of the row before it, may come late."""
+_MAX_LAG = timedelta(seconds=10)
+"""New rows that have waited for longer are a backlog themselves. This bounds what a search reads."""
+
+
+class NewRows:
+    """The cursor of one poller. A drain lasts while the main claim finds full batches."""
+
+    def __init__(self, tables: Tables, batch: int) -> None:
+        self._tables = tables
+        self._batch = batch
+        self._cursor: datetime | None = None
+        self._batches_until_search = 0
+
+    @property
+    def is_due(self) -> bool:
+        return self._cursor is not None and self._batches_until_search <= 0
+
+    def after_main_claim(self, connection: Connection, *, is_full: bool) -> None:
+        if not is_full:
+            self._cursor = None
+        elif self._cursor is None:
+            self._cursor = connection.execute(select(utc_now())).scalar_one()
+            self._batches_until_search = _BATCHES_BETWEEN_SEARCHES
+        else:
+            self._batches_until_search -= 1
+
+    def after_own_claim(self, plan: BatchPlan) -> None:
+        """Search again sooner if rows are left. The backlog still gets every second batch."""
+        if plan.leave and not plan.send:
+            # A retry waits only for the batch in flight.
+            self._batches_until_search = 0
+        elif plan.leave or len(plan.send) == self._batch:
+            self._batches_until_search = 1
+
+    def search(self, connection: Connection, holds: Collection[Hold], policy: DeadLetterPolicy) -> list[int]:
+        """The ids of up to a batch of rows, without a lock. The claim has to prove their order again."""
+        assert self._cursor is not None
+        self._batches_until_search = _BATCHES_BETWEEN_SEARCHES
+        t = self._tables.outbox
+        now = connection.execute(select(utc_now())).scalar_one()
+        is_new = (t.c.status == Status.PENDING.value, t.c.due_at.between(self._cursor, now))
+        chosen = select(t.c.id, t.c.channel, t.c.due_at).where(*is_new, *(~hold.covers(t) for hold in holds))
+        new: Any = self._tables.by_due(chosen.limit(self._batch))
+
+        before = t.alias("p")
+        done = [status.value for status in Status if predecessor_done(status, policy)]
+        is_first = before.c.id.is_(None) | before.c.status.in_(done)
+        firsts = connection.execute(new.select_from(t.outerjoin(before, is_before(before, t))).where(is_first)).all()
+
+        read_again_from = min(firsts[0].due_at, now - _OVERLAP) if firsts else now - _OVERLAP
+        # The database's clock may have been set back.
+        self._cursor = min(now, max(self._cursor, read_again_from, now - _MAX_LAG))
+        if not firsts:
+            return []
+        of_channels = connection.execute(new.where(t.c.channel.in_({row.channel for row in firsts}))).all()
+        # The first rows lead, so that a burst in one channel does not fill the batch.
+        return list(dict.fromkeys(row.id for row in (*firsts, *of_channels)))[: self._batch]

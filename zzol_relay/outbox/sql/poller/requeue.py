@@ -1,0 +1,120 @@
+"""Brings the postponed rows of a channel back to the front of a backlog, once the first of them can be sent.
+
+A retry or a postponed row is due after the whole backlog. The poller would have to postpone every later row of its
+channel too, before it could send any. So when a full batch has rows that wait, it moves their predecessors instead.
+This changes only ``due_at``: the next claim proves the order as always.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, Select, select
+
+from zzol_relay.base.batches import batched
+from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import UNCLAIMED, Tables
+from zzol_relay.base.retry_policy import throttle_delay
+from zzol_relay.outbox.ordering import ChannelPosition, DeadLetterPolicy, OutgoingEvent, predecessor_done
+from zzol_relay.outbox.sql.poller.parking import update_by_id
+
+_MAX_CHANNELS_PER_CLAIM = 16
+_MAX_ROWS_PER_CLAIM = 10_000
+_MAX_IDS_PER_UPDATE = 500
+_MAX_REMEMBERED_CHANNELS = 10_000
+_SEARCH_SHARE = 0.05
+"""The share of time for the searches in a channel that still has to wait."""
+_MAX_SEARCH_INTERVAL_SECONDS = 10.0
+
+
+class _Searched(NamedTuple):
+    first_id: int = 0
+    """The first row that was moved. It is moved only once, or one that Redis defers would keep others waiting."""
+    again_at: float = 0.0
+
+
+class Requeuer:
+    """One instance per poller."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._t = tables.outbox
+        self._searched: dict[str, _Searched] = {}
+
+    def requeue(
+        self,
+        connection: Connection,
+        waiting: Sequence[OutgoingEvent],
+        sending: Collection[ChannelPosition],
+        policy: DeadLetterPolicy,
+    ) -> set[str]:
+        """Move the predecessors of locked ``waiting`` rows, which are in claim order. Returns their channels."""
+        if len(self._searched) > _MAX_REMEMBERED_CHANNELS:
+            self._searched.clear()
+        now = time.monotonic()
+        channels = (row.event.channel for row in waiting)
+        counts = Counter(channel for channel in channels if self._searched.get(channel, _Searched()).again_at <= now)
+        earliest = {row.event.channel: row for row in reversed(waiting)}
+        chosen = counts.most_common(_MAX_CHANNELS_PER_CLAIM)
+        moved = set()
+        for channel, _ in chosen:
+            started = time.monotonic()
+            last_time = self._searched.get(channel, _Searched())
+            row = earliest[channel]
+            first = self._sendable_first(connection, row, sending, policy)
+            is_new = first is not None and first.id != last_time.first_id
+            if is_new and self._move(connection, first.sequence, row, _MAX_ROWS_PER_CLAIM // len(chosen)):
+                moved.add(channel)
+                self._searched[channel] = _Searched(first.id)
+            else:
+                delay = throttle_delay(
+                    time.monotonic() - started, _SEARCH_SHARE, max_delay=_MAX_SEARCH_INTERVAL_SECONDS
+                )
+                self._searched[channel] = last_time._replace(again_at=time.monotonic() + delay)
+        return moved
+
+    def _sendable_first(
+        self, connection: Connection, row: OutgoingEvent, sending: Collection[ChannelPosition], policy: DeadLetterPolicy
+    ) -> Any:
+        """The first of the pending rows right before ``row``. None unless it is due, and need not wait itself."""
+        c = self._t.c
+        not_pending = self._before(row, c.sequence, c.status).where(c.status != Status.PENDING.value)
+        last = connection.execute(not_pending.order_by(c.sequence.desc()).limit(1)).first()
+        pending = self._before(row, c.id, c.sequence, (c.due_at <= utc_now()).label("is_due"))
+        if last is not None:
+            is_being_sent = (row.event.channel, last.sequence) in sending
+            if not is_being_sent and not predecessor_done(Status(last.status), policy):
+                return None
+            pending = pending.where(c.sequence > last.sequence)
+        first = connection.execute(pending.order_by(c.sequence).limit(1)).first()
+        return first if first is not None and first.is_due else None
+
+    def _move(self, connection: Connection, first_sequence: int, row: OutgoingEvent, limit: int) -> bool:
+        """Give rows the ``due_at`` of their successor ``row``. They are claimed before it, because of their ids."""
+        c = self._t.c
+        due_at = connection.execute(select(c.due_at).where(c.id == row.id)).scalar_one()
+        # Neither a backoff nor the lease of the recording process ends early.
+        is_free = (c.due_at <= utc_now()) | ((c.retry_count == 0) & (c.claim_token == UNCLAIMED))
+        later = self._before(row, c.id, is_free.label("is_free")).where(c.sequence >= first_sequence)
+        found = connection.execute(later.order_by(c.sequence).limit(limit)).all()
+        ids = [each.id for each in itertools.takewhile(lambda each: each.is_free, found)]
+        has_moved = False
+        for some in batched(ids, _MAX_IDS_PER_UPDATE):
+            movable = select(c.id).where(c.id.in_(some), c.status == Status.PENDING.value, c.due_at > due_at, is_free)
+            lock: Any = self._tables.by_id(movable.with_for_update(skip_locked=True))
+            if locked := connection.execute(lock).scalars().all():
+                still_pending = update_by_id(self._t).where(c.id.in_(locked), c.status == Status.PENDING.value)
+                connection.execute(still_pending.values(due_at=due_at))
+                has_moved = True
+        return has_moved
+
+    def _before(self, row: OutgoingEvent, *columns: Any) -> Select[Any]:
+        t = self._t
+        hint = f"FORCE INDEX (uq_{t.name}_sequence)"
+        chosen = select(*columns).where(t.c.channel == row.event.channel, t.c.sequence < row.event.sequence)
+        return chosen.with_hint(t, hint, "mysql").with_hint(t, hint, "mariadb")
