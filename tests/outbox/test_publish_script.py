@@ -232,7 +232,7 @@ def test_each_event_of_a_call_has_its_own_result(send, redis_client):
         send.command(4, Mode.HEAD),
         send.command(7, Mode.NEXT),
         send.command(6, Mode.NEXT, epoch="another"),
-        send.command(6, Mode.NEXT),
+        send.command(6, Mode.HEAD),
         send.command(6, Mode.NEXT),
         send.command(5, Mode.REPLAY, replays=1),
         send.command(3, Mode.RESTORE),
