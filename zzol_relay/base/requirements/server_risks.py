@@ -1,9 +1,9 @@
-"""How a database that works today can lose commits in a failover, or refuse connections. Nothing here does I/O."""
+"""How a database that works today can lose commits, mix up channels, or refuse connections. Nothing here does I/O."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 
@@ -24,6 +24,8 @@ class RiskFacts:
     max_connections: int = 0
     peak_connections: int = 0
     """The peak since the start of the server."""
+    non_binary_columns: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
+    """By table, the columns that have lost their binary collation."""
 
 
 class Risk(NamedTuple):
@@ -36,6 +38,7 @@ def risks_of(facts: RiskFacts) -> Iterator[Risk]:
     yield from _log_filters(facts)
     yield from _replication(facts)
     yield from _connections(facts)
+    yield from _collation(facts)
 
 
 def _log_filters(facts: RiskFacts) -> Iterator[Risk]:
@@ -71,3 +74,15 @@ def _connections(facts: RiskFacts) -> Iterator[Risk]:
         found = f"since its start, the server has reached max_connections = {facts.max_connections}"
         fix = "raise it, or use smaller pools: the server refuses further connections; see docs/running/connections.md"
         yield Risk("connections", found, fix)
+
+
+def _collation(facts: RiskFacts) -> Iterator[Risk]:
+    if not facts.non_binary_columns:
+        return
+    listed = ", ".join(f"{table} ({', '.join(columns)})" for table, columns in facts.non_binary_columns.items())
+    found = f"these columns have lost their binary collation, so names like room:ann and room:Ann are equal: {listed}"
+    fix = (
+        "first read 'Repair the collation' in docs/running/migrations.md; for each of these tables, run"
+        " 'ALTER TABLE <table> CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_bin'"
+    )
+    yield Risk("collation", found, fix)

@@ -37,7 +37,24 @@ def read_risks(database: Database, *, log_bin: bool) -> RiskFacts:
         semi_sync_gave_up=status.get(f"rpl_semi_sync_{word}_status") == "OFF",
         max_connections=_number(variables, "max_connections"),
         peak_connections=_number(status, "max_used_connections"),
+        non_binary_columns=_non_binary_columns(database),
     )
+
+
+def _non_binary_columns(database: Database) -> dict[str, list[str]]:
+    dialect = database.engine.dialect
+    found: dict[str, list[str]] = {}
+    for table in database.tables.metadata.sorted_tables:
+        binary = {each.name for each in table.c if getattr(each.type.dialect_impl(dialect), "collation", None)}
+        statement = text(
+            "SELECT column_name AS name FROM information_schema.columns"
+            " WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :table"
+            " AND RIGHT(collation_name, 4) <> '_bin' ORDER BY ordinal_position"
+        )
+        rows = _rows(database, statement.bindparams(schema=table.schema, table=table.name))
+        if changed := [row["name"] for row in rows if row["name"] in binary]:
+            found[table.name] = changed
+    return found
 
 
 def _log_status(database: Database) -> dict[str, str]:

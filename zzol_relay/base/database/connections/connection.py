@@ -139,7 +139,8 @@ class Database:
         with connection.cursor() as cursor:
             cursor.execute(
                 "SET SESSION time_zone = '+00:00', sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION',"
-                f" autocommit = 0, completion_type = 0, {limits_of_relay(self._timeout)}"
+                # With sql_safe_updates, MariaDB refuses even the cleanup's DELETE by primary key.
+                f" sql_safe_updates = 0, autocommit = 0, completion_type = 0, {limits_of_relay(self._timeout)}"
             )
 
     @property

@@ -75,7 +75,10 @@ def _fill(
     def add_row(fields: str) -> SequenceGap | None:
         """Returns the gap if this row is the last in it, and says nothing about those before it."""
         channel, sequence, status, replays, *entry = orjson.loads(fields)
-        gap = by_channel[channel]
+        gap = by_channel.get(channel)
+        if gap is None:
+            # The column has lost its binary collation, so the server has also found "Ann" for "ann".
+            return None
         if (replays and not replays_keep_order) or status not in (*_UNSENT, Status.PUBLISHED):
             return gap if sequence == gap.row.prev_sequence else None
         if status in _UNSENT:
