@@ -2,6 +2,7 @@
 
 import re
 import uuid
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 
 import pytest
@@ -9,10 +10,10 @@ from sqlalchemy import text
 
 from tests.hub.test_durable_streams import declare
 from tests.recovery.losses.test_repair import deploy  # noqa: F401
-from tests.support.databases import ON_ONE_DATABASE, TABLES
+from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, TABLES
 from tests.support.outbox import KEY, column, execute, record
 from tests.support.pages import Page
-from tests.support.rows import add_published, rows_read
+from tests.support.rows import COUNTERS, add_published, numbers, rows_read
 from zzol_relay import Stream
 from zzol_relay.cleanup.sql.store import CleanupStore
 from zzol_relay.cleanup.sql.sweep import spans
@@ -157,26 +158,82 @@ def test_rows_that_wait_for_a_group_are_not_read_again_and_go_with_the_group(dep
     assert here.worker.cleanup() == 1501
 
 
+@contextmanager
+def removing_channels(engine):
+    """Begins the manual's recipe. Yields the connection, the query for a page, and the DELETE."""
+    section = Page("running/retention.md").text.split("\n## Remove channels that have ended\n")[1]
+    prepare, find, remove = re.findall(r"```sql\n(.*?)```", section.replace("%", "%%").replace("?", "%s"), re.S)[:3]
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        for statement in prepare.splitlines():
+            connection.exec_driver_sql(statement)
+        yield connection, find, remove
+
+
+@pytest.mark.extended
+@ON_SERVERS
+@ON_MARIADB_11_TOO
+def test_each_page_of_ended_channels_reads_a_few_rows_for_each(engine):
+    def rows_so_far():
+        status = dict(connection.execute(text("SHOW SESSION STATUS")).all())
+        return sum(int(status[name]) for name in COUNTERS)
+
+    rooms = numbers(range(30_000))
+    execute(engine, f"INSERT INTO zzol_outbox_channel SELECT CONCAT('room:', n), 1 FROM {rooms}")
+    in_use = f"SELECT n MOD 2, CONCAT('room:', n), 1, UTC_TIMESTAMP() FROM {rooms} WHERE n MOD 100 > 0"
+    execute(engine, f"INSERT INTO zzol_inbox_checkpoint {in_use}")
+    add_published(engine, "chat", 1000, hours=1)
+    with removing_channels(engine) as (connection, find, remove):
+        last = ""
+        before = rows_so_far()
+        while page := connection.exec_driver_sql(find, (last,)).all():
+            for row in page:
+                if not row.in_use:
+                    connection.exec_driver_sql(remove, (row.channel, row.last_sequence))
+            assert rows_so_far() - before < 12 * 1000
+            last = page[-1].channel
+            before = rows_so_far()
+    assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_channel") == [29_700]
+
+
+@pytest.mark.extended
+@ON_SERVERS
+def test_the_manual_frees_disk_space(producer, worker, engine, database_server):
+    def file_size():
+        spaces = "innodb_sys_tablespaces" if database_server.kind == "mariadb" else "innodb_tablespaces"
+        is_outbox = "name = CONCAT(DATABASE(), '/zzol_outbox_event')"
+        return column(engine, f"SELECT file_size FROM information_schema.{spaces} WHERE {is_outbox}")[0]
+
+    (shrink,) = re.findall("`(OPTIMIZE .*?)`", Page("running/retention.md").text)
+    add_published(engine, "chat", 1000, hours=48)
+    execute(engine, "UPDATE zzol_outbox_event SET payload = REPEAT('1', 4000)")
+    full = file_size()
+    assert worker.cleanup() == 1000
+    assert file_size() >= full
+    column(engine, shrink)
+    assert file_size() < full / 10
+    record(producer, engine)
+    assert worker.run_once() == 1
+
+
 @pytest.mark.extended
 @ON_SERVERS
 def test_the_manual_removes_only_channels_that_have_ended(producer, worker, engine, redis_client):
-    section = Page("running/retention.md").text.split("\n## Remove channels that have ended\n")[1]
-    find, remove = re.findall(r"```sql\n(.*?)```", section, re.S)[:2]
+    with producer.begin(engine) as connection:
+        producer.record(connection, "room:timer", "t", at=timedelta(days=1))
     for key in ("ended", "wakes", "remembered", "recent"):
         record(producer, engine, key, 2)
     worker.run_once()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY WHERE channel <> 'room:recent'")
     execute(engine, "INSERT INTO zzol_inbox_checkpoint VALUES ('mail', 'room:remembered', 2, UTC_TIMESTAMP())")
     assert worker.cleanup() == 6
-    with engine.connect() as connection:
-        found = connection.execute(text(find)).all()
-    assert found == [("room:ended", 2), ("room:wakes", 2)]
-    record(producer, engine, "wakes")
-    with engine.begin() as connection:
+    with removing_channels(engine) as (connection, find, remove):
+        found = [row[:2] for row in connection.exec_driver_sql(find, ("",)) if not row.in_use]
+        assert found == [("room:ended", 2), ("room:wakes", 2)]
+        record(producer, engine, "wakes")
         for row in found:
-            connection.exec_driver_sql(remove.replace("?", "%s"), tuple(row))
+            connection.exec_driver_sql(remove, row)
     left = column(engine, "SELECT channel FROM zzol_outbox_channel ORDER BY channel")
-    assert left == ["room:recent", "room:remembered", "room:wakes"]
+    assert left == ["room:recent", "room:remembered", "room:timer", "room:wakes"]
 
     # If it is used again after all, when Redis has forgotten it too, it is a new channel.
     redis_client.delete(f"{KEY}:last:room:ended")

@@ -57,3 +57,12 @@ def add_published(engine: Engine, stream: str, count: int, *, hours: float, with
     ]
     with engine.begin() as connection:
         connection.execute(TABLES.outbox.insert(), rows)
+
+
+def numbers(span: range) -> str:
+    """SQL for a table whose column ``n`` has these consecutive numbers."""
+    digits = " UNION ALL ".join(f"SELECT {digit} AS d" for digit in range(10))
+    places = range(len(str(len(span) - 1)))
+    number = " + ".join([str(span.start), *(f"{10**place} * p{place}.d" for place in places)])
+    tables = ", ".join(f"({digits}) AS p{place}" for place in places)
+    return f"(SELECT {number} AS n FROM {tables} WHERE {number} < {span.stop}) AS numbers"
