@@ -68,11 +68,12 @@ async def save(session: AsyncSession, game: Game, table: Table) -> None:
     # Each call of the relay flushes the session. Change the row first, so that it is written once.
     old_timer = game.timer
     game.timer = uuid4() if table.to_play is not None else None
-    if old_timer is not None:
-        await relay.acancel(session, old_timer)
     if game.timer is not None:
         time_up = TimeUp(game=game.id, turn=len(table.moves))
         await relay.arecord(session, Event(channel, "time_up", time_up, event_id=game.timer), at=TURN)
+    # Cancel after scheduling. The other order can deadlock with the moves of other games.
+    if old_timer is not None:
+        await relay.acancel(session, old_timer)
     await relay.arecord(session, channel, "changed", table)
 
 
