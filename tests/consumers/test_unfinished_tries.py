@@ -208,3 +208,27 @@ async def test_a_stop_gives_a_handler_nearly_all_of_its_time(
         await asyncio.wait_for(runs.wait(), MAX_WAIT)
     await on.dispose()
     assert (effects.count(), "has not ended in time" in caplog.text) == (int(is_committed), not is_committed)
+    assert "keeps the process alive" not in caplog.text
+
+
+@pytest.mark.extended
+def test_a_stop_says_that_a_hung_thread_keeps_the_process_alive(make_shop, redis_client, caplog):
+    relay = make_shop(shutdown_timeout=1.0)
+    runs = threading.Event()
+    may_end = threading.Event()
+    threads = []
+
+    @relay.consumer("billing", stream="orders")
+    def hang(session, event):
+        threads.append(threading.current_thread())
+        runs.set()
+        may_end.wait(MAX_WAIT)
+
+    add_numbers(redis_client, "A", [1])
+    with relay:
+        assert runs.wait(MAX_WAIT)
+    wait_until(lambda: "has not ended in time" in caplog.text)
+    may_end.set()
+    threads[0].join(MAX_WAIT)
+    assert "keeps the process alive" in caplog.text
+    assert "zzol-relay worker" in caplog.text
