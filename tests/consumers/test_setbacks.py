@@ -9,7 +9,7 @@ from tests.support.backend import SECRET, Backend
 from tests.support.backups import back_up, undone
 from tests.support.consumers import FAST, KEY, ORDERS, Effects, add_numbers, group_is_done, order, record, write
 from tests.support.databases import ON_ONE_DATABASE, TABLES
-from tests.support.outbox import execute
+from tests.support.outbox import column, execute
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Stream, stream_keys
@@ -200,9 +200,39 @@ def test_tables_that_are_made_anew_get_no_old_events(engine, shop, effects, star
     TABLES.metadata.drop_all(engine)
     TABLES.metadata.create_all(engine)
     start_consumer()
-    # If the shop learnt the id of the new tables after the refused 2, its 3 would follow the old 2.
-    shop._process.deployment.refresh()
     sell(shop, engine, 1, 2, 3)
+    effects.wait_for(5)
+    assert effects.of("A") == [-1, -2, 1, 2, 3]
+
+
+@pytest.mark.extended
+def test_a_sender_that_learns_of_new_tables_does_not_pass_its_refused_events(
+    engine, make_relay, effects, start_consumer, monkeypatch
+):
+    shop = make_relay(engine, [ORDERS], worker=False)
+    shop.run_once()
+    consumer = start_consumer()
+    sell(shop, engine, -1, -2)
+    effects.wait_for(2)
+    consumer.stop()
+    deployment = shop._process.deployment
+    old_origin = deployment.publisher.origin
+    being_sent = "SELECT id FROM zzol_outbox_event WHERE claim_token <> UNHEX(REPEAT('00', 16))"
+    learnt = []
+    with monkeypatch.context() as patch:
+        patch.setattr(deployment.databases, "_on_new", learnt.append)
+        TABLES.metadata.drop_all(engine)
+        TABLES.metadata.create_all(engine)
+        record(shop, engine, [order("A", 1), order("A", 2)])
+        wait_until(lambda: not column(engine, being_sent))
+        deployment.refresh()
+    deployment.databases._on_new(learnt[-1])
+    assert deployment.publisher.origin != old_origin
+    record(shop, engine, [order("A", 3)])
+    wait_until(lambda: not column(engine, being_sent))
+
+    start_consumer()
+    make_relay(engine, [ORDERS])
     effects.wait_for(5)
     assert effects.of("A") == [-1, -2, 1, 2, 3]
 

@@ -85,6 +85,42 @@ def test_head_publishes_above_the_last_sequence_only(send, redis_client):
     assert values(redis_client) == [5, 9]
 
 
+def sender_of(origin: str, publisher: OutboxPublisher) -> Sender:
+    publisher.origin = origin
+    return Sender(publisher)
+
+
+@pytest.mark.parametrize(("refused", "following"), [("a", "a"), ("a", "b"), ("", "a"), ("a", ""), ("", "")])
+def test_after_a_refusal_each_origin_needs_one_proof_of_order(refused, following, send, make_publisher):
+    send(2, Mode.HEAD)
+    assert sender_of(refused, make_publisher())(2, Mode.NEXT).kind is OutcomeKind.PAST
+    follow = sender_of(following, make_publisher())
+    assert follow(3, Mode.NEXT) == Outcome(OutcomeKind.DEFERRED, "2")
+    assert follow(1, Mode.NEXT, channel="room:B").kind is OutcomeKind.PUBLISHED
+    assert kinds([follow(3, Mode.HEAD), follow(4, Mode.NEXT)]) == ["PUBLISHED", "PUBLISHED"]
+
+
+def test_a_proof_of_production_does_not_count_for_its_copy(make_publisher):
+    production = sender_of("a", make_publisher())
+    copy = sender_of("b", make_publisher())
+    production(2, Mode.HEAD)
+    assert kinds([copy(2, Mode.NEXT), copy(3, Mode.NEXT)]) == ["PAST", "DEFERRED"]
+    assert production(3, Mode.HEAD).kind is OutcomeKind.PUBLISHED
+    assert kinds([copy(4, Mode.NEXT), production(4, Mode.NEXT)]) == ["DEFERRED", "PUBLISHED"]
+
+
+@pytest.mark.parametrize("origin", ["b", ""])
+def test_a_second_refusal_needs_a_second_proof(origin, make_publisher):
+    first = sender_of("a", make_publisher())
+    second = sender_of("b", make_publisher())
+    first(2, Mode.HEAD)
+    second(2, Mode.NEXT)
+    first(3, Mode.HEAD)
+    assert sender_of(origin, make_publisher())(3, Mode.NEXT).kind is OutcomeKind.PAST
+    assert kinds([first(4, Mode.NEXT), first(4, Mode.HEAD)]) == ["DEFERRED", "PUBLISHED"]
+    assert second(5, Mode.NEXT).kind is OutcomeKind.DEFERRED
+
+
 def test_a_failing_xadd_leaves_nothing_behind(send, redis_client):
     """If the id were remembered before XADD, the lost event would count as a duplicate later."""
     redis_client.set(KEY, "not a stream")

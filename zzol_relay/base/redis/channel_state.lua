@@ -5,7 +5,11 @@
 -- The channel's key "back" has three words:
 --   1 the setback since which the channel's last sequence is valid, or 0
 --   2 the highest sequence that an undone event may have had, or 0
---   3 the origin whose events need the database to confirm their order, because one of them was refused; or "-"
+--   3 the origin whose events need the database to confirm their order, because one of them was refused; or "-".
+--     "?" stands for a sender that did not know its origin yet.
+-- After a refusal, the other origins need that confirmation too, until one of them has had it. Word 2 then gets a
+-- leading zero ("others_confirmed"), because earlier releases cannot read a fourth word. If they drop the zero, that
+-- costs one more confirmation.
 
 -- Readers that skip old sequences remember them for long. So does this key.
 local REUSED_MS = 30 * 24 * 3600 * 1000
@@ -14,12 +18,14 @@ local MARGIN_MS = 60000
 
 local function read_back(key)
   local valid_since, reused, doubted = string.match(redis.call('GET', key) or '0 0 -', '^(%d+) (%d+) (%S+)$')
-  return {valid_since = valid_since, reused = tonumber(reused), doubted = doubted}
+  local others_confirmed = string.find(reused, '^0%d') ~= nil
+  return {valid_since = valid_since, reused = tonumber(reused), doubted = doubted, others_confirmed = others_confirmed}
 end
 
 local function write_back(key, back, ms)
   local kept = math.max(back.reused > 0 and REUSED_MS or 0, ms + MARGIN_MS)
-  local words = string.format('%s %.0f %s', back.valid_since, back.reused, back.doubted)
+  local zero = back.others_confirmed and '0' or ''
+  local words = string.format('%s %s%.0f %s', back.valid_since, zero, back.reused, back.doubted)
   redis.call('SET', key, words, 'PX', string.format('%.0f', kept))
 end
 

@@ -83,6 +83,34 @@ local function is_new_again(entry_id, event, ordered)
   return is_needed_again(entry_id, event) or (ordered and is_undone_namesake(entry_id, event))
 end
 
+local NO_ORIGIN, UNKNOWN_ORIGIN = '-', '?'
+
+-- Note that an event of this origin was refused. A sender that does not know its origin replaces no other.
+local function begin_doubt(key, back, origin, ms)
+  if origin == UNKNOWN_ORIGIN and back.doubted ~= NO_ORIGIN then
+    origin = back.doubted
+  end
+  if back.doubted ~= origin or back.others_confirmed then
+    back.doubted = origin
+    back.others_confirmed = false
+    write_back(key, back, ms)
+  end
+end
+
+-- A refusal concerns the other origins too, because the senders of one database learn its new origin at different times.
+local function is_in_doubt(back, origin)
+  return back.doubted == origin or (back.doubted ~= NO_ORIGIN and not back.others_confirmed)
+end
+
+-- The refused origin may be another database, such as a copy. So only its own proof ends the doubt about it.
+local function end_doubt(back, origin)
+  if back.doubted == origin then
+    back.doubted = NO_ORIGIN
+  end
+  back.others_confirmed = back.doubted ~= NO_ORIGIN
+  back.changed = true
+end
+
 -- Returns why an event of the mode next or head cannot be added. Or returns nil and the channel's failover state, which
 -- has "changed" set if it has to be written with the event.
 local function check_order(k, event, origin)
@@ -101,19 +129,15 @@ local function check_order(k, event, origin)
 
   if sequence <= last then
     -- If Redis has 5 and the database has reverted to 3, the new 6 must not pass the new 4 and 5.
-    if origin and back.doubted ~= origin then
-      back.doubted = origin
-      write_back(KEYS[k + 3], back, event[6])
-    end
+    begin_doubt(KEYS[k + 3], back, origin, event[6])
     return string.format('PAST %.0f', last) .. (shard[4] and ' ' .. shard[4] or '')
   end
-  local is_doubted = back.doubted == origin
+  local is_doubted = is_in_doubt(back, origin)
   if last < before or (not is_proven and (last > before or is_doubted)) then
     return string.format('DEFERRED %.0f', last)
   end
   if is_doubted then
-    back.doubted = '-'
-    back.changed = true
+    end_doubt(back, origin)
   end
   return nil, back
 end
@@ -149,7 +173,7 @@ local function publish(k, event)
 
   local obstacle, back
   if ordered then
-    obstacle, back = check_order(k, event, origin)
+    obstacle, back = check_order(k, event, origin or UNKNOWN_ORIGIN)
     if obstacle then
       return obstacle
     end
