@@ -18,7 +18,7 @@ from tests.support.procedures import connect, run
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 
-_, GRANT, TRANSACTION, _ = re.findall(r"```sql\n(.*?)```", Page("running/migrations.md").text, re.S)
+_, GRANT, TRANSACTION, *_ = re.findall(r"```sql\n(.*?)```", Page("running/migrations.md").text, re.S)
 
 
 @pytest.fixture
