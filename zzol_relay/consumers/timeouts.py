@@ -17,6 +17,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.database.connections.errors import format_error
+from zzol_relay.base.database.sqlalchemy_private import wrap_commit_preparation
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.monitoring.thread_waits import ThreadWaits
@@ -89,11 +90,8 @@ class HandlerTimeout:
         raise HandlerTimeoutError(message).with_traceback(traceback) from None
 
     def enforce_until_commit(self, transaction: SessionTransaction, connection: Connection) -> None:
-        """Give the remaining time to the first step of ``commit()``, which calls the listeners and flushes.
-
-        SQLAlchemy has no event between that step and the first ``COMMIT`` of a session with several connections.
-        """
-        vars(transaction)["_prepare_impl"] = self._timed(connection)(transaction._prepare_impl)
+        """Give the remaining time to the first step of ``commit()``, which calls the listeners and flushes."""
+        wrap_commit_preparation(transaction, self._timed(connection))
 
     async def release_locks(self, timeout: float) -> None:
         """Kill the database session after the transaction. Closing its connection does not stop a statement."""

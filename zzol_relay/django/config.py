@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import sys
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -19,6 +18,7 @@ from zzol_relay.base.config.parsing.values import read, suggestion
 from zzol_relay.base.config.settings import Settings, Stream, by_name
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.telemetry import Observer
+from zzol_relay.django.private import in_tests
 
 SETTING = "ZZOL_RELAY"
 _OWN_KEYS = ("database", "streams", "worker", "autostart", "observers")
@@ -35,12 +35,6 @@ class Config:
     worker: bool
     autostart: bool
     observers: tuple[Observer, ...]
-
-
-def in_tests() -> bool:
-    """Whether Django's test runner or pytest-django has set up its environment."""
-    utils = sys.modules.get("django.test.utils")
-    return hasattr(getattr(utils, "_TestState", None), "saved_data")
 
 
 def store_database_names() -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from django.conf import settings
 from django.core.exceptions import PermissionDenied
+from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, include, re_path, reverse
 
@@ -70,7 +71,8 @@ def dashboard_urls(
     # The dashboard itself refuses the forms of other sites. Its forms have no token of Django's.
     vars(view).update(csrf_exempt=True, login_required=False)
     # Its queries have their own connections.
-    vars(view)["_non_atomic_requests"] = set(settings.DATABASES)
+    for alias in settings.DATABASES:
+        view = transaction.non_atomic_requests(alias)(view)
     name = f"zzol-relay-{using}" if using else "zzol-relay"
     return include([re_path(r"^\Z", view, name=name), re_path(r"^(?P<zzol_page>.+)\Z", view)])
 

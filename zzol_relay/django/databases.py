@@ -16,7 +16,7 @@ from sqlalchemy.pool import NullPool
 
 from zzol_relay.base.database.connections.borrowed import borrow
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.django.config import in_tests
+from zzol_relay.django.private import in_tests
 
 _DRIVERS = {"MySQLdb": "mysqldb", "pymysql": "pymysql"}
 _ONLY_FOR_DJANGO = ("conv", "cursorclass", "autocommit")

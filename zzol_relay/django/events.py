@@ -23,9 +23,10 @@ from zzol_relay.base.database.connections.interrupted import discarding_if_inter
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import Event, event_of
-from zzol_relay.django.config import SETTING, alias_of, configs, in_tests
+from zzol_relay.django.config import SETTING, alias_of, configs
 from zzol_relay.django.data import plain
 from zzol_relay.django.databases import borrowed
+from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import event_types, running_relay
 from zzol_relay.django.replicas import warn_of_replica_reads
 from zzol_relay.django.transactions import joined, statements

@@ -16,7 +16,8 @@ from django.db.models.signals import class_prepared, post_delete, post_save
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.base.log import get_logger
-from zzol_relay.django.config import configs, in_tests
+from zzol_relay.django.config import configs
+from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import get_relay
 from zzol_relay.django.transactions import after_commit
 from zzol_relay.hub.redis.announcements import Disconnect

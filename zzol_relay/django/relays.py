@@ -19,8 +19,10 @@ from zzol_relay.app import Relay
 from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.django.config import Config, alias_of, configs, forget_configs, in_tests
+from zzol_relay.base.private_access import call_before_exit
+from zzol_relay.django.config import Config, alias_of, configs, forget_configs
 from zzol_relay.django.databases import engine_of, is_closed_to_tests
+from zzol_relay.django.private import in_tests
 from zzol_relay.typed.declarations import EventTypes
 
 
@@ -173,8 +175,7 @@ def _start(relay: Relay, lock: Any) -> None:
 
 
 def _stop_at_exit() -> None:
-    # From Python 3.12 on, the functions of atexit cannot start threads, and stopping needs one.
-    threading._register_atexit(stop_relays)  # type: ignore[attr-defined]
+    call_before_exit(stop_relays)
     # The children of Celery's prefork pool end with os._exit().
     if (celery := sys.modules.get("celery.signals")) is not None:
         celery.worker_process_shutdown.connect(stop_relays)

@@ -13,8 +13,9 @@ from django.db import connections, router
 
 from zzol_relay.base.database.migrate import upgrade
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.django.config import configs, in_tests
+from zzol_relay.django.config import configs
 from zzol_relay.django.databases import engine_of
+from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import reset_relays
 
 

@@ -13,6 +13,7 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.data import plain
 from zzol_relay.django.events import publish_listeners
+from zzol_relay.django.private import is_from_test_case
 from zzol_relay.django.relays import get_relay
 from zzol_relay.django.transactions import commit_in_test
 from zzol_relay.outbox.recorder import RecordingListener
@@ -62,7 +63,7 @@ class ProjectEvents(RecordedEvents):
         self._add(events, get_relay(alias), plain)
         # Keep the connection itself: an async test asks on another thread, which has other connections.
         wrapper: Any = connections[alias]
-        if wrapper.in_atomic_block and wrapper.atomic_blocks[0]._from_testcase:
+        if wrapper.in_atomic_block and is_from_test_case(wrapper.atomic_blocks[0]):
             self._connections.add(wrapper)
 
     def _detect_commits(self) -> None:

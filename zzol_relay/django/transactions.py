@@ -21,8 +21,8 @@ from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.errors import RecordingError, SchemaError
 from zzol_relay.base.interruptions import is_interruption
-from zzol_relay.django.config import in_tests
 from zzol_relay.django.databases import borrowed, django_error
+from zzol_relay.django.private import in_tests, is_from_test_case
 from zzol_relay.django.relays import running_relay
 from zzol_relay.outbox.recorder import Recorder
 from zzol_relay.outbox.transactions import OpenTransaction
@@ -98,7 +98,7 @@ class _Watch:
         self._recorder: Recorder | None = None
         self._recorded: OpenTransaction | None = None
         self.callbacks: dict[Callable[[list[Any]], None], dict[Hashable, None]] = {}
-        is_in_test_case = wrapper.in_atomic_block and wrapper.atomic_blocks[0]._from_testcase
+        is_in_test_case = wrapper.in_atomic_block and is_from_test_case(wrapper.atomic_blocks[0])
         self._block_in_test = _outermost_own_block(wrapper) if is_in_test_case else None
         self._overrides: dict[str, Any] = {_KEY: self, "commit": self._commit, "rollback": self._rollback}
         if is_in_test_case:
@@ -193,7 +193,7 @@ def _in_own_block(wrapper: Any) -> bool:
 
     The blocks of ``TestCase`` do not count: code that relies on them would fail outside of tests.
     """
-    return bool(wrapper.in_atomic_block and not wrapper.atomic_blocks[-1]._from_testcase)
+    return bool(wrapper.in_atomic_block and not is_from_test_case(wrapper.atomic_blocks[-1]))
 
 
 def _outermost_own_block(wrapper: Any) -> object | None:
@@ -201,7 +201,7 @@ def _outermost_own_block(wrapper: Any) -> object | None:
         return None
     outermost: object = None
     for block in reversed(wrapper.atomic_blocks):
-        if block._from_testcase:
+        if is_from_test_case(block):
             break
         outermost = block
     return outermost

@@ -20,6 +20,7 @@ from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.private_access import call_before_exit
 from zzol_relay.flask.contexts import in_app_context
 from zzol_relay.subscriptions.subscription import Listener, Loss
 
@@ -101,8 +102,7 @@ class Lifecycle:
         if started is not ours:
             return started
         try:
-            # From Python 3.12 on, the functions of atexit cannot start threads, and stopping needs one.
-            threading._register_atexit(self._stop)  # type: ignore[attr-defined]
+            call_before_exit(self._stop)
         except RuntimeError:
             self._is_exiting = True
             started.set()

@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from zzol_relay.base.database.sqlalchemy_versions import session_binds
+from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.log import get_logger
 from zzol_relay.outbox.writes import WriteTracker, Written
 

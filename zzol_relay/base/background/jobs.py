@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
+from apscheduler.events import EVENT_SCHEDULER_STARTED
 from apscheduler.executors.debug import DebugExecutor
 from apscheduler.schedulers.blocking import BlockingScheduler
 from apscheduler.triggers.base import BaseTrigger
@@ -94,9 +95,19 @@ class _Calendar(BlockingScheduler):  # type: ignore[misc]
     Not ``BackgroundScheduler``: if gevent patches after the import, its shutdown waits for its thread for ever.
     """
 
-    def _main_loop(self) -> None:
-        self.thread = threading.Thread(target=super()._main_loop, name="zzol-relay-calendar", daemon=True)
+    def start_on_thread(self) -> None:
+        has_started = threading.Event()
+        self.add_listener(lambda event: has_started.set(), EVENT_SCHEDULER_STARTED)
+
+        def run() -> None:
+            try:
+                self.start()
+            finally:
+                has_started.set()
+
+        self.thread = threading.Thread(target=run, name="zzol-relay-calendar", daemon=True)
         self.thread.start()
+        has_started.wait()
 
 
 class _JobTimer:
@@ -147,7 +158,7 @@ class Scheduler:
             if isinstance(job, DailyJob):
                 self._calendar.add_job(self.wake, job.trigger(), args=(job.name,), executor=_EXECUTOR)
         if self._calendar.get_jobs():
-            self._calendar.start()
+            self._calendar.start_on_thread()
 
     def wake(self, name: str) -> None:
         """Run a job now. If it is running, run it once more right after. A process may lack the job."""

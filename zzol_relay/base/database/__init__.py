@@ -6,6 +6,7 @@
 4. ``failures``: what all lists of failed events share. ``audit``: the log of what operators did.
 5. ``identity``: the id of a deployment.
 6. ``migrate``: installs the tables. ``early_tables`` recognises those that have to be converted.
+7. ``sqlalchemy_private`` and ``driver_private``: the private parts of those libraries that the relay needs.
 
 **What ends each wait,** by default:
 

@@ -30,6 +30,7 @@ from zzol_relay.base.database.early_tables import EARLY, has_early_tables
 from zzol_relay.base.database.identity import name_new_tables
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import SchemaError
+from zzol_relay.base.private_access import require
 
 _IN_ALEMBIC = threading.RLock()
 _LOCK_WAIT_SECONDS = 60
@@ -151,13 +152,29 @@ def _run_alembic(settings: Settings, to: str, *, output: io.StringIO | None = No
     # ``op`` and ``context`` are global, so runs are serialised. A run clears them when it ends. If we run within a
     # migration of the application, it still needs them.
     with _IN_ALEMBIC:
-        proxies = [getattr(module, "_proxy", None) for module in (context, op)]
-        outer = [proxy for proxy in proxies if proxy is not None]
+        outer = [_proxy_of(module) for module in (context, op) if _is_in_migration(module)]
         try:
             command.upgrade(config, to, sql=output is not None)
         finally:
             for proxy in outer:
                 proxy._install_proxy()
+
+
+def _is_in_migration(module: Any) -> bool:
+    try:
+        module.get_context()
+    except (NameError, AttributeError):
+        return False
+    except Exception:
+        # In env.py, before it has configured the context.
+        return True
+    return True
+
+
+def _proxy_of(module: Any) -> Any:
+    require("alembic", module, "_proxy")
+    require("alembic", module._proxy, "_install_proxy")
+    return module._proxy
 
 
 def _scripts() -> Path:

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, switch_level
 from zzol_relay.base.database.connections.pools import protect_pool
-from zzol_relay.consumers.sql.driver import execute
+from zzol_relay.base.database.sqlalchemy_private import level_of_engine
 
 _LEVEL = "READ COMMITTED"
 _IN_TRANSACTION = 1568
@@ -31,7 +31,7 @@ def read_committed(engine: Engine | AsyncEngine) -> Engine | AsyncEngine:
         return engine
     protect_pool(engine)
     # This is the argument of create_engine(). The server's default would not do: it may change with a failover.
-    created_with = getattr(engine.dialect, "_on_connect_isolation_level", None)
+    created_with = level_of_engine(engine.dialect)
     option = engine.get_execution_options().get("isolation_level")
     if (option or created_with) == _LEVEL:
         return engine
@@ -64,7 +64,7 @@ def _set_level(option_of_engine: str | None, connection: Connection) -> None:
 def _set_for_next_transaction(connection: Connection) -> bool:
     """Returns False if a transaction has begun already."""
     try:
-        execute(connection, f"SET TRANSACTION ISOLATION LEVEL {_LEVEL}")
+        connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {_LEVEL}")
     except DBAPIError as error:
         if error_code(error) != _IN_TRANSACTION:
             raise

@@ -12,14 +12,12 @@ data was lost. It returns no rows, and decides nothing else: in every other case
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping
 from datetime import datetime
 
 from sqlalchemy import Connection, Table
 
 from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.consumers.sql.driver import execute, execute_directly
 
 _MAX_CLOCK_ERROR_SECONDS = 0.1
 _INSERTED = 1
@@ -62,24 +60,7 @@ def lock_if_next(
         " FOR UPDATE NOWAIT ON DUPLICATE KEY UPDATE updated_at = %s"
     )
     values = (consumer, lane, at, *is_next.values, at, round(_MAX_CLOCK_ERROR_SECONDS * 1e6), *condition.values, at)
-    return execute(connection, statement, values) == (_INSERTED if sequence == 1 else _UPDATED)
-
-
-def write_outcome(
-    connection: Connection, tables: Tables, consumer: str, row: Mapping[str, object], checkpoints: Mapping[str, int]
-) -> None:
-    """Add the event's ``row`` to the inbox, and advance its checkpoint if it has one. Ask ``may_bypass`` first."""
-    insert = (
-        f"INSERT INTO {name_on(connection, tables.inbox)} (consumer, {', '.join(row)}, processed_at)"  # noqa: S608
-        f" VALUES (%s, {'%s, ' * len(row)}UTC_TIMESTAMP(6))"
-    )
-    execute_directly(connection, insert, (consumer, *row.values()))
-    for lane, last in checkpoints.items():
-        update = (
-            f"UPDATE {name_on(connection, tables.checkpoint)} SET last_sequence = %s, updated_at = UTC_TIMESTAMP(6)"  # noqa: S608
-            " WHERE consumer = %s AND channel = %s"
-        )
-        execute_directly(connection, update, (last, consumer, lane))
+    return connection.exec_driver_sql(statement, values).rowcount == (_INSERTED if sequence == 1 else _UPDATED)
 
 
 def name_on(connection: Connection, table: Table) -> str:

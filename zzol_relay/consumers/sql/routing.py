@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.base.database.connections.errors import error_code, is_missing_table, is_read_only
 from zzol_relay.base.database.connections.routing import Bind, bind_in_flush, is_routed
-from zzol_relay.base.database.sqlalchemy_versions import session_binds
+from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.base.log import get_logger

@@ -11,9 +11,11 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
-from sqlalchemy import Connection, Engine, NullPool, text
+from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.errors import error_code, is_outage
@@ -64,14 +66,20 @@ def kill_session(session: ServerSession) -> None:
             await_(asyncio.sleep(_POLL_SECONDS))
 
 
-def _connect_outside_pool(engine: Engine) -> Connection:
+@contextmanager
+def _connect_outside_pool(engine: Engine) -> Iterator[Connection]:
     """Requests that wait for the session's locks may fill the pool. Its creator and listeners still log in."""
-    unpooled = NullPool(engine.pool._creator, dialect=engine.dialect, _dispatch=engine.pool.dispatch)
+    own_pool = engine.pool.recreate()
     try:
-        return Connection(engine, unpooled.connect())
+        connection = Connection(engine, own_pool.connect())
     except engine.dialect.loaded_dbapi.Error:
         # The server may allow no further connection, while the pool has an idle one.
-        return engine.connect()
+        connection = engine.connect()
+    try:
+        with connection:
+            yield connection
+    finally:
+        own_pool.dispose()
 
 
 def _read_session(connection: Connection) -> ServerSession | None:

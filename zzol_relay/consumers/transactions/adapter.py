@@ -22,6 +22,7 @@ from sqlalchemy.util import greenlet_spawn
 from zzol_relay.base.database.connections.errors import is_read_only
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_permanently, prepare_pool
+from zzol_relay.base.database.sqlalchemy_private import check_commit_preparation
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -54,6 +55,8 @@ class TransactionAdapter:
                 f"consumer {consumer.name!r}: {consumer.kind_of_handler} handler needs"
                 f" {needs}, and this relay was given {got}; change the handler, or create the relay with {needs}"
             )
+        if consumer.timeout is not None:
+            check_commit_preparation()
         self.shares = not consumer.own_transaction
         """Whether several handlers may run in one transaction."""
         self._consumer = consumer

@@ -27,6 +27,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_session
 from sqlalchemy.orm import Session, SessionEvents
 
 from zzol_relay.base.database.listeners import has_foreign
+from zzol_relay.base.database.sqlalchemy_private import count_connections
 
 _AROUND_TRANSACTION = operator.attrgetter(
     "after_transaction_create",
@@ -112,9 +113,8 @@ class Sharing:
         return sum([len(each.listeners) for each in of_session + of_connection])
 
     def _connection_state(self) -> _ConnectionState:
-        # Its public attribute "connections" came with SQLAlchemy 2.1.7.
-        connections = getattr(self._session.get_transaction(), "_connections", ())
-        return _ConnectionState(len(connections), self._connection.get_execution_options())
+        connections = count_connections(self._session.get_transaction())
+        return _ConnectionState(connections, self._connection.get_execution_options())
 
     def _attributes(self) -> list[tuple[str, int]]:
         """The attributes' names and the ids of their values, which may not be comparable themselves."""

@@ -259,7 +259,7 @@ class WebhookExecution:
         return [event.event_id for event in events if event is not None and event.event_id is not None]
 
     def _select(self, batches: list[LaneBatch], steps: _Steps) -> list[_Part]:
-        lane_batches = steps.decode(batches)
+        lane_batches = steps.decode(batches, steps.screen(batches))
         steps.peek(lane_batches)
         parts = []
         for decoded in lane_batches:

@@ -14,7 +14,7 @@ from zzol_relay.base.database.connections.connection import Database, database_i
 from zzol_relay.base.database.connections.errors import is_missing_table
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.base.database.connections.routing import Bind, is_routed
-from zzol_relay.base.database.sqlalchemy_versions import session_binds
+from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_channel

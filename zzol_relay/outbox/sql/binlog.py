@@ -16,6 +16,7 @@ from pymysql.constants import COMMAND, ER
 from sqlalchemy.exc import OperationalError
 
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.driver_private import read_packet, send_command, set_timeouts
 from zzol_relay.base.database.tables import PROCEDURE_TOKEN
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.untraced import untraced
@@ -44,7 +45,7 @@ class BinlogReader:
             if self._connection is None:
                 with untraced():
                     self._open()
-            packet: bytes = self._connection._read_packet().get_all_data()
+            packet = read_packet(self._connection)
             if packet[0] != 0:
                 raise pymysql.OperationalError(ER.SERVER_SHUTDOWN, "MySQL has ended the binary log")
         except pymysql.Error as error:
@@ -63,7 +64,7 @@ class BinlogReader:
 
     def _open(self) -> None:
         self._connection = self._db.open_dedicated()
-        self._connection._read_timeout = _READ_TIMEOUT_SECONDS
+        set_timeouts(self._connection, _READ_TIMEOUT_SECONDS)
         with self._connection.cursor() as cursor:
             cursor.execute(
                 "SET @master_binlog_checksum = 'NONE', @source_binlog_checksum = 'NONE', @mariadb_slave_capability = 4,"
@@ -79,4 +80,4 @@ class BinlogReader:
             raise ConfigurationError('wake="binlog" needs a database server with log_bin')
         # The server disconnects a replica that has the same id, so take a random one from the upper half.
         request = struct.pack("<IHI", end[1], 0, random.randrange(1 << 31, 1 << 32)) + end[0].encode()
-        self._connection._execute_command(COMMAND.COM_BINLOG_DUMP, request)
+        send_command(self._connection, COMMAND.COM_BINLOG_DUMP, request)

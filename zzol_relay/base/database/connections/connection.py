@@ -37,13 +37,14 @@ from zzol_relay.base.database.connections.errors import (
     is_retryable,
 )
 from zzol_relay.base.database.connections.limits import limits_of_relay
-from zzol_relay.base.database.connections.login import with_mysqlclient, with_pymysql
+from zzol_relay.base.database.connections.login import MODES, with_mysqlclient, with_pymysql
 from zzol_relay.base.database.connections.outage_tracker import OutageTracker
 from zzol_relay.base.database.connections.sockets import close_inherited, open_privately
 from zzol_relay.base.database.connections.url import read_url
 from zzol_relay.base.database.dialect import SQLITE_FUNCTIONS, utc_now
+from zzol_relay.base.database.driver_private import EncryptedConnection, check_pymysql, set_timeouts, socket_of
 from zzol_relay.base.database.early_tables import CONVERT_FIRST, has_early_tables
-from zzol_relay.base.database.sqlalchemy_versions import connect_arguments
+from zzol_relay.base.database.sqlalchemy_private import check_sqlalchemy, connect_arguments, creator_call, own_creator
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.effective_settings.rules import EffectiveSettings
 from zzol_relay.base.errors import ConfigurationError, SchemaError
@@ -83,6 +84,7 @@ class Database:
         settings: Settings,
         observe: Observer = lambda event: None,
     ) -> None:
+        check_sqlalchemy()
         self.tables = Tables(settings.table_prefix, settings.schema)
         self.source = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._observe = observe
@@ -282,7 +284,7 @@ def database_identity(source: Engine | str) -> tuple[object, ...]:
     host = None if backend == "sqlite" else url.host or "localhost"
     port = url.port or (3306 if backend == "mysql" else None)
     # With a creator, the URL may be empty: then the creator tells databases apart.
-    creator = None if isinstance(source, str) or url.host or url.database else _own_creator(source)
+    creator = None if isinstance(source, str) or url.host or url.database else own_creator(source)
     return (backend, host, port, url.database, url.query.get("unix_socket"), creator)
 
 
@@ -306,13 +308,12 @@ def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
 
     def connect(entry: Any) -> Any:
         connection = open_privately(lambda: open_connection(entry))
-        # PyMySQL reads these at each call. The login had a shorter limit.
-        for name in ("_read_timeout", "_write_timeout"):
-            if hasattr(connection, name):
-                setattr(connection, name, timeout)
+        # The login had a shorter limit.
+        set_timeouts(connection, timeout)
+        found = socket_of(connection)
         # Not socket.socket: gevent may have replaced that since this module was imported.
-        if type(getattr(connection, "_sock", None)) is _Socket.__base__:
-            connection._sock.__class__ = _Socket
+        if type(found) is _Socket.__base__:
+            found.__class__ = _Socket
         return connection
 
     return connect
@@ -320,14 +321,19 @@ def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
 
 def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     dialect = engine.dialect
-    if _own_creator(engine) is not None:
+    uses_pymysql = dialect.is_async or dialect.loaded_dbapi is pymysql
+    if uses_pymysql:
+        check_pymysql()
+    if own_creator(engine) is not None:
         if dialect.is_async:
             raise ConfigurationError(
                 "an AsyncEngine with a creator of its own cannot lend the relay's threads connections; give the relay a"
                 " synchronous engine on the same database"
             )
-        return lambda entry: engine.pool._invoke_creator(entry)
+        return creator_call(engine)
     engine_arguments, engine_keywords = connect_arguments(engine)
+    if uses_pymysql and engine_keywords.get("ssl_mode") in MODES[2:]:
+        EncryptedConnection.check()
 
     def connect(entry: Any) -> Any:
         arguments = list(engine_arguments)
@@ -348,12 +354,6 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
         return login(functools.partial(dialect.connect, *arguments), _with_timeouts(keywords, dialect.driver, timeout))
 
     return connect
-
-
-def _own_creator(engine: Engine) -> Callable[..., Any] | None:
-    """The ``creator`` that the application gave its engine; None if it gave none."""
-    creator: Callable[..., Any] = engine.pool._creator
-    return None if creator.__module__ == "sqlalchemy.engine.create" else creator
 
 
 def _with_timeouts(keywords: dict[str, Any], driver: str, timeout: float) -> dict[str, Any]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from typing import Any
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine.interfaces import IsolationLevel
 
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.sqlalchemy_private import call_at_checkin, connect_arguments, level_of_engine, own_creator
 from zzol_relay.base.database.tables import Tables
 
 _KEY = "zzol_relay.on_latest"
@@ -50,9 +50,8 @@ def switch_level(connection: Connection, level: str) -> None:
     connection would never be committed.
     """
     if in_autocommit(connection) and _connects_in_autocommit(connection.engine):
-        pooled: Any = connection.connection
-        # The pool calls the last of these first, so this comes after SQLAlchemy's own.
-        pooled._connection_record.finalize_callback.append(lambda driver: driver.autocommit(True))
+        # This comes after SQLAlchemy's own callback.
+        call_at_checkin(connection, lambda driver: driver.autocommit(True))
     connection.execution_options(isolation_level=level)
 
 
@@ -62,7 +61,7 @@ def ensure_level(connection: Connection, level: IsolationLevel) -> None:
     It always sets the level: the application may have changed it in SQL, and a failover can change the default.
     """
     dialect = connection.dialect
-    reset_level = getattr(dialect, "_on_connect_isolation_level", None) or dialect.default_isolation_level
+    reset_level = level_of_engine(dialect) or dialect.default_isolation_level
     has_option = "isolation_level" in connection.get_execution_options()
     if reset_level != level or has_option or in_autocommit(connection) or connection.in_transaction():
         switch_level(connection, level)
@@ -73,10 +72,9 @@ def ensure_level(connection: Connection, level: IsolationLevel) -> None:
 
 def _connects_in_autocommit(engine: Engine) -> bool:
     """Whether the connect arguments enable autocommit. The server's status flag is wrong behind some proxies."""
-    creator = engine.pool._creator
-    if getattr(creator, "__module__", None) != "sqlalchemy.engine.create":
+    if own_creator(engine) is not None:
         return False
-    arguments = inspect.getclosurevars(creator).nonlocals.get("cparams", {})
+    _, arguments = connect_arguments(engine)
     return bool(arguments.get("autocommit"))
 
 

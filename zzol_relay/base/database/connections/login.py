@@ -15,24 +15,16 @@ from pymysql.constants import CLIENT, CR, ER
 
 from zzol_relay.base.config.parsing.urls import warn
 from zzol_relay.base.config.parsing.values import boolean
+from zzol_relay.base.database.driver_private import NO_TLS, EncryptedConnection
 from zzol_relay.base.errors import ConfigurationError
 
 MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 """MySQL's values of ``ssl_mode``, from the weakest to the strictest."""
 
-_NO_TLS = "the URL asks for TLS, but the server does not offer it; turn it on there, or write ssl_mode=PREFERRED"
 _HINTS = {
     "mismatch": "its certificate is for another name; use that name as the host, or write ssl_mode=VERIFY_CA",
     "CERTIFICATE_VERIFY_FAILED": "name the file of its authority in the URL: ssl_ca=/path/to/ca.pem",
 }
-
-
-class _EncryptedConnection(pymysql.Connection):
-    def _request_authentication(self) -> None:
-        # Before anything about the password is sent.
-        if not self.server_capabilities & CLIENT.SSL:  # type: ignore[attr-defined]
-            raise pymysql.OperationalError(CR.CR_SSL_CONNECTION_ERROR, _NO_TLS)
-        super()._request_authentication()  # type: ignore[misc]
 
 
 def tls_context(mode: str, files: Mapping[str, Any]) -> ssl.SSLContext:
@@ -69,7 +61,7 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
             raise pymysql.OperationalError(
                 CR.CR_SSL_CONNECTION_ERROR, f"a file for TLS cannot be used: {error}"
             ) from None
-        connect = connect if mode == "PREFERRED" else _EncryptedConnection
+        connect = connect if mode == "PREFERRED" else EncryptedConnection
     else:
         _normalize_tls_arguments(keywords)
     try:
@@ -93,7 +85,7 @@ def with_mysqlclient(connect: Callable[..., Any], keywords: dict[str, Any]) -> A
     connection = connect(**keywords)
     if keywords.get("ssl_mode") in MODES[2:] and not connection.server_capabilities & CLIENT.SSL:
         connection.close()
-        raise connection.OperationalError(CR.CR_SSL_CONNECTION_ERROR, _NO_TLS)
+        raise connection.OperationalError(CR.CR_SSL_CONNECTION_ERROR, NO_TLS)
     return connection
 
 

@@ -16,6 +16,7 @@ from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_outage
+from zzol_relay.base.database.driver_private import read_packet, send_command
 
 _POSITIONAL = mysql.dialect(paramstyle="format")
 _MULTI_STATEMENTS_ON = 0
@@ -91,6 +92,5 @@ def _set_option(driver: Any, option: int) -> None:
     if hasattr(driver, "set_server_option"):
         driver.set_server_option(option)
     else:
-        # PyMySQL has no method for it.
-        driver._execute_command(COMMAND.COM_SET_OPTION, struct.pack("<H", option))
-        driver._read_packet()
+        send_command(driver, COMMAND.COM_SET_OPTION, struct.pack("<H", option))
+        read_packet(driver)

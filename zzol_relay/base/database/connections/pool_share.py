@@ -15,6 +15,8 @@ from typing import Generic, TypeVar
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import Pool, QueuePool
 
+from zzol_relay.base.database.sqlalchemy_private import max_overflow
+
 S = TypeVar("S")
 
 _has_slot: ContextVar[bool] = ContextVar("zzol_relay_has_place", default=False)
@@ -57,8 +59,8 @@ class PoolShare:
     def __init__(self, pool: Pool | None = None) -> None:
         self.max_slots = sys.maxsize
         self._timeout: float | None = None
-        if isinstance(pool, QueuePool) and pool._max_overflow >= 0:
-            capacity = pool.size() + pool._max_overflow
+        if isinstance(pool, QueuePool) and max_overflow(pool) >= 0:
+            capacity = pool.size() + max_overflow(pool)
             self.max_slots = max(1, capacity - max(1, capacity // 5))
             self._timeout = pool.timeout()
         self._reserves_one = False

@@ -7,6 +7,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session
 
+from zzol_relay.base.database.sqlalchemy_private import as_if_flushing
 from zzol_relay.base.interruptions import is_interruption
 
 Bind = Engine | Connection
@@ -17,18 +18,12 @@ def is_routed(session: Session) -> bool:
 
 
 def bind_in_flush(session: Session, **arguments: Any) -> Bind | None:
-    """What ``get_bind(**arguments)`` of the session's class returns during a flush. None if it raises.
-
-    Sessions tell a write from a read by ``_flushing``, as SQLAlchemy's manual shows it.
-    """
-    was_flushing = session._flushing
-    session._flushing = True
+    """What ``get_bind(**arguments)`` of the session's class returns during a flush. None if it raises."""
     try:
-        return type(session).get_bind(session, **arguments)
+        with as_if_flushing(session):
+            return type(session).get_bind(session, **arguments)
     except Exception as error:
         if is_interruption(error):
             raise
         # The application's override does not support these arguments.
         return None
-    finally:
-        session._flushing = was_flushing

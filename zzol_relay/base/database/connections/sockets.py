@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from zzol_relay.base.database.driver_private import socket_of
+
 _CAN_FORK = hasattr(os, "register_at_fork")
 """Windows cannot fork, and its sockets are not file descriptors."""
 _MAX_LOGIN_ATTEMPTS = 5
@@ -97,8 +99,8 @@ def close_inherited() -> None:
 
 
 def _remember(connection: Any) -> None:
-    # PyMySQL keeps its socket in _sock. Ask now: mysqlclient does not answer while the connection is busy.
-    descriptor = getattr(connection, "_sock", connection).fileno()
+    # Ask now: mysqlclient does not answer while the connection is busy.
+    descriptor = (socket_of(connection) or connection).fileno()
     # Unlike Python's own sockets, those of mysqlclient would stay open in a program that the child executes.
     os.set_inheritable(descriptor, False)
     _sockets[descriptor] = _Socket(pid=os.getpid(), status=os.fstat(descriptor), connection=weakref.ref(connection))

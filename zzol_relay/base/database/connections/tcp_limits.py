@@ -19,6 +19,7 @@ from sqlalchemy import Engine
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from zzol_relay.base.database.connections.pools import listen_in_use
+from zzol_relay.base.database.driver_private import socket_of
 
 _Options = Mapping[tuple[int, int], int]
 """By level and number of the option."""
@@ -127,10 +128,7 @@ def _limits(timeout: float) -> _Options:
 def _socket_of(connection: Any) -> Iterator[Any]:
     """The driver's socket. Raises ``OSError`` if the connection is closed, or does not show its socket."""
     driver = getattr(connection, "driver_connection", connection)
-    # aiomysql has _writer, and asyncmy has _transport.
-    transport = getattr(driver, "_writer", None) or getattr(driver, "_transport", None)
-    # PyMySQL has _sock.
-    found = transport.get_extra_info("socket") if transport else getattr(driver, "_sock", None)
+    found = socket_of(driver)
     # A closed socket of uvloop would raise ValueError.
     if found is not None and found.fileno() >= 0:
         yield found

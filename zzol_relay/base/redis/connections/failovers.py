@@ -18,6 +18,7 @@ from redis.exceptions import RedisError, ResponseError
 
 from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved
+from zzol_relay.base.redis.connections.redis_py_versions import socket_of
 
 
 @dataclasses.dataclass(slots=True)
@@ -93,7 +94,7 @@ def _following(base: Any) -> type:
             # The pool calls this each time before it hands out the connection.
             if self._watch.replaced():
                 self.disconnect()
-            if self._sock is None:
+            if socket_of(self) is None:
                 self._watch = FailoverWatch(self._watched_url)
             try:
                 super().connect()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import ssl
 from contextlib import suppress
@@ -12,6 +13,7 @@ import redis.asyncio
 from redis.connection import DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from zzol_relay.base.private_access import require
 from zzol_relay.base.redis.client_limit import is_client_limit
 
 _VERSION = tuple(map(int, re.findall(r"\d+", redis.__version__)[:3]))
@@ -32,6 +34,17 @@ class _ParserWithErrorCodes(DefaultParser):  # type: ignore[misc,valid-type]
         error = super().parse_error(response)
         error.status_code = response.partition(" ")[0]
         return error
+
+
+@functools.cache
+def check_redis_py() -> None:
+    """Raise ``ConfigurationError`` now if ``socket_of`` would fail later."""
+    require("redis", redis.Connection(protocol=2), "_sock")  # type: ignore[no-untyped-call]
+
+
+def socket_of(connection: Any) -> Any:
+    """None unless it is connected. redis-py has no public way to it."""
+    return connection._sock
 
 
 def client_options() -> dict[str, Any]:
@@ -57,10 +70,10 @@ def handshake(connection: Any) -> None:
     Since 8.2, redis-py writes several commands before it reads. If Redis has refused the connection, the second write
     fails, and redis-py closes its socket with the refusal unread. A duplicate of the socket can still read it.
     """
-    if _VERSION < (8, 2) or isinstance(connection._sock, ssl.SSLSocket):
+    if _VERSION < (8, 2) or isinstance(socket_of(connection), ssl.SSLSocket):
         connection.on_connect()
         return
-    with connection._sock.dup() as duplicate:
+    with socket_of(connection).dup() as duplicate:
         try:
             connection.on_connect()
         except RedisConnectionError as error:

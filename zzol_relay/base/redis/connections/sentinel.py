@@ -24,7 +24,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.retry import Retry
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
+from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options, socket_of
 from zzol_relay.base.redis.connections.url import Login, RedisUrl
 from zzol_relay.base.redis.untraced_client import UntracedRedis
 
@@ -130,13 +130,13 @@ class SentinelConnection(redis.Connection):
     @property
     def replaced(self) -> bool:
         """Whether it is connected to a former primary."""
-        return self._sock is not None and self._primary.has_left((self.host, self.port))
+        return socket_of(self) is not None and self._primary.has_left((self.host, self.port))
 
     def connect(self) -> None:
         """The pool calls this each time before it hands out the connection."""
         if self.replaced:
             self.disconnect()  # type: ignore[no-untyped-call]
-        if self._sock is None:
+        if socket_of(self) is None:
             self.host, self.port = self._primary.ask()
         super().connect()  # type: ignore[no-untyped-call]
 

@@ -22,10 +22,12 @@ from redis.retry import Retry
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved
 from zzol_relay.base.redis.connections.failovers import follow_failovers
 from zzol_relay.base.redis.connections.redis_py_versions import (
+    check_redis_py,
     client_options,
     get_connection,
     handshake,
     normalize_tls_options,
+    socket_of,
 )
 from zzol_relay.base.redis.connections.sentinel import SentinelConnection, SentinelTlsConnection, primary_of
 from zzol_relay.base.redis.connections.url import read_url
@@ -54,6 +56,7 @@ def connect(
     ``url`` names a server or its Sentinels. ``on_lost`` is called when the server does not answer, or says that another
     one may be responsible. Raises ``ConfigurationError``.
     """
+    check_redis_py()
     options: dict[str, Any] = {
         "socket_timeout": timeout,
         "socket_connect_timeout": timeout,
@@ -116,7 +119,7 @@ class OpenConnections:
             return None
         usable = False
         try:
-            replies = _run_pipeline_until(connection._sock, commands, time.monotonic() + seconds)
+            replies = _run_pipeline_until(socket_of(connection), commands, time.monotonic() + seconds)
             usable = not any(map(is_moved, replies))
             return replies
         except (RedisError, OSError) as error:
@@ -140,7 +143,7 @@ class OpenConnections:
             try:
                 with suppress(RedisError, OSError):
                     # An idle connection is readable only if the server has closed it.
-                    is_open = bool(connection._sock) and not connection.replaced and not connection.can_read()
+                    is_open = bool(socket_of(connection)) and not connection.replaced and not connection.can_read()
             finally:
                 # Also if the handler of a signal has raised. Otherwise we would have one connection less for ever.
                 if not is_open:

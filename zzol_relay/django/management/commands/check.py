@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.commands import check
 
 from zzol_relay.django.checks import asking_servers
-from zzol_relay.django.config import in_tests
+from zzol_relay.django.private import in_tests
 
 
 class Command(check.Command):

@@ -1,0 +1,100 @@
+"""If a library renames a private name, the relay goes on, or refuses to start and names the library's version."""
+
+import os
+import subprocess
+import sys
+import threading
+from importlib.metadata import version
+from pathlib import Path
+
+import pymysql
+import pytest
+from sqlalchemy.orm import SessionTransaction
+
+from tests.support.databases import ON_ONE_DATABASE
+from zzol_relay import ConfigurationError
+from zzol_relay.base.database.connections.login import with_pymysql
+from zzol_relay.base.private_access import call_before_exit
+
+pytestmark = pytest.mark.extended
+
+OPTIONAL = {
+    "sqlalchemy": "_echo _handle_dbapi_exception _max_overflow _on_connect_isolation_level _queue_class _pre_ping",
+    "pymysql": "_result",
+    "aiomysql": "_writer _result _charset",
+    "apscheduler": "_main_loop",
+}
+REQUIRED = {
+    "SQLAlchemy": "_creator _invoke_creator cparams _flushing _connection_record _sa_instance_state _prepare_impl",
+    "PyMySQL": "_request_authentication _sock _read_timeout _write_timeout _execute_command _read_packet",
+    "redis": "_sock",
+}
+
+
+def pairs(names):
+    return [(library, name) for library, of_library in names.items() for name in of_library.split()]
+
+
+@pytest.fixture
+def run(redis_server, redis_client):
+    def run(scenario, url, *renames):
+        command = [sys.executable, "-m", "tests.package.renamed_names", scenario, *renames]
+        env = os.environ | {"DATABASE": str(url), "ZZOL_REDIS_URL": redis_server.url}
+        done = subprocess.run(
+            command, env=env, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=55
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout + done.stderr
+
+    return run
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_events_are_applied_at_their_first_attempt_without_the_optional_names(run, database_url):
+    renames = [f"{library}:{name}" for library, name in pairs(OPTIONAL)]
+    if hasattr(SessionTransaction, "connections"):
+        renames.append("sqlalchemy:_connections")
+    output = run("plain", database_url, *renames)
+    assert "WORKS" in output
+    assert "no TCP timeouts" in output
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+@pytest.mark.parametrize(("library", "name"), pairs(REQUIRED))
+def test_a_required_name_is_missed_at_the_start(library, name, run, database_url):
+    output = run("plain", database_url, f"{library.lower()}:{name}")
+    assert f"REFUSED {library} {version(library)} lacks {name}" in output
+
+
+def test_django_needs_its_names_only_in_tests(run, sqlite_engine):
+    output = run("django", sqlite_engine.url, "django:_from_testcase", "django:_TestState")
+    assert f"RECORDED\nREFUSED Django {version('Django')} lacks _from_testcase" in output
+
+
+@pytest.mark.parametrize("name", ["_proxy", "_install_proxy"])
+def test_a_migration_within_another_is_refused_before_it_begins(name, run, tmp_path):
+    output = run("alembic", f"sqlite:///{tmp_path}/game.db", f"alembic:{name}")
+    assert f"REFUSED alembic {version('alembic')} lacks {name}" in output
+
+
+@ON_ONE_DATABASE
+def test_no_connection_is_used_whose_login_has_bypassed_the_check_for_tls(engine, monkeypatch):
+    connect = pymysql.Connection.connect
+
+    def connect_without_the_hook(connection, sock=None):
+        connection.ssl = False
+        connection.client_flag &= ~pymysql.constants.CLIENT.SSL
+        connection._request_authentication = lambda: pymysql.Connection._request_authentication(connection)
+        connect(connection, sock)
+
+    monkeypatch.setattr(pymysql.Connection, "connect", connect_without_the_hook)
+    with pytest.raises(ConfigurationError, match="lacks _request_authentication"):
+        with_pymysql(pymysql.connect, engine.url.translate_connect_args(username="user") | {"ssl_mode": "REQUIRED"})
+
+
+def test_python_without_its_hook_for_the_exit(monkeypatch):
+    monkeypatch.delattr(threading, "_register_atexit")
+    with pytest.raises(ConfigurationError, match=r"Python 3\.\S+ lacks _register_atexit"):
+        call_before_exit(print)

@@ -1,0 +1,81 @@
+"""The private parts of the MySQL drivers that have no public equivalent. ``base/private_access.py`` has the rule."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import pymysql
+from pymysql.constants import CLIENT, CR
+
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.private_access import require, unsupported
+
+_log = get_logger("zzol_relay.database")
+
+NO_TLS = "the URL asks for TLS, but the server does not offer it; turn it on there, or write ssl_mode=PREFERRED"
+_TRANSPORTS = {"aiomysql": "_writer", "asyncmy": "_transport"}
+
+
+@functools.cache
+def check_pymysql() -> None:
+    """Raise ``ConfigurationError`` now for a name that a connection would miss later."""
+    unconnected = pymysql.connections.Connection(defer_connect=True, ssl_disabled=True)
+    require("PyMySQL", unconnected, "_sock", "_read_timeout", "_write_timeout", "_execute_command", "_read_packet")
+
+
+class EncryptedConnection(pymysql.Connection):
+    """Refuses a server without TLS, before anything about the password is sent."""
+
+    @staticmethod
+    def check() -> None:
+        require("PyMySQL", pymysql.connections.Connection, "_request_authentication")
+
+    def connect(self, sock: Any = None) -> None:
+        self.check()
+        self._has_checked_server = False
+        super().connect(sock)
+        if not self._has_checked_server:
+            # The method exists, but PyMySQL no longer calls it.
+            self.close()
+            raise unsupported("PyMySQL", "_request_authentication")
+
+    def _request_authentication(self) -> None:
+        if not self.server_capabilities & CLIENT.SSL:  # type: ignore[attr-defined]
+            raise pymysql.OperationalError(CR.CR_SSL_CONNECTION_ERROR, NO_TLS)
+        self._has_checked_server = True
+        super()._request_authentication()  # type: ignore[misc]
+
+
+def set_timeouts(connection: Any, seconds: float) -> None:
+    """PyMySQL reads its timeouts at each call. Those of mysqlclient cannot change."""
+    for name in ("_read_timeout", "_write_timeout"):
+        if hasattr(connection, name):
+            setattr(connection, name, seconds)
+
+
+def send_command(connection: Any, command: int, argument: bytes) -> None:
+    """Send a command for which PyMySQL has no method."""
+    connection._execute_command(command, argument)
+
+
+def read_packet(connection: Any) -> bytes:
+    packet: bytes = connection._read_packet().get_all_data()
+    return packet
+
+
+def socket_of(driver: Any) -> Any:
+    """The socket of PyMySQL, aiomysql or asyncmy. None if it is closed, and for other drivers."""
+    for name in _TRANSPORTS.values():
+        if transport := getattr(driver, name, None):
+            return transport.get_extra_info("socket")
+    library = type(driver).__module__.partition(".")[0]
+    if library in _TRANSPORTS and not any(hasattr(driver, name) for name in _TRANSPORTS.values()):
+        _warn_of_hidden_socket(library)
+    return getattr(driver, "_sock", None)
+
+
+@functools.cache
+def _warn_of_hidden_socket(library: str) -> None:
+    reason = str(unsupported(library, _TRANSPORTS[library]))
+    _log.warning("connections get no TCP timeouts, so a vanished server is noticed late", extra={"reason": reason})

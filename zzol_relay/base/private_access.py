@@ -1,0 +1,38 @@
+"""The rule for the private names of other libraries, which any of their releases may rename.
+
+Use a public way if there is one. Otherwise a missing name makes the relay slower, or gives a clear error at its start.
+It never costs an attempt, a mask or encryption. ``tests/package/test_private_names.py`` renames each to check that.
+"""
+
+from __future__ import annotations
+
+import platform
+import threading
+from collections.abc import Callable
+
+from zzol_relay.base.errors import ConfigurationError
+
+
+def require(library: str, owner: object, *names: str) -> None:
+    """Raise ``ConfigurationError`` unless ``owner`` has these attributes. ``library`` is its distribution."""
+    for name in names:
+        if not hasattr(owner, name):
+            raise unsupported(library, name)
+
+
+def unsupported(library: str, name: str) -> ConfigurationError:
+    from importlib import metadata
+
+    try:
+        version = platform.python_version() if library == "Python" else metadata.version(library)
+    except metadata.PackageNotFoundError:
+        version = "of an unknown version"
+    return ConfigurationError(
+        f"{library} {version} lacks {name}, which zzol_relay needs; upgrade zzol_relay, or install an older {library}"
+    )
+
+
+def call_before_exit(function: Callable[[], object]) -> None:
+    """Like ``atexit.register``, whose functions cannot start threads from Python 3.12 on."""
+    require("Python", threading, "_register_atexit")
+    threading._register_atexit(function)  # type: ignore[attr-defined]
