@@ -63,7 +63,7 @@ def add_rows(engine: Engine, tables: Tables, rows: Rows) -> None:
         " CONCAT(:name, LPAD(n DIV (:channels * :each) * :channels + n MOD :channels, 8, '0')) AS room,"
         " :now + INTERVAL :age SECOND + INTERVAL n MICROSECOND AS at FROM"
         f" (SELECT :start + {' + '.join(f'{10**i} * d{i}.d' for i in places)} AS n FROM"
-        f" {', '.join(f'{_DIGITS} d{i}' for i in places)}) numbers WHERE n < :stop ORDER BY n) made"
+        f" {', '.join(f'{_DIGITS} d{i}' for i in places)}) numbers WHERE n < :stop) made ORDER BY n"
     )
     with engine.begin() as connection:
         now = connection.execute(text("SELECT UTC_TIMESTAMP(6)")).scalar_one()

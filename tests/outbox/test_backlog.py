@@ -4,9 +4,10 @@ import pytest
 
 from loadtest.bench.outbox_rows import Rows, add_rows
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, TABLES
-from tests.support.outbox import KEY, before_sending, column, execute, record
+from tests.support.outbox import KEY, before_sending, column, execute, make_dead, record
 from tests.support.streams import entries_in_order, statuses
 from tests.support.waiting import wait_until
+from zzol_relay import DeadLetterFilter
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.core.telemetry import Deferred
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
@@ -130,3 +131,39 @@ def test_new_events_pass_the_backlog_under_steady_traffic(engine, producer, work
     assert (len(waits), postponed_batches(facts)) == (120, 0)
     assert max(waits) <= 7
     assert len(entries_in_order(redis_client)) == ROWS + 520
+
+
+@ON_ONE_DATABASE
+def test_an_event_that_always_meets_an_outage_does_not_come_with_each_batch(engine, worker, refuse):
+    add_rows(engine, TABLES, Rows(1, Status.PENDING, age=100, shards=1, name="bad"))
+    add_backlog(engine, 10)
+    batches = refuse(lambda batch, row: "bad" in row.event.channel and OutcomeKind.UNAVAILABLE)
+    worker._process.outbox.poller.run_once(lambda: len(batches) < 40)
+    assert len(batches) >= 40
+    assert sum("bad" in row.event.channel for rows in batches for row in rows) <= 5
+
+
+@ON_ONE_DATABASE
+def test_replays_keep_their_order_during_a_drain(engine, producer, worker):
+    record(producer, engine, "dead", 150)
+    make_dead(engine, "sequence % 3 <> 0")
+    wait_until(lambda: worker.run_once() == 0 and "PENDING" not in statuses(engine))
+    add_backlog(engine, 5)
+    replayed = []
+
+    def replay(rows):
+        replayed.extend(row.event.sequence for row in rows if row.replays)
+        worker.dead_letters.replay(DeadLetterFilter())
+
+    with before_sending(replay):
+        drain(worker, engine)
+    assert replayed == [sequence for sequence in range(150) if sequence % 3]
+
+
+@ON_ONE_DATABASE
+def test_a_new_leader_finds_the_event_that_became_due_just_before(engine, producer, worker, refuse):
+    add_backlog(engine, 5)
+    record(producer, engine, "timer")
+    batches = refuse(lambda batch, row: None)
+    worker._process.outbox.poller.run_once(lambda: len(batches) < 7)
+    assert "room:timer" in {row.event.channel for rows in batches for row in rows}

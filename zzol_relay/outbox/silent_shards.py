@@ -28,7 +28,7 @@ class SilentShards:
         """Take the shards of one batch."""
         outages = {key: each for key, each in self._outages.items() if key not in answered}
         for key in unavailable:
-            earlier = outages.get(key, _Outages()).in_a_row
+            earlier = self._outages.get(key, _Outages()).in_a_row
             delay = backoff(earlier, 1.0, base=_BACKOFF_SECONDS, cap=_MAX_BACKOFF_SECONDS) if earlier else 0.0
             outages[key] = _Outages(earlier + 1, time.monotonic() + delay)
         self._outages = outages

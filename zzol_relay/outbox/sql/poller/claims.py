@@ -160,7 +160,7 @@ class ClaimStore:
                 return self._claim_new(connection, token, rows, in_flight)
         rows = self._due_rows.lock(connection, holds)
         is_full = len(rows) == self._settings.batch_rows
-        self._new_rows.after_main_claim(connection, is_full=is_full)
+        self._new_rows.after_main_claim(connection, rows)
         if not rows:
             return Claim(token, (), (), False)
         predecessors = predecessors_of_locked(connection, self._t, rows, in_flight)

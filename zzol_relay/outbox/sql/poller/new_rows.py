@@ -7,7 +7,7 @@ saves time: the main claim finds every row that it misses.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -16,7 +16,7 @@ from sqlalchemy import Connection, select
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.outbox.ordering import BatchPlan, DeadLetterPolicy, predecessor_done
+from zzol_relay.outbox.ordering import BatchPlan, DeadLetterPolicy, OutgoingEvent, predecessor_done
 from zzol_relay.outbox.sql.poller.parking import Hold
 from zzol_relay.outbox.sql.poller.predecessor_query import is_before
 
@@ -40,11 +40,14 @@ class NewRows:
     def is_due(self) -> bool:
         return self._cursor is not None and self._batches_until_search <= 0
 
-    def after_main_claim(self, connection: Connection, *, is_full: bool) -> None:
-        if not is_full:
+    def after_main_claim(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
+        if len(rows) < self._batch:
             self._cursor = None
         elif self._cursor is None:
             self._cursor = connection.execute(select(utc_now())).scalar_one()
+            if timedelta(seconds=rows[0].age) > 2 * _MAX_LAG:
+                # Another poller may have begun this drain, and rows have become due since it stopped.
+                self._cursor -= _MAX_LAG
             self._batches_until_search = _BATCHES_BETWEEN_SEARCHES
         else:
             self._batches_until_search -= 1
@@ -63,7 +66,13 @@ class NewRows:
         self._batches_until_search = _BATCHES_BETWEEN_SEARCHES
         t = self._tables.outbox
         now = connection.execute(select(utc_now())).scalar_one()
-        is_new = (t.c.status == Status.PENDING.value, t.c.due_at.between(self._cursor, now))
+        is_new = (
+            t.c.status == Status.PENDING.value,
+            t.c.due_at.between(self._cursor, now),
+            # Old rows that were postponed, repaired or replayed keep their place in the queue.
+            (t.c.created_at >= self._cursor - _MAX_LAG) | (t.c.retry_count > 0),
+            t.c.replays == 0,
+        )
         chosen = select(t.c.id, t.c.channel, t.c.due_at).where(*is_new, *(~hold.covers(t) for hold in holds))
         new: Any = self._tables.by_due(chosen.limit(self._batch))
 
