@@ -5,8 +5,9 @@ The JSON keeps its keys, their order, and the bytes of each value that the class
 
 from __future__ import annotations
 
+import copy
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from zzol_relay.typed.data_type import UNKNOWN_KEY_ERRORS, DataType
 from zzol_relay.typed.idempotence import Path, has_same_items, reveals, unstable_values
 from zzol_relay.typed.objects import COLLECTIONS, is_object, is_root_model, nearest_base
 from zzol_relay.typed.pruning import Key, Pruning
+from zzol_relay.typed.read_back import misread_quantities, serialized_fields
 from zzol_relay.typed.row_input import RowInput
 from zzol_relay.typed.rows import Node, children, joined, replace_rows, resolved, split
 from zzol_relay.typed.shapes import Record, Serialized, Shape, Shapes
@@ -29,9 +31,11 @@ _MISSING = object()
 class Conversion:
     """One pass over the data of one event."""
 
-    def __init__(self, data_type: DataType, data: object) -> None:
+    def __init__(self, data_type: DataType, data: object, unpruned: bytes) -> None:
         self._data_type = data_type
         self._data = data
+        self._unpruned = unpruned
+        self._built: list[tuple[_RowConverter, Any, Raw]] = []
         self.unmasked: set[Key] = set()
         """The fields that keep the row's value, because their validator is not idempotent."""
         self.validated_twice: set[Key] = set()
@@ -45,6 +49,30 @@ class Conversion:
     def of(self, pruned: bytes) -> bytes:
         return bytes(replace_rows(Node(self._data_type.shapes.root, self._data, Raw(pruned)), self._row))
 
+    def misread(self, read: Any) -> Iterator[Key]:
+        """The fields whose serializer gives handlers another number or time. ``read`` is what a handler gets."""
+        fields = serialized_fields(self._data_type.shapes)
+        if not fields:
+            return
+        for converter, model, text in self._built:
+            # An event that handlers cannot read has its own warning.
+            with suppress(Exception):
+                yield from misread_quantities(model, read if model is self.model else converter.read(text), fields)
+
+    @functools.cached_property
+    def _with_excluded(self) -> dict[tuple[Record, int], Raw]:
+        """By declared class and id, each row's pruned JSON, in which the excluded fields have stayed."""
+        shapes = self._data_type.shapes
+        excluded = {(record.cls.__name__, key) for record in shapes.records for key in record.excluded}
+        text = Pruning(shapes, excluded).of(self._data, self._unpruned)
+        texts: dict[tuple[Record, int], Raw] = {}
+
+        def collect(record: Record, row: Node) -> Raw:
+            return texts.setdefault((record, id(row.value)), row.text)
+
+        replace_rows(Node(shapes.root, self._data, Raw(text)), collect)
+        return texts
+
     def _row(self, record: Record, row: Node) -> Raw:
         data_type = self._data_type
         try:
@@ -53,13 +81,14 @@ class Conversion:
                 converter = _RowConverter(data_type.shapes, data_type.shapes.root, data_type.adapter)
             else:
                 converter = _RowConverter(data_type.shapes, record, _adapter_of(record.cls))
-            model, text = converter.convert(row)
+            model, text = converter.convert(row, lambda: self._with_excluded.get((record, id(row.value))))
         except Exception as error:
             # The application's validators and serializers may raise anything, and their messages may quote values.
             self.failed[record.cls.__name__, "*"] = type(error).__name__
             return row.text
         if row.value is self._data:
             self.model = model
+        self._built.append((converter, model, text))
         self.failed |= converter.failed
         self.unmasked |= converter.unmasked
         self.validated_twice |= converter.validated_twice
@@ -102,8 +131,17 @@ class _RowConverter:
         self.without_alias: set[Key] = set()
         self.validated_twice: set[Key] = set()
 
-    def convert(self, row: Node) -> tuple[Any, Raw]:
-        given, model = self._build_with_columns(row) or self._build(row)
+    def read(self, text: Raw) -> Any:
+        return _validated(self._adapter.validate_json, bytes(text))
+
+    def convert(self, row: Node, with_excluded: Callable[[], Raw | None] = lambda: None) -> tuple[Any, Raw]:
+        try:
+            given, model = self._build_with_columns(row) or self._build(row)
+        except Exception:
+            # The attributes do not fit, but the row's JSON has passed the check. So the masks can be applied to that.
+            text = with_excluded() or row.text
+            given = decode_data(bytes(text))
+            model = self.read(text)
         written = self._written(model)
         if written == bytes(row.text):
             return model, row.text
@@ -161,7 +199,7 @@ class _RowConverter:
 
     def _reads_as(self, text: Raw, written: bytes) -> bool:
         with suppress(Exception):
-            return self._written(_validated(self._adapter.validate_json, bytes(text))) == written
+            return self._written(self.read(text)) == written
         return False
 
     def _build_with_columns(self, row: Node) -> tuple[Any, Any] | None:
@@ -177,7 +215,19 @@ class _RowConverter:
         return None
 
     def _build(self, row: Node, *suffixes: str) -> tuple[Any, Any]:
-        values = self._input.of(row, suffixes)
+        # In a union, a refused field need not raise: it can select another member, which lacks the masks.
+        if not self._shapes.has_choices:
+            with suppress(Exception):
+                return self._build_from(self._input.of(row, suffixes))
+        return self._build_from(self._input.of(row, suffixes, self._accepts))
+
+    def _accepts(self, cls: type, values: dict[str, Any]) -> bool:
+        with suppress(Exception):
+            self._converter_of(cls)._build_from(copy.deepcopy(values))
+            return True
+        return False
+
+    def _build_from(self, values: Any) -> tuple[Any, Any]:
         given = self._input.plain(values)
         with suppress(Exception):
             return given, _validated(self._adapter.validate_python, values)
@@ -276,12 +326,38 @@ class _RowConverter:
             field = (record.cls.__name__, name if slot else "*")
             if key != written_as:
                 self.without_alias.add(field)
-            merged[key] = self._merged(child, old.child(old_parts, fallbacks, key)._replace(field=field))
+            text = self._serialized_once(record, new.value, written_as, child) if slot else child.text
+            position = old.child(old_parts, fallbacks, key)._replace(field=field)
+            merged[key] = self._merged(child._replace(text=text), position)
         if record.extra != "allow" and not record.has_serializer:
             # Pruning has left these keys, because a validator needs them.
             merged = {key: text for key, text in old_parts.items() if key not in record.slots} | merged
         in_order = {key: merged[key] for key in old_parts if key in merged}
         return joined(in_order | merged)
+
+    def _serialized_once(self, record: Record, holder: Any, key: str, field: Node) -> Raw:
+        """The field's JSON. If the row and its class write a column alike, one must not repeat the other.
+
+        If they differ, either may be a mask, so both apply.
+        """
+        name = record.slots[key].name
+        column = self._input.column_behind(record.cls, name, field.value)
+        if column is None or column.text == field.text:
+            return field.text
+        # The application's serializers may raise anything.
+        with suppress(Exception):
+            # Only a copy gets the column, so that no other field can reveal it. The class may be frozen.
+            with_column = copy.copy(holder)
+            object.__setattr__(with_column, name, column.value)
+            written = _adapter_of(record.cls).dump_python(with_column, mode="json", warnings=False)
+            if _is_same(written[key], decode_data(bytes(column.text))) and self._writes(record, holder, key, field):
+                return column.text
+        return field.text
+
+    def _writes(self, record: Record, holder: Any, key: str, field: Node) -> bool:
+        """Whether the field's JSON is that of its own class, which no outer serializer has masked."""
+        written = _adapter_of(record.cls).dump_python(holder, mode="json", warnings=False)
+        return _is_same(written[key], decode_data(bytes(field.text)))
 
     def _adds(self, record: Record, holder: Any, key: str, text: Raw, old: _Position) -> bool:
         """Whether to send a field that the row's JSON does not have at this position."""

@@ -9,13 +9,15 @@ import dataclasses
 import functools
 from collections import deque
 from collections.abc import Iterator, Mapping
-from datetime import datetime
+from datetime import date, datetime, time, timedelta
 from enum import Enum
+from numbers import Number
 from typing import Any, NamedTuple
 
 from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.typed.idempotence import has_same_items
 from zzol_relay.typed.objects import SCALARS, is_mapped, is_object
-from zzol_relay.typed.pruning import values_like
+from zzol_relay.typed.pruning import Key, values_like
 from zzol_relay.typed.shapes import Shapes, is_base_model
 
 _SEQUENCES = (list, tuple, deque)
@@ -50,15 +52,45 @@ def changes_in(recorded: Any, read: Any, shapes: Shapes) -> Iterator[Change]:
 
 def changes_without_masks(built: Any, read: Any, shapes: Shapes) -> Iterator[Change]:
     """The changes in a model that was built from a row. Its serializers are meant to change values."""
-    masked = {
+    masked = serialized_fields(shapes)
+    for change in changes_in(built, read, shapes):
+        if change.fix != _FOR_OTHERS or (change.model, change.field) not in masked:
+            yield change
+
+
+def misread_quantities(built: Any, read: Any, serialized: set[Key]) -> Iterator[Key]:
+    """The fields with a serializer in which a number or a time is read back as another value."""
+    stack = [(("", ""), built, read)]
+    seen = set()
+    while stack:
+        field, before, after = stack.pop()
+        if isinstance(before, Number | date | time | timedelta) and not isinstance(before, bool):
+            if field in serialized and not _is_same_quantity(before, after):
+                yield field
+        elif is_object(before) and type(before) is type(after) and id(after) not in seen:
+            seen.add(id(after))
+            for name in _fields(after.__class__):
+                is_sent = not is_model(after) or name in after.model_fields_set
+                if is_sent:
+                    stack.append(((type(after).__name__, name), _value_of(before, name), _value_of(after, name)))
+        elif not _is_unchanged(before, after) and not has_same_items(before, after):
+            stack += [(field, *pair) for pair in _pairs(before, after)]
+
+
+def _is_same_quantity(before: Any, after: Any) -> bool:
+    are_times = isinstance(before, datetime) and isinstance(after, datetime)
+    if are_times and (before.utcoffset() is None) != (after.utcoffset() is None):
+        return False
+    return _is_equal(before, after)
+
+
+def serialized_fields(shapes: Shapes) -> set[Key]:
+    return {
         (record.cls.__name__, slot.name)
         for record in shapes.records
         for slot in record.slots.values()
         if slot.has_serializer or record.has_serializer
     }
-    for change in changes_in(built, read, shapes):
-        if change.fix != _FOR_OTHERS or (change.model, change.field) not in masked:
-            yield change
 
 
 def _changes(recorded: Any, read: Any, shapes: Shapes, ancestor_ids: set[int]) -> Iterator[Change]:

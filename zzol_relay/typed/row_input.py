@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from zzol_relay.base.events.data import decode_data
@@ -24,6 +24,9 @@ from zzol_relay.typed.objects import (
 from zzol_relay.typed.rows import Node, children, has_rows, resolved, split
 from zzol_relay.typed.shapes import Record, Shapes
 
+Accepts = Callable[[type, dict[str, Any]], bool]
+"""Whether a declared class can be built from an input."""
+
 
 class RowInput:
     """Reads one row. The input has copies, so a validator can neither change the row nor run a query."""
@@ -34,20 +37,31 @@ class RowInput:
         """By declared class and field name, the key in the row's JSON."""
         self.unwritten: set[tuple[type, str]] = set()
         """The declared fields that the row has, and leaves out of its JSON. Only validators get them."""
+        self._rewritten: dict[tuple[type, str], dict[object, Node]] = defaultdict(dict)
 
-    def of(self, node: Node, suffixes: tuple[str, ...] = ()) -> Any:
-        """The input for a node with pruned JSON. Each undeclared column is added under its name plus each suffix."""
+    def column_behind(self, cls: type, name: str, value: Any) -> Node | None:
+        """The column that the row's own serializer has written as ``value``, if there is one."""
+        columns = self._rewritten.get((cls, name))
+        return columns.get(_hashable(self.plain(value))) if columns and _is_column_value(value) else None
+
+    def of(self, node: Node, suffixes: tuple[str, ...] = (), accepts: Accepts | None = None) -> Any:
+        """The input for a node with pruned JSON. Each undeclared column is added under its name plus each suffix.
+
+        With ``accepts``, it leaves out the unwritten fields that their class refuses.
+        """
         if node.shape is None or (parts := split(node.text)) is None:
             is_known = node.value is not None and _is_column_value(node.value)
             return _copy_of(node.value) if is_known else decode_data(bytes(node.text))
         node = resolved(node)
         if isinstance(parts, list):
-            return [self.of(child, suffixes) for _, child in children(node, parts)]
+            return [self.of(child, suffixes, accepts) for _, child in children(node, parts)]
         if isinstance(node.shape, Record):
-            return self._fields(node.shape, node, parts, suffixes)
-        return {key: self.of(child, suffixes) for key, child in children(node, parts)}
+            return self._fields(node.shape, node, parts, suffixes, accepts)
+        return {key: self.of(child, suffixes, accepts) for key, child in children(node, parts)}
 
-    def _fields(self, record: Record, node: Node, parts: dict[str, Any], suffixes: tuple[str, ...]) -> Any:
+    def _fields(
+        self, record: Record, node: Node, parts: dict[str, Any], suffixes: tuple[str, ...], accepts: Accepts | None
+    ) -> Any:
         keys = {record.slots[key].name: key for key in parts if key in record.slots}
         self.keys[record.cls] |= keys
         match = Match(node.value, record)
@@ -55,10 +69,16 @@ class RowInput:
             return copy.deepcopy(node.value)
         values = {}
         for key, child in children(node, parts):
-            if key not in record.computed:
-                # What the row's own serializer masks must stay masked.
-                source = child._replace(value=None) if self._is_rewritten_by_row(match, key, child) else child
-                values[key] = self.of(source, suffixes)
+            if key in record.computed:
+                continue
+            is_rewritten = self._is_rewritten_by_row(match, key, child)
+            # What the row's own serializer masks must stay masked.
+            source = child._replace(value=None) if is_rewritten else child
+            values[key] = self.of(source, suffixes, accepts)
+            if is_rewritten and _is_column_value(child.value):
+                columns = self._rewritten[record.cls, record.slots[key].name]
+                columns[_hashable(values[key])] = child._replace(value=_copy_of(child.value))
+        optional = []
         for name, value in _attributes_of(node.value).items():
             slot = record.slots.get(name)
             is_present = name in parts or (slot.name if slot else name) in keys
@@ -67,9 +87,11 @@ class RowInput:
             if slot:
                 self.unwritten.add((record.cls, slot.name))
                 values[name] = _copy_of(value)
+                if slot.name not in record.required_excluded:
+                    optional.append(name)
             elif record.extra != "allow":
                 values |= {f"{name}{suffix}": _copy_of(value) for suffix in suffixes}
-        return values
+        return _without_refused(record.cls, values, optional, accepts) if accepts and optional else values
 
     def _is_rewritten_by_row(self, match: Match, key: str, field: Node) -> bool:
         """Whether the row has written the field in a way of its own, which the declared class would not repeat."""
@@ -125,6 +147,26 @@ class RowInput:
         fields.update(self.plain(getattr(value, "model_extra", None) or {}))
         fields.excluded = record.excluded
         return fields
+
+
+def _without_refused(cls: type, values: dict[str, Any], optional: list[str], accepts: Accepts) -> dict[str, Any]:
+    """Leave out only the optional fields that the class refuses, because a mask may depend on the others."""
+
+    def without(names: set[str]) -> dict[str, Any]:
+        return {name: value for name, value in values.items() if name not in names}
+
+    nulls = {name for name in optional if values[name] is None}
+    for left_out in (set(), nulls, set(optional)):
+        if accepts(cls, without(left_out)):
+            for name in sorted(left_out):
+                if accepts(cls, without(left_out - {name})):
+                    left_out.remove(name)
+            return without(left_out)
+    return values
+
+
+def _hashable(plain: Any) -> object:
+    return plain if type(plain) in SCALARS else (repr(plain),)
 
 
 def _attributes_of(value: Any) -> Mapping[str, Any]:

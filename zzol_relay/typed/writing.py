@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import sys
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -150,7 +150,7 @@ class TypeWriter:
         if result.read is _UNREADABLE:
             self._warn_of_fields(row_warnings.unreadable, whole)
         if not conversion.failed:
-            self._warn_of_changes(text, result.read, data, result.built)
+            self._warn_of_changes(text, result.read, data, result.built, conversion.misread(result.read))
         return result.text
 
     def _convert_with(
@@ -178,7 +178,7 @@ class TypeWriter:
     def _convert(self, data: object, text: bytes, read: Any) -> tuple[_Result, Conversion]:
         is_pruned = self._has_only_declared_keys(data, text, read)
         pruned = _Result(text, read) if is_pruned else self._prune(data, text, read)
-        conversion = Conversion(self._data_type, data)
+        conversion = Conversion(self._data_type, data, text)
         converted = pruned.text if pruned.is_rewritten else conversion.of(pruned.text)
         if converted == pruned.text:
             return pruned, conversion
@@ -368,11 +368,14 @@ class TypeWriter:
             # A validator may raise KeyError for a key that it misses.
             return _UNREADABLE
 
-    def _warn_of_changes(self, text: bytes, read: Any, data: object, built: object = None) -> None:
+    def _warn_of_changes(
+        self, text: bytes, read: Any, data: object, built: object = None, misread: Iterable[Key] = ()
+    ) -> None:
         if len(text) > _LARGE_EVENT_BYTES:
             number = next(self._large_events)
             if number >= _UNSAMPLED_EVENTS and number % _SAMPLE_INTERVAL:
                 return
+        self._warn_of_fields(row_warnings.misread, misread)
         changes = changes_in(data, read, self._shapes)
         if built is not None:
             changes = itertools.chain(changes_without_masks(built, read, self._shapes), changes)
@@ -399,7 +402,7 @@ class TypeWriter:
                 extra=self._where | {"keys": _listed(keys)},
             )
 
-    def _warn_of_fields(self, warn: row_warnings.Warn, fields: Collection[Key], **details: str) -> None:
+    def _warn_of_fields(self, warn: row_warnings.Warn, fields: Iterable[Key], **details: str) -> None:
         for model, field in fields:
             if self._is_first((warn, model, field)):
                 warn(self._where | {"field": f"{model}.{field}"} | details)

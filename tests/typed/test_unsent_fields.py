@@ -1,0 +1,65 @@
+"""A field of a row that is not sent never unmasks one that is."""
+
+from typing import Annotated, Any
+
+import pytest
+import sqlmodel
+from pydantic import BaseModel, BeforeValidator, Field, PlainSerializer, create_model, model_validator
+
+from tests.typed.test_declared_fields import SECRET
+from tests.typed.test_failing_closed import row, warnings_with
+from tests.typed.test_rows import Masked, Starred, Table, sent
+
+MASKED = {"email": "h***"}
+
+
+class AccountRow(Table, table=True):
+    email: str = sqlmodel.Field(SECRET, primary_key=True)
+    note: str | None = sqlmodel.Field(None, exclude=True)
+    is_shy: bool | None = sqlmodel.Field(None, exclude=True)
+
+
+@pytest.mark.parametrize("mask", [Masked, Starred])
+@pytest.mark.parametrize("exclude", [False, True])
+@pytest.mark.parametrize(
+    ("annotation", "note"), [(str, None), (int, "text"), (Annotated[str, BeforeValidator(str.strip)], None)]
+)
+def test_an_excluded_column_that_the_model_refuses(mask, exclude, annotation, note, caplog):
+    model = create_model("Shown", email=mask, note=(annotation, Field("", exclude=exclude)))
+    assert sent(model, AccountRow(note=note)) == MASKED
+    assert not warnings_with("unmasked", caplog)
+
+
+def test_the_columns_that_fit_still_decide_the_mask_of_each_row():
+    class Shown(BaseModel):
+        email: str
+        note: str = Field("", exclude=True, max_length=1)
+        is_shy: bool = Field(False, exclude=True)
+
+        @model_validator(mode="after")
+        def _hide(self):
+            self.email = "" if self.is_shy else self.email
+            return self
+
+    rows = [AccountRow(email="open"), AccountRow(is_shy=True), AccountRow(is_shy=True, note="long")]
+    data = sent(create_model("Outer", to=list[Shown]), row(to=rows))
+    assert [each["email"] for each in data["to"]] == ["open", "", ""]
+
+
+def test_a_refused_column_does_not_choose_another_member_of_a_union():
+    members = create_model("Shown", email=Masked, note=(str, "")) | create_model("Open", email=str)
+    assert sent(create_model("Outer", to=members), row(to=AccountRow())) == {"to": MASKED}
+
+
+@pytest.mark.parametrize(
+    ("column", "declared", "value"),
+    [
+        (Annotated[str | None, PlainSerializer(lambda note: note or "")], str, None),
+        (Any, create_model("Note", text=str), row(text=SECRET)),
+    ],
+)
+def test_a_required_excluded_field_that_fits_only_as_the_row_writes_it(column, declared, value):
+    data = create_model("Source", email=str, note=column)(email=SECRET, note=value)
+    model = create_model("Shown", email=Masked, note=(declared, Field(exclude=True)))
+    assert sent(model, data) == MASKED
+    assert sent(create_model("Outer", to=list[model]), {"to": [data]}) == {"to": [MASKED]}
