@@ -321,7 +321,7 @@ def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
 
 def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     dialect = engine.dialect
-    uses_pymysql = dialect.is_async or dialect.loaded_dbapi is pymysql
+    uses_pymysql = dialect.is_async or dialect.loaded_dbapi.__name__ == "pymysql"
     if uses_pymysql:
         check_pymysql()
     if own_creator(engine) is not None:

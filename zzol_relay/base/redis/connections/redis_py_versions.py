@@ -39,7 +39,7 @@ class _ParserWithErrorCodes(DefaultParser):  # type: ignore[misc,valid-type]
 @functools.cache
 def check_redis_py() -> None:
     """Raise ``ConfigurationError`` now if ``socket_of`` would fail later."""
-    require("redis", redis.Connection(protocol=2), "_sock")  # type: ignore[no-untyped-call]
+    require("redis", redis.Connection(protocol=2), "_sock")
 
 
 def socket_of(connection: Any) -> Any:
