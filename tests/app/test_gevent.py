@@ -91,3 +91,108 @@ def test_greenlets_can_start_threads_of_pools_at_the_same_time(sqlite_engine, sq
             print([each.get() for each in [gevent.spawn(add, number) for number in range(3)]])
     """
     assert run_child(script, sqlite_url, redis_server.url).output(45) == ["[1, 2, 3]"]
+
+
+OVERLAPPING_HANDLERS = """
+import os, sys
+if sys.argv[1] == "preloaded":
+    import asyncio
+from gevent import monkey; monkey.patch_all()
+import asyncio, queue, threading
+from sqlalchemy import create_engine
+from zzol_relay import Relay, Stream
+
+engine = create_engine(os.environ["DATABASE_URL"])
+relay = Relay(engine, [Stream(name="room", groups=True)], redis_url=os.environ["REDIS_URL"], redis_timeout=10)
+begun, results = queue.Queue(), queue.Queue()
+view_has_ended = threading.Event()
+
+async def work():
+    begun.put(None)
+    while not view_has_ended.is_set():
+        await asyncio.sleep(0.001)
+    return "done"
+
+def send():
+    return asyncio.run_coroutine_threadsafe(work(), asyncio.get_event_loop()).result(10)
+
+def run():
+    return asyncio.run(work())
+
+def complete():
+    try:
+        loop = asyncio.get_event_loop()
+    except RuntimeError:
+        loop = asyncio.new_event_loop()
+    try:
+        return loop.run_until_complete(work())
+    finally:
+        loop.close()
+
+@relay.consumer("note", stream="room", own_transaction=True)
+def note(session, event):
+    try:
+        globals()[event.type]()
+        results.put(globals()[event.type]())
+    except Exception as error:
+        begun.put(None)
+        results.put(repr(error))
+
+async def view(way):
+    own = asyncio.get_running_loop()
+    for key in "AB":
+        relay.publish_sync(f"room:{key}", way)
+        begun.get(timeout=20)
+    assert asyncio.get_running_loop() is own
+
+with relay:
+    for way in sys.argv[2:]:
+        begun = queue.Queue()
+        view_has_ended.clear()
+        asyncio.run(view(way))
+        view_has_ended.set()
+        print(way, results.get(timeout=20), results.get(timeout=20))
+"""
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("order", ["patched first", "preloaded"])
+def test_overlapping_handlers_run_coroutines_beside_an_async_view(order, effects, child_env, run_child):
+    ways = ["run", "complete", "send"]
+    child = run_child(OVERLAPPING_HANDLERS, order, *ways, **child_env)
+    assert child.output(60) == [f"{way} done done" for way in ways]
+
+
+@ON_ONE_DATABASE
+def test_the_task_of_a_listener_commits_with_an_async_session(effects, child_env, run_child):
+    script = """
+        from gevent import monkey; monkey.patch_all()
+        import asyncio, os, queue
+        from sqlalchemy import make_url
+        from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+        from zzol_relay import Relay, Stream
+        from zzol_relay.app.internals import process_of
+
+        engine = create_async_engine(make_url(os.environ["DATABASE_URL"]).set(drivername="mysql+aiomysql"))
+        relay = Relay(engine, [Stream(name="room")], redis_url=os.environ["REDIS_URL"], redis_timeout=10, worker=False)
+        tasks, ended = [], queue.Queue()
+
+        async def answer():
+            async with AsyncSession(engine) as session, session.begin():
+                await relay.arecord(session, "room:A", "pong")
+            await engine.dispose()
+
+        def listen(stream, entries):
+            if entries[0].type == "ping":
+                tasks.append(asyncio.create_task(answer()))
+            else:
+                tasks[0].add_done_callback(ended.put)
+
+        process_of(relay).subscribe_in_background("room", listen, print)
+        with relay:
+            relay.publish_sync("room:A", "ping")
+            print(ended.get(timeout=10).exception())
+    """
+    child = run_child(script, **child_env)
+    assert child.output(60) == ["None"]
+    assert "RuntimeError" not in str(child.errors)

@@ -1,5 +1,7 @@
 """Under gevent, background loops and the application's own loop share one native thread."""
 
+import platform
+
 import pytest
 
 PROGRAM = """
@@ -57,3 +59,36 @@ print(greenlet.gettrace() is profiler, *sys.get_asyncgen_hooks())
 @pytest.mark.extended
 def test_each_loop_keeps_its_own_state_across_greenlet_switches(run_child):
     assert run_child(PROGRAM).output() == ["True None None"]
+
+
+WITHOUT_A_NAME = """
+from gevent import monkey; monkey.patch_all()
+import asyncio, sys, threading
+from zzol_relay.base.background.event_loop import call_with_loop, new_event_loop
+from zzol_relay.base.errors import ConfigurationError
+
+if sys.argv[1] == "_thread_id":
+    asyncio.BaseEventLoop._thread_id = property(fset=lambda loop, value: None)
+    asyncio.BaseEventLoop.is_running = lambda loop: False
+else:
+    delattr(asyncio, sys.argv[1])
+try:
+    loop = new_event_loop()
+except ConfigurationError as error:
+    print(error)
+else:
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    print(call_with_loop(asyncio.get_running_loop) is loop)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", ["_set_running_loop", "_enter_task", "_leave_task", "_thread_id"])
+def test_a_missing_private_name_of_asyncio_is_refused_at_the_start(name, run_child):
+    (line,) = run_child(WITHOUT_A_NAME, name).output()
+    assert f"Python {platform.python_version()} lacks {name}" in line
+
+
+@pytest.mark.extended
+def test_the_running_loop_is_read_in_the_public_way(run_child):
+    assert run_child(WITHOUT_A_NAME, "_get_running_loop").output() == ["True"]

@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
+from zzol_relay.base.background.event_loop import call_beside_loop
 from zzol_relay.base.database.connections.errors import is_read_only
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_permanently, prepare_pool
@@ -84,7 +85,8 @@ class TransactionAdapter:
         """Call a function that opens a transaction."""
         if self._is_async:
             return greenlet_spawn(function, *arguments)
-        return asyncio.get_running_loop().run_in_executor(self._threads, function, *arguments)
+        loop = asyncio.get_running_loop()
+        return loop.run_in_executor(self._threads, call_beside_loop, loop, function, *arguments)
 
     @contextmanager
     def begin(self, span: HandlerSpan) -> Iterator[Transaction[HandlerCalls]]:
