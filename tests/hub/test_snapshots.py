@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import create_engine, text
@@ -10,8 +11,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import add, key, serving
 from tests.support.outbox import execute
-from tests.support.waiting import until
-from zzol_relay import Stream
+from tests.support.waiting import until, wait_until
+from zzol_relay import RetryLater, Stream
+from zzol_relay.app.internals import process_of
 from zzol_relay.hub import Snapshot
 
 
@@ -170,3 +172,75 @@ async def test_the_snapshot_of_a_consumer(direct, engine, make_relay, redis_clie
         go_on.set()
         await asyncio.to_thread(send, 3)
         await peer.has(2, 3)
+
+
+@pytest.fixture
+def scorer(engine, relay_tables, make_relay, redis_client, monkeypatch):
+    """A relay whose consumer defers ignored events for ever, and never finishes the others."""
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.deferred_lanes.DEFER_SECONDS", 3600)
+
+    def declare(**options):
+        relay = make_relay(engine, [Stream(name="room", groups=True)], start=False)
+
+        @relay.consumer("scores", stream="room", **options)
+        def keep(session, event):
+            raise RetryLater("closed", after=3600)
+
+        return relay
+
+    def send(channel, type_, data, *, direct=False):
+        with relay.begin(engine) as connection:
+            relay.publish_sync(channel, type_, data) if direct else relay.record(connection, channel, type_, data)
+        sent.append(data)
+        wait_until(lambda: [each["entries-read"] for each in redis_client.xinfo_groups(key("A"))] == [len(sent)])
+
+    sent = []
+    with declare(types=["scored"]) as relay:
+        process_of(relay).beat()
+        yield SimpleNamespace(send=send, declare=declare)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("direct", [False, True], ids=["recorded", "direct"])
+@pytest.mark.parametrize("size", [1, 64_000])
+async def test_a_newcomer_gets_no_event_that_the_consumer_ignores(direct, size, scorer, engine, make_relay):
+    relay = make_relay(engine, [Stream(name="room", groups=True)], start=False)
+
+    def snapshot(member):
+        return relay.snapshot(member.channel, lambda session: Snapshot([]) if direct else [], consumer="scores")
+
+    scorer.send("room:B", "chat", "elsewhere", direct=direct)
+    for _ in range(10):
+        scorer.send("room:A", "chat", "x" * size, direct=direct)
+    async with relay, serving(relay, snapshot=snapshot) as server:
+        ann = await server.peer()
+        assert (await ann.subscribe()).get("data") == []
+        assert ann.data == []
+        scorer.send("room:A", "scored", 1, direct=direct)
+        scorer.send("room:A", "chat", 2, direct=direct)
+        bob = await server.peer("A", user="bob")
+        await asyncio.gather(ann.has(1, 2), bob.has(1, 2))
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(
+    ("options", "sequence"),
+    [({"types": ["won"]}, 1), ({"types": ["won", "chat"]}, 0), ({}, 0), ({"types": ["won"], "unknown": "leave"}, 0)],
+)
+async def test_an_event_is_skipped_only_if_every_process_ignores_it(options, sequence, scorer):
+    scorer.send("room:A", "chat", 1)
+    other = scorer.declare(**options)
+    process_of(other).beat()
+    assert (await other.snapshot("room:A", lambda session: [], consumer="scores")).sequence == sequence
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_an_ignored_event_after_a_missing_one_is_not_skipped(scorer, engine, redis_client):
+    for number in (1, 2, 3):
+        scorer.send("room:A", "chat", number)
+    _, (second, _), _ = redis_client.xrange(key("A"))
+    redis_client.xack(key("A"), "scores", second)
+    assert (await scorer.declare().snapshot("room:A", lambda session: [], consumer="scores")).sequence == 1

@@ -2,13 +2,16 @@
 
 A snapshot is a channel's state with the position from which a client follows its events. In a ``Reading``, ``recorded``
 is the channel's last sequence in the outbox, and ``handled`` the last that the consumer has processed.
+
+A consumer finishes the events that it ignores up to a second late. They change no state, so a snapshot counts them as
+handled once the consumer has read them. Otherwise a newcomer would get events from before its join.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
-from typing import Any
+from collections.abc import AsyncIterable, Callable, Sequence
+from contextlib import AsyncExitStack, aclosing, closing
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -22,9 +25,15 @@ from zzol_relay.base.database.connections.pools import protect_pool
 from zzol_relay.base.database.connections.tcp_limits import checking_out, prepare_pool
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.redis.connections.async_client import AsyncClient
+from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
-from zzol_relay.hub.redis.history import handled_until
+from zzol_relay.hub.redis.consumer_progress import read_entries, read_progress
+from zzol_relay.hub.redis.history import id_before
+from zzol_relay.hub.sql.consumer_types import HandledTypes, read_handled_types
 from zzol_relay.hub.sql.snapshots import Reading, read_at_one_moment
+
+T = TypeVar("T")
 
 _THREADS = 16
 
@@ -51,18 +60,34 @@ class Snapshots:
             reading = await self._with_connection(read_all)
             return hubs.Snapshot(reading.state, sequence=reading.recorded)
 
+        key = key_among(keys, channel)
         # Ask Redis first: a consumer commits before it acknowledges, so the tables have all that it has acknowledged.
-        acknowledged = await handled_until(self._settings, key_among(keys, channel), consumer)
-        reading = await self._with_connection(read_all)
-        if isinstance(reading.state, hubs.Snapshot):
-            # The sequence too, because a repair gives new entry ids to events that the consumer has handled.
-            entry_id = max(acknowledged, reading.state.id or "0-0", key=entry_order)
-            return hubs.Snapshot(reading.state.data, entry_id, reading.handled)
-        # If the consumer has caught up with this channel, its lag in other channels does not matter.
-        is_up_to_date = reading.handled == reading.recorded
-        return hubs.Snapshot(reading.state, None if is_up_to_date else acknowledged, reading.handled)
+        with self._redis(key) as client:
+            progress = await read_progress(client, key, consumer)
 
-    async def _with_connection(self, work: Callable[[Connection], Reading]) -> Reading:
+        def read_with_types(connection: Connection) -> tuple[Reading, HandledTypes | None]:
+            reading = read_all(connection)
+            if not progress.pending or _is_up_to_date(reading):
+                return reading, None
+            return reading, read_handled_types(connection, self._tables, consumer, self._settings.heartbeat_interval)
+
+        reading, types = await self._with_connection(read_with_types)
+        state = reading.state if isinstance(reading.state, hubs.Snapshot) else hubs.Snapshot(reading.state)
+        entry_id = max(progress.acknowledged, state.id or "0-0", key=entry_order)
+        if types is not None:
+            later = [each for each in progress.pending if entry_order(each) > entry_order(entry_id)]
+            with self._redis(key) as client:
+                async with aclosing(read_entries(client, key, later)) as entries:
+                    needed, handled = await _skip_ignored(entries, channel, types, reading.handled)
+            reading = reading._replace(handled=handled)
+            entry_id = max(entry_id, id_before(needed) if needed else progress.until, key=entry_order)
+        # The sequence too, because a repair gives new entry ids to events that the consumer has handled.
+        return hubs.Snapshot(state.data, None if _is_up_to_date(reading) else entry_id, reading.handled)
+
+    def _redis(self, key: str) -> closing[AsyncClient]:
+        return closing(AsyncClient(self._settings.redis_url, timeout=self._settings.redis_timeout, key=key))
+
+    async def _with_connection(self, work: Callable[[Connection], T]) -> T:
         engine = self._engine
         timeout = self._settings.database_timeout
         protect_pool(engine)
@@ -73,7 +98,7 @@ class Snapshots:
                     connection = await stack.enter_async_context(engine.connect())
                 return await connection.run_sync(work)
 
-        def on_thread() -> Reading:
+        def on_thread() -> T:
             with self._share.slot(for_snapshot=True):
                 with checking_out(timeout):
                     connection = engine.connect()
@@ -82,3 +107,26 @@ class Snapshots:
 
         prepare_pool(engine)
         return await self._threads.run(on_thread)
+
+
+def _is_up_to_date(reading: Reading) -> bool:
+    """If the consumer has caught up with a channel of recorded events, its lag in other channels does not matter."""
+    return reading.handled == reading.recorded and not isinstance(reading.state, hubs.Snapshot)
+
+
+async def _skip_ignored(
+    pending: AsyncIterable[Entry], channel: str, types: HandledTypes, handled: int
+) -> tuple[str | None, int]:
+    """The id of the channel's first entry that the state may lack, and the sequence that is handled before it."""
+    room = channel.partition(":")[2]
+    async for entry in pending:
+        if entry.key != room:
+            continue
+        sequence = entry.sequence
+        if sequence is not None and sequence <= handled and not entry.replayed:
+            continue
+        follows_gap = sequence is not None and sequence > handled + 1
+        if follows_gap or not types.ignores(entry.type):
+            return entry.id, handled
+        handled = max(handled, sequence or 0)
+    return None, handled

@@ -6,6 +6,7 @@
 4. ``member_sweeper``: removes the members of dead hubs.
 5. ``inbox``: takes a client's command to the hub that has its connection.
 6. ``directory``: what an operator sees of hubs and their members.
+7. ``consumer_progress``: which entries a consumer has acknowledged, for snapshots.
 
 The scripts are ``quiet_channels.lua``, ``registry.lua``, ``user_table.lua`` and ``inbox.lua``.
 """

@@ -19,7 +19,7 @@ from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.errors import describe
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.epochs import epoch_command
-from zzol_relay.base.redis.info import group_infos, stream_info
+from zzol_relay.base.redis.info import stream_info
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.hub.redis.quiet_channels import quiet_until, read_marker, write_markers
 
@@ -300,20 +300,8 @@ class _State:
         return "complete" if self.complete_after(after) == after else "trimmed"
 
 
-async def handled_until(settings: Settings, key: str, consumer: str) -> str:
-    """The id up to which a consumer has acknowledged every entry of a shard. Raises ``BrokerError``."""
-    client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
-    try:
-        (groups,) = await client.run(("XINFO", "GROUPS", key))
-        group = group_infos(groups).get(consumer)
-        if group is None:
-            return "0-0"
-        ((_, oldest_pending, *_),) = await client.run(("XPENDING", key, consumer))
-        if oldest_pending is None:
-            return group.last_read
-        return _text(_before(entry_order(oldest_pending.decode())))
-    finally:
-        client.close()
+def id_before(entry_id: str) -> str:
+    return _text(_before(entry_order(entry_id)))
 
 
 def _before(order: _Id) -> _Id:

@@ -1,0 +1,34 @@
+"""Which types of events a consumer handles. The heartbeats say so, because it may run in other processes."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sqlalchemy import Connection
+
+from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.deployment.sql.instances import read_instances
+
+
+class HandledTypes(NamedTuple):
+    """``names`` are joined with ", ", as in a heartbeat."""
+
+    names: str
+
+    def ignores(self, type_: str) -> bool:
+        return f", {type_}, " not in f", {self.names}, "
+
+
+def read_handled_types(
+    connection: Connection, tables: Tables, consumer: str, heartbeat_interval: float
+) -> HandledTypes | None:
+    """The types that any live process handles. None if it may be all of them."""
+    found = set()
+    for instance in read_instances(connection, tables):
+        if consumer not in instance.declares("consumers") or instance.is_silent(heartbeat_interval):
+            continue
+        names = instance.reported("settings").get(f"consumers.{consumer}.types")
+        if not isinstance(names, str) or names == "all types":
+            return None
+        found.add(names)
+    return HandledTypes(", ".join(found)) if found else None
