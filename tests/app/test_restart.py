@@ -397,3 +397,36 @@ def test_nothing_piles_up_over_100_starts(relay, engine):
         gc.enable()
     assert [each for each in handled if each >= 0] == list(range(100))
     assert count_outboxes() <= outboxes + 1
+
+
+# The synchronous stop() cannot close the sockets of an event loop.
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("stops", [True, False], ids=["stopped", "left running"])
+def test_a_kept_subscription_and_projection_go_on_beside_requests(stops, relay):
+    def answer(stream, entries):
+        for entry in entries:
+            if entry.type != "done":
+                relay.publish_soon(entry.reply("done"))
+
+    subscription = relay.subscribe("orders", answer)
+    counts = relay.projection("counts", stream="orders", state=int, apply=lambda state, entry: ((state or 0) + 1, None))
+
+    async def work(total):
+        async with asyncio.timeout(MAX_WAIT), counts:
+            await subscription.start()
+            assert (await relay.request(order("A", 1), timeout=MAX_WAIT)).type == "done"
+            await until(lambda: counts.get("A") == total)
+        if stops:
+            await subscription.stop()
+
+    async def lifespan():
+        async with relay:
+            await work(8)
+
+    for total in (2, 4, 6):
+        with relay:
+            asyncio.run(work(total))
+    asyncio.run(lifespan())
+    assert process_of(relay).realtime.subscription_states() == ()
+    gc.collect()

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import math
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -34,7 +34,7 @@ from zzol_relay.projections import Projection
 from zzol_relay.projections.projection import ProjectionDefinition
 from zzol_relay.recovery.losses.sql.epochs import stored_epoch
 from zzol_relay.subscriptions.redis.reader import LiveReaders
-from zzol_relay.subscriptions.shard import SubscriptionState
+from zzol_relay.subscriptions.shard import LiveShard, SubscriptionState
 from zzol_relay.subscriptions.subscription import Feed, Listener, Loss, Subscription
 from zzol_relay.typed.declarations import EventTypes
 from zzol_relay.typed.private_names import MissedFieldError, warning_may_clear
@@ -296,14 +296,25 @@ class RealTime(Part):
         """Undo a stop, for a restart on any event loop."""
         self._pauses = pauses
         # The synchronous stop() leaves readers running. If their event loop has ended, they deliver nothing more.
-        has_dead_readers = any(feed.shards and feed.loop and feed.loop.is_closed() for feed in self._feeds.values())
-        if has_dead_readers:
-            self._build_readers()
-        if has_dead_readers or self._is_closed:
+        dead = self._readers.forget_closed_loops()
+        has_closed_loop = any(feed.shards and feed.loop and feed.loop.is_closed() for feed in self._feeds.values())
+        if dead or has_closed_loop:
+            self._forget_readers(dead)
+        if dead or has_closed_loop or self._is_closed:
             self._build_requests()
         self._is_closed = False
         self.direct.reopen()
         self.direct_sync.reopen()
+
+    def _forget_readers(self, dead: set[LiveShard]) -> None:
+        """The feeds stay, because the application's subscriptions and projections refer to them."""
+        for feed in self._feeds.values():
+            feed.forget(dead)
+        # What was left running on a closed loop cannot be stopped on another.
+        self._hubs = weakref.WeakSet(hub for hub in self._hubs if not _has_closed_loop(hub._tasks))
+        self._projection_refs = [
+            weakref.ref(each) for each in self._projections if not _has_closed_loop(each._tasks.values())
+        ]
 
     def _key_of(self, channel: str) -> str:
         return key_among(self._streams.keys_of(channel.partition(":")[0]), channel)
@@ -312,3 +323,7 @@ class RealTime(Part):
         if stream not in self._feeds:
             raise UnknownStreamError(stream, tuple(self._feeds))
         return self._feeds[stream]
+
+
+def _has_closed_loop(tasks: Iterable[asyncio.Task[Any]]) -> bool:
+    return any(task.get_loop().is_closed() for task in tasks)

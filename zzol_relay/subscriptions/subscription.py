@@ -116,6 +116,18 @@ class Feed:
         if not self.shards:
             self._recent = RecentEvents()
 
+    def forget(self, dead: set[LiveShard]) -> None:
+        """Drop shards that have no reader any more. Their subscriptions count as stopped, and can start again."""
+        for subscription in self.subscriptions:
+            if not dead.isdisjoint(subscription._open.values()):
+                subscription._abandon()
+        for key, shard in tuple(self.shards.items()):
+            if shard in dead:
+                del self.shards[key]
+                del self._holds[key]
+        if not self.shards:
+            self._recent = RecentEvents()
+
     def _follow(self) -> None:
         # Subscriptions that need new shards from their beginning go first: the others would open them at their end.
         for follower in sorted(self._followers.values(), key=lambda each: each.on_demand):
@@ -284,6 +296,15 @@ class Subscription:
             self._checks = {}
             await end_tasks(checks)
             await self._feed.readers.wait_closed()
+
+    def _abandon(self) -> None:
+        """Stop without the event loop, which is closed."""
+        _running.discard(self)
+        self._started = False
+        self._feed.leave(self)
+        self._begins = {} if self._on_demand else self.positions
+        self._open = {}
+        self._checks = {}
 
     async def __aenter__(self) -> Self:
         return await self.start()

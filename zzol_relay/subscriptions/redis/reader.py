@@ -88,6 +88,14 @@ class LiveReaders:
             for task in reader.stop():
                 self._ending.add(task)
 
+    def forget_closed_loops(self) -> set[LiveShard]:
+        """Drop the readers whose event loop is closed, and return their shards."""
+        dead = {shard for shard, reader in self._readers.copy().items() if reader.loop.is_closed()}
+        for shard in dead:
+            reader = self._readers.pop(shard)
+            self._shared.pop(reader.loop, None)
+        return dead
+
     def check_soon(self, shard: LiveShard) -> None:
         """Check the shard ahead of schedule. In a cluster, the blocking read runs to its end first."""
         self._readers[shard].check_soon(shard)
@@ -126,6 +134,7 @@ class _Reader:
         self.refused: set[LiveShard] = set()
         """Shards for which Redis returns an error. They are only checked, because they would fail the whole read."""
         self.read_at = 0.0
+        self.loop = asyncio.get_running_loop()
         self._readers = readers
         self._key = key
         self._timeout = readers.settings.redis_timeout
