@@ -1,5 +1,7 @@
 """A dead letter does not need the application's session, and is logged only once it is written."""
 
+import contextvars
+
 import pytest
 from sqlalchemy import event as events
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -67,3 +69,38 @@ def test_a_dead_letter_is_logged_only_when_it_is_written(engine, start_consumer,
     wait_until(lambda: group_is_done(redis_client))
     assert column(engine, f"SELECT COUNT(*) FROM {TABLE}") == [1]
     assert caplog.text.count("entry is a dead letter") == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("overrides", [False, True])
+async def test_an_own_run_sync_gets_a_warning_whose_advice_works(overrides, engine, make_shop, redis_client, caplog):
+    tenant = contextvars.ContextVar("tenant", default=None)
+    seen = []
+
+    class Entering(AsyncSession):
+        async def __aenter__(self):
+            self.token = tenant.set("acme")
+            return await super().__aenter__()
+
+        async def __aexit__(self, *error):
+            await super().__aexit__(*error)
+            tenant.reset(self.token)
+
+    class Overriding(Entering):
+        async def run_sync(self, fn, *args, **kwargs):
+            return await super().run_sync(fn, *args, **kwargs)
+
+    async_engine = create_async_engine(engine.url.set(drivername="mysql+aiomysql"))
+    relay = make_shop(on=async_engine)
+
+    @relay.consumer("billing", stream="orders", session_class=Overriding if overrides else Entering)
+    async def handle(session, event):
+        seen.append(tenant.get())
+        events.listen(session.sync_session, "after_commit", lambda session: seen.append(tenant.get()))
+
+    add_numbers(redis_client, "A", [1])
+    async with relay:
+        await until(lambda: group_is_done(redis_client))
+    await async_engine.dispose()
+    assert seen == ["acme", "acme"]
+    assert caplog.text.count("overrides run_sync") == overrides

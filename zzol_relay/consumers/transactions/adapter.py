@@ -27,6 +27,7 @@ from zzol_relay.base.database.sqlalchemy_private import check_commit_preparation
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.handler_calls import HandlerCalls, keep_thread_alive
 from zzol_relay.consumers.monitoring.handler_checks import ResultCheck
@@ -37,6 +38,8 @@ from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import Transaction
+
+_log = get_logger("zzol_relay.consumer")
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -73,6 +76,13 @@ class TransactionAdapter:
 
     def start(self, concurrency: int) -> None:
         prepare_pool(self._engine)
+        session_class = self._consumer.session_class
+        if self._is_async and getattr(session_class, "run_sync", AsyncSession.run_sync) is not AsyncSession.run_sync:
+            _log.warning(
+                "a consumer's session_class overrides run_sync, which does not wrap the consumer's transaction;"
+                " put code that must wrap it into __aenter__ and __aexit__",
+                extra={"consumer": self._consumer.name},
+            )
         if not self._is_async:
             self._threads = ThreadPoolExecutor(concurrency, f"zzol-relay-consumer-{self._consumer.name}")
 
@@ -86,7 +96,7 @@ class TransactionAdapter:
         if self._is_async:
             return greenlet_spawn(function, *arguments)
         loop = asyncio.get_running_loop()
-        return loop.run_in_executor(self._threads, call_beside_loop, loop, function, *arguments)
+        return loop.run_in_executor(self._threads, lambda: call_beside_loop(loop, function, *arguments))
 
     @contextmanager
     def begin(self, span: HandlerSpan) -> Iterator[Transaction[HandlerCalls]]:
