@@ -1,6 +1,6 @@
 """A field of a row that is not sent never unmasks one that is."""
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import pytest
 import sqlmodel
@@ -27,7 +27,8 @@ class AccountRow(Table, table=True):
 def test_an_excluded_column_that_the_model_refuses(mask, exclude, annotation, note, caplog):
     model = create_model("Shown", email=mask, note=(annotation, Field("", exclude=exclude)))
     assert sent(model, AccountRow(note=note)) == MASKED
-    assert not warnings_with("unmasked", caplog)
+    # A mask may depend on that column.
+    assert warnings_with("unmasked", caplog)
 
 
 def test_the_columns_that_fit_still_decide_the_mask_of_each_row():
@@ -63,3 +64,13 @@ def test_a_required_excluded_field_that_fits_only_as_the_row_writes_it(column, d
     model = create_model("Shown", email=Masked, note=(declared, Field(exclude=True)))
     assert sent(model, data) == MASKED
     assert sent(create_model("Outer", to=list[model]), {"to": [data]}) == {"to": [MASKED]}
+
+
+@pytest.mark.parametrize(("note", "email"), [("private", "h***"), ("public", "open")])
+@pytest.mark.parametrize("is_public_first", [False, True])
+def test_an_excluded_column_chooses_the_member_of_a_union(note, email, is_public_first):
+    public = create_model("Public", email=str, note=(Literal["public"], Field("public", exclude=True)))
+    private = create_model("Private", email=Masked, note=(Literal["private"], Field("private", exclude=True)))
+    model = create_model("Outer", to=public | private if is_public_first else private | public)
+    account = AccountRow(note=note, email=SECRET if note == "private" else email)
+    assert sent(model, row(to=account)) == {"to": {"email": email}}

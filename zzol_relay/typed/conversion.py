@@ -21,7 +21,7 @@ from zzol_relay.typed.idempotence import Path, has_same_items, reveals, unstable
 from zzol_relay.typed.objects import COLLECTIONS, is_object, is_root_model, nearest_base
 from zzol_relay.typed.pruning import Key, Pruning
 from zzol_relay.typed.read_back import misread_quantities, serialized_fields
-from zzol_relay.typed.row_input import RowInput
+from zzol_relay.typed.row_input import LeftOut, RowInput
 from zzol_relay.typed.rows import Node, children, joined, replace_rows, resolved, split
 from zzol_relay.typed.shapes import Record, Serialized, Shape, Shapes
 
@@ -73,19 +73,32 @@ class Conversion:
         replace_rows(Node(shapes.root, self._data, Raw(text)), collect)
         return texts
 
-    def _row(self, record: Record, row: Node) -> Raw:
+    def _convert(self, record: Record, row: Node, left_out: LeftOut) -> tuple[_RowConverter, Any, Raw]:
         data_type = self._data_type
+        if row.value is self._data and len(data_type.members) == 1:
+            # The declaration may add validators to the class, with Annotated or a RootModel.
+            converter = _RowConverter(data_type.shapes, data_type.shapes.root, data_type.adapter, left_out)
+        else:
+            converter = _RowConverter(data_type.shapes, record, _adapter_of(record.cls), left_out)
+        model, text = converter.convert(row, lambda: self._with_excluded.get((record, id(row.value))))
+        return converter, model, text
+
+    def _row(self, record: Record, row: Node) -> Raw:
         try:
-            if row.value is self._data and len(data_type.members) == 1:
-                # The declaration may add validators to the class, with Annotated or a RootModel.
-                converter = _RowConverter(data_type.shapes, data_type.shapes.root, data_type.adapter)
-            else:
-                converter = _RowConverter(data_type.shapes, record, _adapter_of(record.cls))
-            model, text = converter.convert(row, lambda: self._with_excluded.get((record, id(row.value))))
+            converter, model, text = self._convert(record, row, LeftOut.NOTHING)
         except Exception as error:
             # The application's validators and serializers may raise anything, and their messages may quote values.
             self.failed[record.cls.__name__, "*"] = type(error).__name__
-            return row.text
+            # It stays a failure, because a mask may depend on the column that is left out.
+            try:
+                converter, model, text = self._convert(record, row, LeftOut.REFUSED)
+            except Exception:
+                return row.text
+        else:
+            if text == row.text and self._data_type.shapes.has_choices and converter.has_unwritten:
+                # In a union, a refused NULL need not raise: it can select another member, which lacks the masks.
+                with suppress(Exception):
+                    converter, model, text = self._convert(record, row, LeftOut.REFUSED_NULLS)
         if row.value is self._data:
             self.model = model
         self._built.append((converter, model, text))
@@ -117,11 +130,12 @@ class _Position(NamedTuple):
 class _RowConverter:
     """Converts one row, with all that is in it."""
 
-    def __init__(self, shapes: Shapes, shape: Shape | None, adapter: Any) -> None:
+    def __init__(self, shapes: Shapes, shape: Shape | None, adapter: Any, left_out: LeftOut) -> None:
+        self._left_out = left_out
         self._shapes = shapes
         self._shape = shape
         self._adapter = adapter
-        self._input = RowInput(shapes)
+        self._input = RowInput(shapes, left_out)
         self._unstable: dict[Path, Any] = {}
         self._built_alone: dict[Path, list[Any]] = {}
         """By the path of their parent, the plain values that nested objects get from their own class, or None."""
@@ -131,6 +145,10 @@ class _RowConverter:
         self.without_alias: set[Key] = set()
         self.validated_twice: set[Key] = set()
 
+    @property
+    def has_unwritten(self) -> bool:
+        return bool(self._input.unwritten)
+
     def read(self, text: Raw) -> Any:
         return _validated(self._adapter.validate_json, bytes(text))
 
@@ -138,6 +156,8 @@ class _RowConverter:
         try:
             given, model = self._build_with_columns(row) or self._build(row)
         except Exception:
+            if self._left_out is not LeftOut.REFUSED:
+                raise
             # The attributes do not fit, but the row's JSON has passed the check. So the masks can be applied to that.
             text = with_excluded() or row.text
             given = decode_data(bytes(text))
@@ -215,10 +235,6 @@ class _RowConverter:
         return None
 
     def _build(self, row: Node, *suffixes: str) -> tuple[Any, Any]:
-        # In a union, a refused field need not raise: it can select another member, which lacks the masks.
-        if not self._shapes.has_choices:
-            with suppress(Exception):
-                return self._build_from(self._input.of(row, suffixes))
         return self._build_from(self._input.of(row, suffixes, self._accepts))
 
     def _accepts(self, cls: type, values: dict[str, Any]) -> bool:
@@ -300,7 +316,7 @@ class _RowConverter:
 
     def _converter_of(self, cls: type) -> _RowConverter:
         record = next(each for each in self._shapes.records if each.cls is cls)
-        return _RowConverter(self._shapes, record, _adapter_of(cls))
+        return _RowConverter(self._shapes, record, _adapter_of(cls), self._left_out)
 
     def _keeps_bytes(self, new: Node, old_text: Raw, old: _Position) -> bool:
         if new.text == old_text:

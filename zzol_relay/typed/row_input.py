@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import enum
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -28,10 +29,22 @@ Accepts = Callable[[type, dict[str, Any]], bool]
 """Whether a declared class can be built from an input."""
 
 
+class LeftOut(enum.Enum):
+    """Which of the columns that are not sent the declared class does not get."""
+
+    NOTHING = enum.auto()
+    REFUSED_NULLS = enum.auto()
+    REFUSED = enum.auto()
+
+    def covers(self, value: object) -> bool:
+        return self is LeftOut.REFUSED or (self is LeftOut.REFUSED_NULLS and value is None)
+
+
 class RowInput:
     """Reads one row. The input has copies, so a validator can neither change the row nor run a query."""
 
-    def __init__(self, shapes: Shapes) -> None:
+    def __init__(self, shapes: Shapes, left_out: LeftOut) -> None:
+        self._left_out = left_out
         self._shapes = shapes
         self.keys: dict[type, dict[str, str]] = defaultdict(dict)
         """By declared class and field name, the key in the row's JSON."""
@@ -87,7 +100,7 @@ class RowInput:
             if slot:
                 self.unwritten.add((record.cls, slot.name))
                 values[name] = _copy_of(value)
-                if slot.name not in record.required_excluded:
+                if slot.name not in record.required_excluded and self._left_out.covers(value):
                     optional.append(name)
             elif record.extra != "allow":
                 values |= {f"{name}{suffix}": _copy_of(value) for suffix in suffixes}
