@@ -32,7 +32,11 @@ def unsupported(library: str, name: str) -> ConfigurationError:
     )
 
 
+def check_exit_hook() -> None:
+    require("Python", threading, "_register_atexit")
+
+
 def call_before_exit(function: Callable[[], object]) -> None:
     """Like ``atexit.register``, whose functions cannot start threads from Python 3.12 on."""
-    require("Python", threading, "_register_atexit")
+    check_exit_hook()
     threading._register_atexit(function)  # type: ignore[attr-defined]

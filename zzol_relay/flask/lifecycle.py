@@ -20,7 +20,7 @@ from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.private_access import call_before_exit
+from zzol_relay.base.private_access import call_before_exit, check_exit_hook
 from zzol_relay.flask.contexts import in_app_context
 from zzol_relay.subscriptions.subscription import Listener, Loss
 
@@ -66,6 +66,7 @@ class Lifecycle:
 
         ``before_request`` is not enough, because Socket.IO's requests never reach it.
         """
+        check_exit_hook()
         app = self.app
         wsgi_app = app.wsgi_app
         request_context = app.request_context

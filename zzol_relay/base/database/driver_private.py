@@ -20,7 +20,7 @@ _TRANSPORTS = {"aiomysql": "_writer", "asyncmy": "_transport"}
 @functools.cache
 def check_pymysql() -> None:
     """Raise ``ConfigurationError`` now for a name that a connection would miss later."""
-    unconnected = pymysql.connections.Connection(defer_connect=True, ssl_disabled=True)
+    unconnected = EncryptedConnection(defer_connect=True, ssl_disabled=True)
     require("PyMySQL", unconnected, "_sock", "_read_timeout", "_write_timeout", "_execute_command", "_read_packet")
 
 

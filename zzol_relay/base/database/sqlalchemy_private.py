@@ -22,7 +22,8 @@ _LIBRARY = "SQLAlchemy"
 @functools.cache
 def check_sqlalchemy() -> None:
     """Raise ``ConfigurationError`` now for a name that a transaction would miss later."""
-    from sqlalchemy.orm import ClassManager, Session
+    from sqlalchemy.orm import ClassManager
+    from sqlalchemy.orm.session import Session
 
     session = Session()
     require(_LIBRARY, session, "_flushing")

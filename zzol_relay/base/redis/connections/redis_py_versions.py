@@ -10,7 +10,7 @@ from typing import Any
 
 import redis
 import redis.asyncio
-from redis.connection import DefaultParser
+from redis.connection import Connection, DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from zzol_relay.base.private_access import require
@@ -39,7 +39,7 @@ class _ParserWithErrorCodes(DefaultParser):  # type: ignore[misc,valid-type]
 @functools.cache
 def check_redis_py() -> None:
     """Raise ``ConfigurationError`` now if ``socket_of`` would fail later."""
-    require("redis", redis.Connection(protocol=2), "_sock")
+    require("redis", Connection(protocol=2), "_sock")
 
 
 def socket_of(connection: Any) -> Any:
