@@ -5,10 +5,10 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.support.databases import ON_ONE_DATABASE
+from tests.support.databases import ON_ONE_DATABASE, create_user
 from tests.support.hub import add, key, serving
 from tests.support.outbox import execute
 from tests.support.waiting import until, wait_until
@@ -244,3 +244,25 @@ async def test_an_ignored_event_after_a_missing_one_is_not_skipped(scorer, engin
     _, (second, _), _ = redis_client.xrange(key("A"))
     redis_client.xack(key("A"), "scores", second)
     assert (await scorer.declare().snapshot("room:A", lambda session: [], consumer="scores")).sequence == 1
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_the_application_may_switch_to_another_schema(scorer):
+    def read(session):
+        session.connection().execution_options(schema_translate_map={None: "tenant"})
+
+    scorer.send("room:A", "chat", 1)
+    assert (await scorer.declare().snapshot("room:A", read, consumer="scores")).sequence == 1
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_a_user_who_cannot_read_heartbeats_skips_nothing(scorer, engine, relay_tables, make_relay):
+    url = create_user(engine, "INSERT")
+    for table in (relay_tables.channel, relay_tables.checkpoint):
+        execute(engine, f"GRANT SELECT ON {table.name} TO '{url.username}'@'127.0.0.1'")
+    scorer.send("room:A", "chat", 1)
+    limited = create_engine(url, poolclass=NullPool)
+    relay = make_relay(limited, [Stream(name="room", groups=True)], start=False)
+    assert (await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence == 0

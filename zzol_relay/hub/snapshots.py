@@ -66,10 +66,17 @@ class Snapshots:
             progress = await read_progress(client, key, consumer)
 
         def read_with_types(connection: Connection) -> tuple[Reading, HandledTypes | None]:
-            reading = read_all(connection)
-            if not progress.pending or _is_up_to_date(reading):
-                return reading, None
-            return reading, read_handled_types(connection, self._tables, consumer, self._settings.heartbeat_interval)
+            types = None
+
+            def read_types_first(session: Session) -> Any:
+                """The application's function may switch the connection to another schema."""
+                nonlocal types
+                if progress.pending:
+                    types = read_handled_types(connection, self._tables, consumer, self._settings.heartbeat_interval)
+                return read(session)
+
+            reading = read_at_one_moment(connection, self._tables, channel, consumer, read_types_first)
+            return reading, None if _is_up_to_date(reading) else types
 
         reading, types = await self._with_connection(read_with_types)
         state = reading.state if isinstance(reading.state, hubs.Snapshot) else hubs.Snapshot(reading.state)

@@ -5,9 +5,14 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
 
+from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.instances import read_instances
+
+_DENIED = (1142, 1143)
+"""The user lacks the privilege for a table, or for a column."""
 
 
 class HandledTypes(NamedTuple):
@@ -22,9 +27,15 @@ class HandledTypes(NamedTuple):
 def read_handled_types(
     connection: Connection, tables: Tables, consumer: str, heartbeat_interval: float
 ) -> HandledTypes | None:
-    """The types that any live process handles. None if it may be all of them."""
+    """The types that any live process handles. None if it may be all of them, or if the user may not read that."""
+    try:
+        instances = read_instances(connection, tables)
+    except DBAPIError as error:
+        if error_code(error) in _DENIED:
+            return None
+        raise
     found = set()
-    for instance in read_instances(connection, tables):
+    for instance in instances:
         if consumer not in instance.declares("consumers") or instance.is_silent(heartbeat_interval):
             continue
         names = instance.reported("settings").get(f"consumers.{consumer}.types")
