@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from tests.support.consumers import KEY, add_numbers, group_is_done, pending
+from tests.support.consumers import KEY, add_entry, add_numbers, group_is_done, pending
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay.consumers import acknowledgements
@@ -91,3 +91,11 @@ async def test_a_redelivery_or_a_frozen_clock_means_no_wait(deliveries, is_froze
         task.cancel()
     await asyncio.wait([task])
     assert group.ack.await_count == expected
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_direct_event_does_not_wait(holding, redis_client, effects):
+    add_entry(redis_client, "B", 7)
+    wait_until(lambda: group_is_done(redis_client))
+    assert effects.of("B") == [7]

@@ -2,6 +2,8 @@
 
 The first entry after an idle period is acknowledged at once. Those that follow within 100 ms share one command. If the
 process dies before that, they are delivered again, and the inbox recognises them.
+
+An entry without a sequence never waits: only its acknowledgement tells a snapshot that it is handled.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ class Acknowledgements:
         """Only an applied first delivery waits. For other entries, a crash in that time could cost an attempt."""
         self._handled[received.generation, received.id] = received
         self._has_entries.set()
-        if received.needs_counting or not is_applied:
+        lacks_sequence = received.entry is not None and received.entry.sequence is None
+        if received.needs_counting or not is_applied or lacks_sequence:
             self.flush_soon()
 
     def holds(self, id_: str) -> bool:
