@@ -92,3 +92,79 @@ def test_a_missing_private_name_of_asyncio_is_refused_at_the_start(name, run_chi
 @pytest.mark.extended
 def test_the_running_loop_is_read_in_the_public_way(run_child):
     assert run_child(WITHOUT_A_NAME, "_get_running_loop").output() == ["True"]
+
+
+HANDLERS = """
+import sys
+if sys.argv[1] == "preloaded":
+    import asyncio
+from gevent import monkey; monkey.patch_all()
+import asyncio, gc, queue, threading, weakref
+from concurrent.futures import ThreadPoolExecutor
+from zzol_relay.base.background.event_loop import call_beside_loop, new_event_loop
+
+relay_loop = new_event_loop()
+threading.Thread(target=relay_loop.run_forever, daemon=True).start()
+local, results, loops = threading.local(), queue.Queue(), weakref.WeakSet()
+
+async def where():
+    await asyncio.sleep(0.001)
+    return "relay" if asyncio.get_running_loop() is relay_loop else local.name
+
+def report(future):
+    results.put(future.result())
+
+def run_if_idle(loop):
+    results.put("running" if loop.is_running() else loop.run_until_complete(where()))
+
+def run_tasks(loop):
+    task = loop.create_task(where())
+    threading.Event().wait(0.001)
+    assert asyncio.all_tasks(loop) == {task}
+    results.put(loop.run_until_complete(task))
+
+def close(loop):
+    results.put(loop.run_until_complete(where()))
+    loop.close()
+    assert loop.is_closed()
+
+def send(loop):
+    results.put(asyncio.run_coroutine_threadsafe(where(), loop).result(5))
+
+def forget(loop):
+    asyncio.ensure_future(where()).add_done_callback(report)
+
+def later(loop):
+    loop.call_soon(results.put, "cancelled").cancel()
+    loop.call_later(0.001, forget, loop)
+
+def handler(way):
+    local.name = "worker"
+    try:
+        loop = asyncio.get_event_loop()
+    except RuntimeError:
+        loop = asyncio.new_event_loop()
+    loops.add(loop)
+    globals()[way](loop)
+
+for way in sys.argv[2:]:
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(2):
+            error = pool.submit(call_beside_loop, relay_loop, handler, way).exception()
+            print(way, repr(error) if error else results.get(timeout=5))
+local.name = "main"
+print(asyncio.get_event_loop().run_until_complete(where()))
+del pool
+gc.collect()
+gc.collect()
+print(sum(not loop.is_closed() for loop in loops), "open")
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("order", ["patched first", "preloaded"])
+def test_a_handler_runs_its_own_loop_or_leaves_the_work_to_the_relay(order, run_child):
+    places = dict.fromkeys(["send", "forget", "later"], "relay")
+    places |= dict.fromkeys(["run_if_idle", "run_tasks", "close"], "worker")
+    expected = [f"{way} {place}" for way, place in places.items() for _ in range(2)]
+    assert run_child(HANDLERS, order, *places).output() == [*expected, "main", "0 open"]

@@ -13,7 +13,9 @@ import os
 import selectors
 import sys
 import threading
-from collections.abc import Awaitable, Callable
+import weakref
+from collections.abc import Callable
+from contextvars import Context, copy_context
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import greenlet  # type: ignore[import-untyped]
@@ -27,6 +29,8 @@ _running: dict[_GreenletLoop, int] = {}
 """The running greenlet loops, oldest first, with the ids of their native threads."""
 _switchers: dict[int, _Switcher] = {}
 """By the id of the native thread, while one of its greenlets is isolated."""
+_worker_loops: weakref.WeakKeyDictionary[object, asyncio.AbstractEventLoop] = weakref.WeakKeyDictionary()
+"""The current loop of each worker greenlet. It may be one that a handler has set."""
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -42,17 +46,25 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 def call_beside_loop(loop: asyncio.AbstractEventLoop, work: Callable[..., T], /, *args: Any) -> T:
     """Call the application's code on a worker thread of ``loop``.
 
-    If that is a greenlet, ``get_event_loop()`` returns ``loop``, and ``asyncio.run()`` works beside other greenlets.
+    If that is a greenlet, it has a ``_WorkerLoop``, and ``asyncio.run()`` works beside other greenlets.
     """
     if not isinstance(loop, _GreenletLoop):
         return work(*args)
+    worker = greenlet.getcurrent()
+    own = _worker_loops.get(worker)
+    if own is None or own.is_closed():
+        own = _WorkerLoop(loop)
     isolation = _WorkerIsolation()
     isolation.enter()
     try:
-        isolation.set_current_loop(loop)
+        isolation.set_current_loop(own)
         return work(*args)
     finally:
+        _worker_loops[worker] = _loop_or_none(asyncio.get_event_loop) or own
         isolation.leave()
+        for used in (own, _worker_loops[worker]):
+            if isinstance(used, _WorkerLoop):
+                used.forward_held()
 
 
 def call_with_loop(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -113,6 +125,22 @@ def _swap_thread_state(new: _ThreadState) -> _ThreadState:
     return previous
 
 
+class _CurrentLoop(NamedTuple):
+    """Before Python 3.14, ``get_event_loop()`` creates the main thread's loop, unless one ``was_set``, even None."""
+
+    loop: asyncio.AbstractEventLoop | None = None
+    was_set: bool = True
+
+
+def _swap_current_loop(new: _CurrentLoop) -> _CurrentLoop:
+    local: Any = getattr(asyncio.get_event_loop_policy(), "_local", None) if sys.version_info < (3, 14) else None
+    previous = _CurrentLoop(_loop_or_none(asyncio.get_event_loop), getattr(local, "_set_called", True))
+    asyncio.set_event_loop(new.loop)
+    if not new.was_set and local is not None:
+        local._set_called = False
+    return previous
+
+
 class _Isolation:
     """Gives the calling greenlet its own ``_ThreadState`` from ``enter`` to ``leave``. Isolations may be nested."""
 
@@ -147,18 +175,12 @@ class _WorkerIsolation(_Isolation):
     def __init__(self) -> None:
         super().__init__()
         self._is_current_shared = False
-        self._saved_current: asyncio.AbstractEventLoop | None = None
+        self._saved_current = _CurrentLoop()
 
     def set_current_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        previous = _loop_or_none(asyncio.get_event_loop)
-        asyncio.set_event_loop(loop)
+        self._saved_current = _swap_current_loop(_CurrentLoop(loop))
         seen_by_others = greenlet.greenlet(_loop_or_none).switch(asyncio.get_event_loop)
         self._is_current_shared = seen_by_others is loop
-        if self._is_current_shared:
-            self._saved_current = previous
-        elif previous is not None and not previous.is_closed():
-            # An earlier handler has chosen it for this thread.
-            asyncio.set_event_loop(previous)
 
     def _swap(self) -> None:
         if not self._is_current_shared:
@@ -166,11 +188,9 @@ class _WorkerIsolation(_Isolation):
             return
         # A running loop would hide the current one.
         state = _swap_thread_state(_ThreadState())
-        current = _loop_or_none(asyncio.get_event_loop)
-        asyncio.set_event_loop(self._saved_current)
+        self._saved_current = _swap_current_loop(self._saved_current)
         _swap_thread_state(self._saved)
         self._saved = state
-        self._saved_current = current
 
 
 class _Switcher:
@@ -263,20 +283,111 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
             self._isolation.leave()
             del _running[self]
 
-    # A handler may take the result of get_event_loop() for its own loop, and so run it and close it.
 
-    def run_until_complete(self, future: Awaitable[T]) -> T:  # type: ignore[override]
-        if not self._runs_elsewhere():
-            return super().run_until_complete(future)
+class _WorkerLoop(asyncio.SelectorEventLoop):
+    """What ``get_event_loop()`` returns in a handler, which may run it, or expect that it runs elsewhere.
 
-        async def wait() -> T:
-            return await future
+    While it is idle, thread-safe calls go to the relay's loop. Until its first run, other callbacks and tasks do so
+    too, but only when the handler has returned without running it.
+    """
 
-        return asyncio.run_coroutine_threadsafe(wait(), self).result()
+    def __init__(self, relay_loop: asyncio.AbstractEventLoop) -> None:
+        self._files = selectors.DefaultSelector()
+        super().__init__(self._files)
+        self._relay_loop = relay_loop
+        self._worker = threading.get_ident()
+        self._has_run = False
+        self._held: list[Callable[[asyncio.AbstractEventLoop], object]] = []
+
+    def run_forever(self) -> None:
+        self._has_run = True
+        for schedule in self._held:
+            schedule(self)
+        self._held.clear()
+        try:
+            super().run_forever()
+        finally:
+            if not self.is_running():
+                self._stop_watching()
+
+    def forward_held(self) -> None:
+        held, self._held = self._held, []
+        for schedule in held:
+            self._forward(schedule)
+
+    def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
+        if self.is_running() or self.is_closed() or not self._relay_loop.is_running():
+            return super().call_soon_threadsafe(callback, *args, context=context)
+        return self._relay_loop.call_soon_threadsafe(callback, *args, context=context)
+
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
+        if self._has_run:
+            return super().call_soon(callback, *args, context=context)
+        context = copy_context() if context is None else context
+        handle = asyncio.Handle(callback, args, self)
+        self._hold(lambda loop: loop.call_soon(self._call, handle, context.run, (callback, *args)))
+        return handle
+
+    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> asyncio.TimerHandle:  # type: ignore[override]
+        if self._has_run:
+            return super().call_at(when, callback, *args, context=context)
+        context = copy_context() if context is None else context
+        handle = asyncio.TimerHandle(when, callback, args, self)
+        self._hold(lambda loop: loop.call_at(when, self._call, handle, context.run, (callback, *args)))
+        return handle
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        if _loop_or_none(asyncio.get_running_loop) is self._relay_loop:
+            return self._relay_loop.create_task(coro, **options)
+        return super().create_task(coro if self._has_run else self._run_or_forward(coro), **options)
 
     def close(self) -> None:
-        if not self._runs_elsewhere():
+        super().close()
+        self._held.clear()
+        if threading.get_ident() == self._worker and _loop_or_none(asyncio.get_event_loop) is self:
+            asyncio.set_event_loop(_WorkerLoop(self._relay_loop))
+
+    def __del__(self) -> None:
+        # Not at the end of the worker, because the application may have kept the loop.
+        if not self.is_running():
             super().close()
 
-    def _runs_elsewhere(self) -> bool:
-        return self.is_running() and _loop_or_none(asyncio.get_running_loop) is not self
+    def _stop_watching(self) -> None:
+        """gevent watches a file from its first ``select`` on, which would keep an idle loop from being collected."""
+        for key in list(self._files.get_map().values()):
+            self._files.unregister(key.fileobj)
+            self._files.register(key.fileobj, key.events, key.data)
+
+    async def _run_or_forward(self, coro: Any) -> Any:
+        if self.is_running():
+            return await coro
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coro, self._relay_loop), loop=self)
+
+    def _hold(self, schedule: Callable[[asyncio.AbstractEventLoop], object]) -> None:
+        if threading.get_ident() == self._worker:
+            self._held.append(schedule)
+        else:
+            self._forward(schedule)
+
+    def _forward(self, schedule: Callable[[asyncio.AbstractEventLoop], object]) -> None:
+        if self._relay_loop.is_running():
+            self._relay_loop.call_soon_threadsafe(schedule, self._relay_loop)
+        else:
+            self._held.append(schedule)
+
+    def _call(self, handle: asyncio.Handle, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+        if handle.cancelled():
+            return
+        if asyncio.get_running_loop() is self:
+            callback(*args)
+        elif self.is_running():
+            # It was forwarded just before the first run.
+            super().call_soon_threadsafe(callback, *args)
+        else:
+            # A task can take a step only while its own loop is the running one.
+            isolation = _Isolation(self)
+            isolation.enter()
+            try:
+                callback(*args)
+            finally:
+                isolation.leave()
