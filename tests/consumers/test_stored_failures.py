@@ -16,7 +16,11 @@ TEXT = "no \N{PILE OF POO} für 한글 \x81\x00 100%"
 
 @ON_MYSQLDB_TOO
 @pytest.mark.parametrize("charset", ["utf8", "latin1"])
-def test_an_error_is_stored_whole_in_any_character_set(charset, engine, make_engine, start_consumer, redis_client):
+def test_an_error_is_stored_whole_in_any_character_set(
+    charset, engine, make_engine, start_consumer, redis_client, caplog
+):
+    # pytest formats the original exception, and xdist cannot send a report with a lone surrogate.
+    caplog.set_level("CRITICAL", "zzol_relay.consumer")
     calls = []
 
     def handler(session, event):
