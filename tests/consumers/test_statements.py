@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import event, text
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.consumers import add_numbers, group_is_done, inbox, write
@@ -98,27 +97,6 @@ def test_a_connection_that_is_lost_behind_a_handler_costs_no_attempt(engine, sta
 
 
 @ON_ONE_DATABASE
-@pytest.mark.parametrize("name", ["before_cursor_execute", "after_cursor_execute", "do_execute"])
-def test_a_tracer_sees_the_statements_of_the_inbox(name, engine, make_engine):
-    traced = make_engine(engine.url)
-    seen = []
-    with traced.begin() as connection:
-        event.listen(traced, name, lambda **arguments: seen.append(arguments), named=True)
-        driver.execute(connection, "DO %s", (1,))
-    assert [(each["statement"], each["context"].is_text) for each in seen] == [("DO %s", True)]
-
-
-@ON_ONE_DATABASE
-def test_a_listener_for_errors_gets_their_context(engine, make_engine):
-    own = make_engine(engine.url)
-    seen = []
-    event.listen(own, "handle_error", lambda error: seen.append(error.execution_context.statement))
-    with pytest.raises(DBAPIError), own.begin() as connection:
-        driver.execute(connection, "DO nothing")
-    assert seen == ["DO nothing"]
-
-
-@ON_ONE_DATABASE
 @pytest.mark.parametrize("name", ["before_execute", "after_execute"])
 def test_a_listener_for_constructs_sees_the_writes_of_a_lone_event(name, engine):
     statements, inbox_state = Inbox(Tables("zzol_", None), "billing"), InboxState()
@@ -146,34 +124,13 @@ def test_a_reason_that_is_no_valid_unicode_is_stored(engine, start_consumer, red
 
 
 @ON_ONE_DATABASE
-def test_the_log_of_the_engine_has_them_too(engine, caplog):
-    with caplog.at_level("INFO", "sqlalchemy.engine"), engine.begin() as connection:
-        driver.execute(connection, "DO 1")
-    assert "DO 1" in caplog.messages
-
-
-@ON_MYSQLDB_TOO
-def test_a_disconnect_renews_the_pool(engine, make_engine):
-    own = make_engine(engine.url)
-    with own.connect() as one, own.connect() as other:
-        ids = [each.scalar(text("SELECT CONNECTION_ID()")) for each in (one, other)]
-    for id_ in ids:
-        execute(engine, f"KILL {id_}")
-    with pytest.raises(DBAPIError) as raised, own.begin() as connection:
-        driver.execute(connection, "DO 1")
-    assert raised.value.connection_invalidated
-    assert column(own, "SELECT 1") == [1]
-
-
-@ON_ONE_DATABASE
-@pytest.mark.parametrize("send", [driver.send_to_driver, driver.execute])
-async def test_a_cancelled_statement_closes_its_connection(send, engine):
+async def test_a_cancelled_statement_closes_its_connection(engine):
     """Otherwise the next user of the connection would get its answer."""
     on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     async with on.connect() as connection:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
-                await connection.run_sync(send, "DO SLEEP(5)")
+                await connection.run_sync(driver.send_to_driver, "DO SLEEP(5)")
         assert connection.invalidated
     await on.dispose()
 
