@@ -86,7 +86,6 @@ class ConsumerRunner:
         self._execution = execution
         # A webhook runs no application code, so its events cannot crash the process.
         self._isolation = None if consumer.webhook else isolation
-        self._runs_in_threads = not consumer.webhook and not consumer.is_async
         self._failures = stores.failures
         self._pauses = deployment.pauses
         self._deployment = deployment
@@ -209,16 +208,13 @@ class ConsumerRunner:
             self._batch_done.clear()
             await wait_for_event(self._batch_done, deadline - time.monotonic())
         if self._busy:
-            warning = (
+            _log.warning(
                 "a consumer's transaction has not ended in time for the stop, so its handler may run again;"
-                " give the handler's calls a shorter timeout, or raise shutdown_timeout"
+                " give the handler's calls a shorter timeout, or raise shutdown_timeout. Until a def handler returns,"
+                " its thread keeps the process alive, and no other process can handle the event."
+                " 'zzol-relay worker MODULE:NAME' ends without waiting for that thread",
+                extra={"consumer": self.name, "transactions": self._busy},
             )
-            if self._runs_in_threads:
-                warning += (
-                    ". Until the handler returns, its thread keeps the process alive, and no other process can handle"
-                    " the event. 'zzol-relay worker MODULE:NAME' ends without waiting for that thread"
-                )
-            _log.warning(warning, extra={"consumer": self.name, "transactions": self._busy})
         # Before the workers give their lanes back: a handler that never ends must cost an attempt.
         idle = {key: self._lanes.idle_entries(key) for key in self._groups}
         await end_tasks(self._others)
