@@ -86,6 +86,7 @@ class ConsumerRunner:
         self._execution = execution
         # A webhook runs no application code, so its events cannot crash the process.
         self._isolation = None if consumer.webhook else isolation
+        self._runs_in_threads = not consumer.webhook and not consumer.is_async
         self._failures = stores.failures
         self._pauses = deployment.pauses
         self._deployment = deployment
@@ -210,10 +211,14 @@ class ConsumerRunner:
         if self._busy:
             _log.warning(
                 "a consumer's transaction has not ended in time for the stop, so its handler may run again;"
-                " give the handler's calls a shorter timeout, or raise shutdown_timeout. Until a def handler returns,"
-                " its thread keeps the process alive, and no other process can handle the event."
-                " 'zzol-relay worker MODULE:NAME' ends without waiting for that thread",
+                " give the handler's calls a shorter timeout, or raise shutdown_timeout",
                 extra={"consumer": self.name, "transactions": self._busy},
+            )
+        if self._busy and self._runs_in_threads:
+            _log.warning(
+                "until the handler returns, its thread keeps the process alive, and no other process can handle the"
+                " event; 'zzol-relay worker MODULE:NAME' ends without waiting for that thread",
+                extra={"consumer": self.name},
             )
         # Before the workers give their lanes back: a handler that never ends must cost an attempt.
         idle = {key: self._lanes.idle_entries(key) for key in self._groups}
