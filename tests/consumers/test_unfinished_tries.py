@@ -227,8 +227,8 @@ def test_a_stop_says_that_a_hung_thread_keeps_the_process_alive(make_shop, redis
     add_numbers(redis_client, "A", [1])
     with relay:
         assert runs.wait(MAX_WAIT)
-    wait_until(lambda: "has not ended in time" in caplog.text)
+    wait_until(lambda: "keeps the process alive" in caplog.text)
     may_end.set()
     threads[0].join(MAX_WAIT)
-    assert "keeps the process alive" in caplog.text
+    assert "has not ended in time" in caplog.text
     assert "zzol-relay worker" in caplog.text
