@@ -98,8 +98,8 @@ class HandlerCalls:
     def apply(self, event: InboundEvent, progress: LaneProgress) -> Exception | None:
         """Run the handler. Returns its error if only its own changes were rolled back."""
         scope = self._scope
-        self._inbox.mark(scope.connection, progress)
-        was_committed = functools.partial(self._inbox.has_mark, scope.connection, progress)
+        self._inbox.stamp(scope.connection, progress)
+        was_committed = functools.partial(self._inbox.has_stamp, scope.connection, progress)
         with scope.savepoint(was_committed) as ending, self._measuring(event):
             with _translating_errors(event), keep_thread_alive():
                 result = scope.call_handler(event)

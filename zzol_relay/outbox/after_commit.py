@@ -321,8 +321,7 @@ class AfterCommit:
                 row.mode = Mode.HEAD
                 row.epoch = epochs.get(row.stream_key, "")
                 self._retries.append(waiting)
-            elif before.held and now + waiting.backoff < waiting.commit.deadline and not self._stopping:
-                # ``held`` is unrelated to holds: a process has an unexpired claim on the predecessor.
+            elif before.is_claimed and now + waiting.backoff < waiting.commit.deadline and not self._stopping:
                 waiting.not_before = now + waiting.backoff
                 waiting.backoff = min(waiting.backoff * 2, _MAX_BACKOFF_SECONDS)
                 self._retries.append(waiting)

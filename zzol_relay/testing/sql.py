@@ -56,15 +56,15 @@ def holding_timers(job: ScheduledEvents, database: Database) -> Iterator[None]:
         yield
 
 
-def release_timers(database: Database, ids: Collection[int]) -> None:
+def make_timers_due(database: Database, ids: Collection[int]) -> None:
     """Make the timers due. Their events get the present time, so that they do not come from the future."""
     scheduled = database.tables.scheduled
     c = scheduled.c
-    release = update(scheduled).where(c.due_at.is_not(None)).values(due_at=c.created_at, occurred_at=utc_now())
+    make_due = update(scheduled).where(c.due_at.is_not(None)).values(due_at=c.created_at, occurred_at=utc_now())
 
     def work(connection: Connection) -> None:
         for id_ in ids:
-            connection.execute(release.where(c.id == id_))
+            connection.execute(make_due.where(c.id == id_))
 
     database.run("testing", work)
 

@@ -18,7 +18,7 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.consuming import run_consumers
 from zzol_relay.testing.publishing import run_relay_once
-from zzol_relay.testing.sql import holding_timers, move_timers, read_timers, release_timers
+from zzol_relay.testing.sql import holding_timers, make_timers_due, move_timers, read_timers
 
 _POLL_INTERVAL_SECONDS = 0.01
 
@@ -59,7 +59,7 @@ async def _step_through(relay: Relay, due: dict[int, timedelta], end: timedelta,
         # An overdue timer does not turn the time back.
         now = max(now, earliest)
         firing = [id_ for id_, at in due.items() if at == earliest]
-        await asyncio.to_thread(release_timers, database, firing)
+        await asyncio.to_thread(make_timers_due, database, firing)
         await _fire(relay, firing, timeout)
     await asyncio.to_thread(move_timers, database, {id_: at - end for id_, at in due.items()})
 

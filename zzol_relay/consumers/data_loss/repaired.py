@@ -41,7 +41,9 @@ class RepairedEntries:
         first = _first_id(received)
         return first is not None and first <= self.store.start(connection, self.consumer.name, received.key)
 
-    def mark(self, received: Received, event: InboundEvent, outcome: str | None, checkpoint: int) -> InboundEvent:
+    def with_replay_flag(
+        self, received: Received, event: InboundEvent, outcome: str | None, checkpoint: int
+    ) -> InboundEvent:
         """The event, with ``replayed`` set as it has to be after a repair. ``outcome`` is what the inbox has
         recorded."""
         is_late = outcome is None and event.sequence is not None and event.sequence <= checkpoint

@@ -82,7 +82,7 @@ class Safeguards:
         if sequence is not None and sequence <= checkpoint and not outcome and self._undone.reuses_sequence(received):
             # The events 8 and 9 were undone, and the checkpoint is 9. A new event 8 sets it to 7, and so is not stale.
             checkpoint = sequence - 1
-        return self._repaired.mark(received, event, outcome, checkpoint), checkpoint
+        return self._repaired.with_replay_flag(received, event, outcome, checkpoint), checkpoint
 
     def record(self, received: Received, event_id: uuid.UUID, *, is_new: bool = True) -> None:
         """Record that the transaction adds this event to the inbox, or has found it there."""

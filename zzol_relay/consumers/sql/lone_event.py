@@ -1,6 +1,6 @@
 """The fast path for a transaction with one event: one statement in place of the three that check, lock and read.
 
-It locks and marks the checkpoint only if the event is the next one of its channel, the inbox does not have it, and no
+It locks and stamps the checkpoint only if the event is the next one of its channel, the inbox does not have it, and no
 data was lost. It returns no rows, and decides nothing else: in every other case, the three statements follow.
 
 - It does not advance the checkpoint, because a handler may commit and then fail.
@@ -33,13 +33,13 @@ def lock_if_next(
     lane: str,
     sequence: int,
     event_id: uuid.UUID,
-    mark: datetime,
+    stamp: datetime,
     condition: Sql,
 ) -> bool:
-    """``mark`` is our estimate of the database's time. False also if that is off, or ``condition`` is false."""
+    """``stamp`` is our estimate of the database's time. False also if that is off, or ``condition`` is false."""
     checkpoint = name_on(connection, tables.checkpoint)
     inbox = name_on(connection, tables.inbox)
-    at = mark.isoformat(" ")
+    at = stamp.isoformat(" ")
     if sequence == 1:
         # There is no checkpoint to join. If another process has created it meanwhile, the row count shows that.
         is_next = Sql(

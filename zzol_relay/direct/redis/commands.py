@@ -48,7 +48,7 @@ class Completion(Protocol):
 
 
 @dataclasses.dataclass(slots=True)
-class Prepared:
+class PreparedEvent:
     """A validated event, ready to send: its stream key, the fields of its entry, and the ``size`` of its data in bytes.
 
     ``once`` is its id if Redis must add it only once, or else ''. It has waited in a pipeline ``since`` this time.
@@ -65,7 +65,7 @@ class Prepared:
     trim: tuple[Any, ...] | None = None
     """A trim command. If set, this is not an event, but a placeholder for that command's reply in a pipeline."""
 
-    def add_fields(self, more: Fields) -> Prepared:
+    def add_fields(self, more: Fields) -> PreparedEvent:
         """Insert fields before ``data``, which comes last. Tags and sender infos can be large, so their size counts."""
         self.fields[-2:-2] = more
         self.size += sum(map(len, more[1::2]))
@@ -110,7 +110,7 @@ class DirectCommands:
         self._horizons: dict[str, str] = {}
         self._warned_streams: set[str] = set()
 
-    def prepare(self, event: Event, once: bool = False, *, forwarded: bool = False) -> tuple[Event, Prepared]:
+    def prepare(self, event: Event, once: bool = False, *, forwarded: bool = False) -> tuple[Event, PreparedEvent]:
         """Check the event and complete it. Raises ``EventError`` if it is invalid.
 
         The hub has checked the type and the data of a ``forwarded`` event.
@@ -138,14 +138,14 @@ class DirectCommands:
         partition = event.partition
         fields = entry_fields(event, data, self._settings.source)
         key = key_among(self.keys.by_stream[stream.name], partition)
-        prepared = Prepared(stream, partition, key, fields, len(data))
+        prepared = PreparedEvent(stream, partition, key, fields, len(data))
         if once:
             prepared.once = str(event.event_id)
         if more:
             prepared.add_fields(more)
         return event, prepared
 
-    def prepare_json(self, channel: str, type: str, data: bytes, more: Fields = ()) -> Prepared:
+    def prepare_json(self, channel: str, type: str, data: bytes, more: Fields = ()) -> PreparedEvent:
         """Like ``prepare``, without the cost of an ``Event``. The caller has checked that the channel is valid and has
         a key, that the type is a name, and that the data is JSON. ``more`` are further fields of its entry."""
         settings = self._settings
@@ -165,9 +165,9 @@ class DirectCommands:
         if len(more) > 4:
             size += sum(map(len, more))
         key = key_among(self.keys.by_stream[stream.name], channel)
-        return Prepared(stream, channel, key, fields, size)
+        return PreparedEvent(stream, channel, key, fields, size)
 
-    def locate(self, prepared: Prepared) -> None:
+    def locate(self, prepared: PreparedEvent) -> None:
         """Choose its shard again, because their number may have changed."""
         prepared.key = key_among(self.keys.by_stream[prepared.stream.name], prepared.partition)
 
@@ -177,13 +177,13 @@ class DirectCommands:
             raise UnknownStreamError(name, tuple(self._streams))
         return stream
 
-    def add(self, prepared: Prepared) -> tuple[Any, ...]:
+    def add(self, prepared: PreparedEvent) -> tuple[Any, ...]:
         """The command that adds the entry."""
         if self._horizons and (horizon := self._horizons.pop(prepared.key, None)):
             return ("XADD", prepared.key, "MINID", "~", horizon, "*", *prepared.fields)
         return ("XADD", prepared.key, "*", *prepared.fields)
 
-    def trim_if_due(self, prepared: Prepared) -> tuple[Any, ...] | None:
+    def trim_if_due(self, prepared: PreparedEvent) -> tuple[Any, ...] | None:
         """A trim command for the same pipeline, if one is due. Pass its reply to ``on_trim_reply``.
 
         It is a script, because only Redis knows for sure whether the deployment still needs the old entries.
@@ -193,7 +193,7 @@ class DirectCommands:
             return None
         return ("EVAL", _TRIM, "2", prepared.key, ShardKeys(prepared.key).shard, str(retention))
 
-    def on_trim_reply(self, prepared: Prepared, reply: object, entry: str) -> None:
+    def on_trim_reply(self, prepared: PreparedEvent, reply: object, entry: str) -> None:
         """Handle a trim's reply. After NOPERM, the next XADD trims by our own retention. ``entry`` has Redis's time."""
         if entry and isinstance(reply, Exception) and error_code(reply) == "NOPERM":
             now = int(entry.partition("-")[0])
@@ -201,7 +201,7 @@ class DirectCommands:
         elif reply == _KEEPS_LONGER:
             self._warn_of_ignored_retention(prepared)
 
-    def _warn_of_ignored_retention(self, prepared: Prepared) -> None:
+    def _warn_of_ignored_retention(self, prepared: PreparedEvent) -> None:
         """Warn once, in a process without tables. For the others, ``status`` reports conflicting settings."""
         stream = prepared.stream
         is_left_out = stream.retention is DEFAULT_STREAM_RETENTION
@@ -234,7 +234,7 @@ class DirectCommands:
         self._trimmed[key] = _Trimmed(now)
         return True
 
-    def add_once(self, prepared: Prepared, *, with_script: bool) -> tuple[Any, ...]:
+    def add_once(self, prepared: PreparedEvent, *, with_script: bool) -> tuple[Any, ...]:
         """The command that adds the entry unless Redis remembers its event id.
 
         Without ``with_script``, Redis must know the script already, or it replies NOSCRIPT.
@@ -251,7 +251,7 @@ class DirectCommands:
         )  # fmt: skip
 
     @staticmethod
-    def entry_of(prepared: Prepared, reply: str) -> tuple[str, bool]:
+    def entry_of(prepared: PreparedEvent, reply: str) -> tuple[str, bool]:
         """The entry id in Redis's reply, and whether the entry is new."""
         if not prepared.once:
             return reply, True

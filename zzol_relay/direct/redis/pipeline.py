@@ -30,7 +30,7 @@ from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.telemetry import DirectFailed, DirectPublished, Observer
 from zzol_relay.direct.circuit_breaker import DirectCircuitBreaker
 from zzol_relay.direct.loop_load import LoopLoad
-from zzol_relay.direct.redis.commands import DirectCommands, Prepared, refusal
+from zzol_relay.direct.redis.commands import DirectCommands, PreparedEvent, refusal
 
 _log = get_logger("zzol_relay.direct")
 
@@ -55,7 +55,7 @@ _Reason = Literal["full", "circuit", "closed", "unavailable", "refused", "uncert
 
 
 class _Sent(NamedTuple):
-    events: list[Prepared]
+    events: list[PreparedEvent]
     at: float
     worked: float
     """The CPU time that the loop had used by then."""
@@ -100,7 +100,7 @@ class DirectPipeline:
         budget: QueueBudget,
         observe: Observer,
         key: str,
-        pipeline_of: Callable[[Prepared], DirectPipeline],
+        pipeline_of: Callable[[PreparedEvent], DirectPipeline],
         *,
         closed: bool = False,
     ) -> None:
@@ -117,7 +117,7 @@ class DirectPipeline:
         self._pipeline_of = pipeline_of
         # Unknown at first: another thread may have changed the shards since the first event got its key.
         self._keys: object = None
-        self._pending: deque[Prepared] = deque()
+        self._pending: deque[PreparedEvent] = deque()
         self._sent: deque[_Sent] = deque()
         # The replies that have arrived for the oldest pipeline.
         self._replies: list[Any] = []
@@ -157,7 +157,7 @@ class DirectPipeline:
             self._refuse_pending("closed", "the publisher was closed")
             self._disconnect("the publisher was closed")
 
-    def put(self, prepared: Prepared, *, gather: bool = False) -> None:
+    def put(self, prepared: PreparedEvent, *, gather: bool = False) -> None:
         """Queue one event. With ``gather``, it waits for others if the loop is busy.
 
         Raises ``BrokerUnavailableError``.
@@ -234,7 +234,7 @@ class DirectPipeline:
         return now - oldest.at - worked >= _STALL_SECONDS
 
     def _send(self, connection: Connection, now: float) -> None:
-        events: list[Prepared] = []
+        events: list[PreparedEvent] = []
         size = 0
         while self._pending and len(events) < _MAX_EVENTS_PER_PIPELINE and size < _MAX_BYTES_PER_PIPELINE:
             prepared = self._pending.popleft()
@@ -260,7 +260,7 @@ class DirectPipeline:
         if self._watchdog is None:
             self._watch()
 
-    def _pack(self, events: Sequence[Prepared]) -> bytes:
+    def _pack(self, events: Sequence[PreparedEvent]) -> bytes:
         parts: list[bytes] = []
         # The first script of a pipeline brings its source along, so Redis knows it for the others.
         with_script = True
@@ -434,7 +434,7 @@ class DirectPipeline:
         # The events in the queue were not sent, and would fail in the same way.
         self._refuse_pending("unavailable", reason)
 
-    def _dispatch_replies(self, events: Sequence[Prepared], replies: Sequence[Any]) -> None:
+    def _dispatch_replies(self, events: Sequence[PreparedEvent], replies: Sequence[Any]) -> None:
         published = 0
         duplicates = 0
         outage: tuple[str, str] | None = None
@@ -469,14 +469,14 @@ class DirectPipeline:
             self._budget.remove(self._pending.popleft().size)
         self._fail(pending, reason, why)
 
-    def _fail(self, unanswered: Iterable[Prepared], reason: _Reason, why: str) -> None:
+    def _fail(self, unanswered: Iterable[PreparedEvent], reason: _Reason, why: str) -> None:
         if reason == "uncertain":
             self._notify_failure(unanswered, reason, PublishUncertainError(f"the reply was lost: {why}"))
         else:
             error = BrokerUnavailableError(f"Redis cannot be reached; nothing was written: {why}")
             self._notify_failure(unanswered, reason, error)
 
-    def _notify_failure(self, waiting: Iterable[Prepared], reason: _Reason, error: BrokerError) -> None:
+    def _notify_failure(self, waiting: Iterable[PreparedEvent], reason: _Reason, error: BrokerError) -> None:
         count = 0
         dropped = 0
         for each in waiting:

@@ -25,7 +25,7 @@ from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.connections.failovers import is_from_replica
 from zzol_relay.base.redis.connections.sync_client import MAX_CONNECTIONS, NotConnectedError, exchange
 from zzol_relay.base.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished, Observer
-from zzol_relay.direct.redis.commands import Completion, DirectCommands, Prepared, refusal
+from zzol_relay.direct.redis.commands import Completion, DirectCommands, PreparedEvent, refusal
 from zzol_relay.direct.redis.pipeline import DirectPipeline, QueueBudget
 
 _MIN_FLUSH_SECONDS = 0.05
@@ -115,7 +115,7 @@ class DirectPublisher:
             if pipeline.is_circuit_open:
                 self._observe(DirectCircuitChanged(False, ""))
 
-    def _pipeline(self, prepared: Prepared) -> DirectPipeline:
+    def _pipeline(self, prepared: PreparedEvent) -> DirectPipeline:
         name = prepared.key if self._one_per_shard else ""
         pipeline = self._pipelines.get(name)
         if pipeline is None:
@@ -197,7 +197,7 @@ class SyncDirectPublisher:
         """Accept events again after ``close``."""
         self._closed = False
 
-    def _send(self, prepared: Prepared, *, with_script: bool) -> Any:
+    def _send(self, prepared: PreparedEvent, *, with_script: bool) -> Any:
         """Redis's reply, or an exception."""
         try:
             if self._commands.keys.is_stale():

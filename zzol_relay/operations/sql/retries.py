@@ -28,7 +28,7 @@ from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFil
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.outbox.ordering import predecessor_done
-from zzol_relay.outbox.sql.poller.predecessor_query import read_predecessors, release_followers
+from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due, read_predecessors
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -128,7 +128,7 @@ class RetryStore(FailureList[Retry, int]):
     ) -> Sequence[Any]:
         letters = sorted(letters, key=lambda each: (each.channel, each.sequence or 0))
         of_outbox = [each for each in letters if not each.consumer and self._change_outbox(connection, action, each)]
-        release_followers(connection, self._db.tables.outbox, [(each.channel, each.sequence) for each in of_outbox])
+        make_successors_due(connection, self._db.tables.outbox, [(each.channel, each.sequence) for each in of_outbox])
         of_consumers = [each for each in letters if each.consumer]
         if action == "discard":
             of_consumers = [each for each in of_consumers if self._discard_in_inbox(connection, each)]

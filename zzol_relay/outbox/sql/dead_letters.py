@@ -16,7 +16,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.failures.failure_list import Action, FailureList, ListSchema
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
-from zzol_relay.outbox.sql.poller.predecessor_query import release_followers
+from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due
 from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
 
 
@@ -45,5 +45,5 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
     def _change(self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any) -> Sequence[Any]:
         moved = super()._change(connection, action, letters, failed_by)
         if moved and on_dead_letter_in(connection, self._db, self._settings) == "block":
-            release_followers(connection, self._t, [(letter.channel, letter.sequence) for letter in moved])
+            make_successors_due(connection, self._t, [(letter.channel, letter.sequence) for letter in moved])
         return moved

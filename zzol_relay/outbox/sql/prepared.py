@@ -14,7 +14,7 @@ _IDS_IN_TEXT = "__[POSTCOMPILE_ids]"
 _NAMED = re.compile(r"%\((\w+)\)s")
 
 
-class Prepared:
+class PreparedSql:
     """A statement that is compiled once per driver. SQLAlchemy would otherwise add 25 to 200 µs to each call.
 
     Values and results pass as the driver takes and gives them.

@@ -20,7 +20,7 @@ from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.connections.interrupted import OutOfStepError
 from zzol_relay.base.errors import SequenceError
 from zzol_relay.base.events.event import Event
-from zzol_relay.outbox.sql.prepared import Prepared
+from zzol_relay.outbox.sql.prepared import PreparedSql
 
 _CHANNEL_OVERHEAD_BYTES = 100
 """An upper bound on a statement's bytes per channel, without its name. This also limits the number of channels."""
@@ -49,16 +49,16 @@ class Sequences:
         # the statement's own reply.
         upsert = mysql.insert(counters).values(last_sequence=func.last_insert_id(1))
         upsert = upsert.on_duplicate_key_update(last_sequence=func.last_insert_id(last + 1))
-        self._next_sequence = Prepared(upsert)
+        self._next_sequence = PreparedSql(upsert)
         # The same for a number given by the caller. It also returns the channel's next number, and not the given one.
         given: Any = bindparam("given")
         reserve = mysql.insert(counters).values(last_sequence=given + func.last_insert_id(1) - 1)
         is_higher = func.last_insert_id(last + 1) <= given
-        self._reserve_sequence = Prepared(
+        self._reserve_sequence = PreparedSql(
             reserve.on_duplicate_key_update(last_sequence=case((is_higher, given), else_=last))
         )
         # With a label, because ProxySQL answers a plain SELECT LAST_INSERT_ID() itself, from the last reply.
-        self._read_number = Prepared(select(func.last_insert_id().label("next_sequence")))
+        self._read_number = PreparedSql(select(func.last_insert_id().label("next_sequence")))
         # This changes nothing. But a SQLite transaction must begin with a write: one that reads first fails at its
         # first write if another has committed since.
         lock = sqlite.insert(counters).values(last_sequence=0)
@@ -92,7 +92,7 @@ class Sequences:
             next_number = self._next_number(connection, self._reserve_sequence, {**key, "given": event.sequence})
         return _numbers_after(next_number - 1, event)
 
-    def _next_number(self, connection: Connection, upsert: Prepared, values: dict[str, Any]) -> int:
+    def _next_number(self, connection: Connection, upsert: PreparedSql, values: dict[str, Any]) -> int:
         """Run an upsert of a channel. Returns the number after the last one that the channel had before."""
         reply = upsert.execute(connection, values, on_latest(connection))
         # The server counts 1 for a new channel, whose next number is 1.

@@ -19,7 +19,7 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import InvalidEventError, SequenceError
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
-from zzol_relay.outbox.sql.prepared import Prepared
+from zzol_relay.outbox.sql.prepared import PreparedSql
 from zzol_relay.outbox.sql.sequences import Sequences
 
 _MAX_IDS = 500
@@ -78,7 +78,7 @@ class OutboxWriter:
         # The server takes a statement of this size, because one event may need it when its bytes are escaped.
         self._max_bytes = min(2 * max_payload_bytes, _MAX_STATEMENT_BYTES) - _STATEMENT_OVERHEAD_BYTES
         self._sequences = Sequences(tables.channel, self._max_bytes)
-        self._insert = Prepared(
+        self._insert = PreparedSql(
             tables.outbox.insert().values(
                 due_at=utc_after(bindparam("lease")),
                 created_at=utc_now(),

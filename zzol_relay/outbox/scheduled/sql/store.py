@@ -19,7 +19,7 @@ from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_id
-from zzol_relay.outbox.sql.prepared import Prepared
+from zzol_relay.outbox.sql.prepared import PreparedSql
 
 
 class ScheduledStore:
@@ -36,7 +36,7 @@ class ScheduledStore:
         by_event = f"FORCE INDEX (uq_{t.name}_event_id)"
         end = update(t).with_hint(by_event, dialect_name="mysql").with_hint(by_event, dialect_name="mariadb")
         self._end = end.where(t.c.ended_at.is_(None)).values(due_at=None, ended_at=utc_now())
-        self._cancel = Prepared(self._end.where(t.c.event_id == bindparam("cancelled")))
+        self._cancel = PreparedSql(self._end.where(t.c.event_id == bindparam("cancelled")))
         self._lock_channel = _upsert_channel(tables.channel, is_sqlite=database.is_sqlite)
         self._insert_after = _insert_due(t, utc_after(bindparam("at")))
         self._insert_at = _insert_due(t, bindparam("at", type_=DateTime()))
@@ -113,19 +113,19 @@ def scheduled_values(row: OutgoingEvent) -> dict[str, Any]:
     }
 
 
-def _upsert_channel(channels: Table, *, is_sqlite: bool) -> Prepared:
+def _upsert_channel(channels: Table, *, is_sqlite: bool) -> PreparedSql:
     if is_sqlite:
         from sqlalchemy.dialects import sqlite  # "import zzol_relay" need not load it
 
-        return Prepared(sqlite.insert(channels).values(last_sequence=0).on_conflict_do_nothing())
+        return PreparedSql(sqlite.insert(channels).values(last_sequence=0).on_conflict_do_nothing())
     insert = mysql.insert(channels).values(last_sequence=0)
-    return Prepared(insert.on_duplicate_key_update(last_sequence=channels.c.last_sequence))
+    return PreparedSql(insert.on_duplicate_key_update(last_sequence=channels.c.last_sequence))
 
 
-def _insert_due(scheduled: Table, due: ColumnElement[Any]) -> Prepared:
+def _insert_due(scheduled: Table, due: ColumnElement[Any]) -> PreparedSql:
     # The wake query does not look far into the past.
     now_or_later = case((due > utc_now(), due), else_=utc_now())
-    return Prepared(scheduled.insert().values(created_at=utc_now(), due_at=now_or_later))
+    return PreparedSql(scheduled.insert().values(created_at=utc_now(), due_at=now_or_later))
 
 
 def _utc(moment: datetime) -> datetime:

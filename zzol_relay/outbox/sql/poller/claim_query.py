@@ -26,7 +26,7 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.sql.poller.parking import PARKED_UNTIL, Hold
-from zzol_relay.outbox.sql.prepared import IDS, Prepared
+from zzol_relay.outbox.sql.prepared import IDS, PreparedSql
 
 _OVERLAP_SECONDS = 2.0
 """Seconds by which searches overlap, to find rows of transactions that commit late."""
@@ -47,10 +47,10 @@ class DueRows:
         t = self._t = tables.outbox
         pending = t.c.status == Status.PENDING.value
 
-        def queries(*due: ColumnElement[bool]) -> tuple[Prepared, Prepared]:
+        def queries(*due: ColumnElement[bool]) -> tuple[PreparedSql, PreparedSql]:
             rows = select_outgoing(t, inline_bytes).where(pending, *due).limit(batch).with_for_update(skip_locked=True)
             any_row = select(t.c.id).where(pending, *due).limit(1)
-            return Prepared(tables.by_due(any_row)), Prepared(tables.by_due(rows))
+            return PreparedSql(tables.by_due(any_row)), PreparedSql(tables.by_due(rows))
 
         self._due = queries(
             t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from", 0)), t.c.due_at > PARKED_UNTIL
@@ -82,10 +82,10 @@ class DueRows:
         Rows that were parked alternate with the others, so that a stream's backlog does not delay all other streams.
         """
         free = [~hold.covers(self._t) for hold in holds]
-        released = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]
+        no_longer_held = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]
         self._resumed_go_first = self.has_resumed_rows and not self._resumed_go_first
         if self._resumed_go_first:
-            rows = self._lock(connection, self._parked, released, {})
+            rows = self._lock(connection, self._parked, no_longer_held, {})
             if rows:
                 return rows
             self.has_resumed_rows = self._resumed_go_first = False
@@ -104,7 +104,7 @@ class DueRows:
         if full:
             if was_asked_for or not rows or started >= self._next_parked_check:
                 self.has_resumed_rows = (
-                    connection.execute(self._parked[0].statement.where(*released)).first() is not None
+                    connection.execute(self._parked[0].statement.where(*no_longer_held)).first() is not None
                 )
                 self._next_parked_check = started + _PARKED_CHECK_INTERVAL_SECONDS
             ended = time.monotonic()
@@ -112,7 +112,7 @@ class DueRows:
             self._next_full_search = ended + delay
         if not rows and self.has_resumed_rows:
             self._resumed_go_first = True
-            rows = self._lock(connection, self._parked, released, {})
+            rows = self._lock(connection, self._parked, no_longer_held, {})
             self.has_resumed_rows = bool(rows)
         return rows
 
@@ -125,7 +125,7 @@ class DueRows:
     def _lock(
         self,
         connection: Connection,
-        queries: tuple[Prepared, Prepared],
+        queries: tuple[PreparedSql, PreparedSql],
         only: Sequence[ColumnElement[bool]],
         values: dict[str, int],
     ) -> list[OutgoingEvent]:
@@ -139,7 +139,7 @@ class DueRows:
         return self.lock_by_id(connection, ids) or [to_outgoing(*row) for row in connection.execute(lock, values)]
 
     def _lock_any(
-        self, connection: Connection, any_row: Prepared, lock: Prepared, values: dict[str, int]
+        self, connection: Connection, any_row: PreparedSql, lock: PreparedSql, values: dict[str, int]
     ) -> list[OutgoingEvent]:
         is_worth_locking = self._expects_rows or any_row.execute(connection, values).first() is not None
         found = lock.execute(connection, values).all() if is_worth_locking else []

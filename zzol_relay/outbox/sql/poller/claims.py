@@ -40,7 +40,7 @@ from zzol_relay.outbox.sql.poller.predecessor_query import (
     probably_sent,
 )
 from zzol_relay.outbox.sql.poller.requeue import Requeuer
-from zzol_relay.outbox.sql.prepared import IDS, Prepared
+from zzol_relay.outbox.sql.prepared import IDS, PreparedSql
 
 _POLLER_DIED = "its poller died or hung"
 _TOKEN_PREFIX_BYTES = 8
@@ -116,7 +116,7 @@ class ClaimStore:
         claimed = pending.values(
             status=Status.IN_PROGRESS.value, claim_token=bindparam("token", b""), due_at=from_now(settings.claim_lease)
         )
-        self._mark_claimed = Prepared(claimed)
+        self._mark_claimed = PreparedSql(claimed)
 
     def search_from_start(self) -> None:
         """Make the next claim search all due rows, also those that have been due for long."""

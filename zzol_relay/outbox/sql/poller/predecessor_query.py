@@ -23,9 +23,9 @@ from zzol_relay.base.database.row_status import SETTLED, Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.outbox.mark_throttle import MARK_INTERVAL_SECONDS
 from zzol_relay.outbox.ordering import ChannelPosition, OutgoingEvent
-from zzol_relay.outbox.sql.prepared import IDS, Prepared
+from zzol_relay.outbox.sql.prepared import IDS, PreparedSql
 
-_MAX_RELEASED_ROWS = 5000
+_MAX_ROWS_MADE_DUE = 5000
 """The maximum number of waiting rows that one transaction makes due."""
 _MAX_IDS_PER_UPDATE = 500
 _DELAY_STEP_SECONDS = 0.05
@@ -49,7 +49,7 @@ class Predecessor:
     event_id: uuid.UUID
 
     @property
-    def held(self) -> bool:
+    def is_claimed(self) -> bool:
         """Whether the process that owns it still has time to publish it."""
         return self.owned and self.due_in > 0
 
@@ -101,22 +101,24 @@ def is_before(before: FromClause, row: FromClause) -> ColumnElement[bool]:
 
 
 @functools.lru_cache(16)
-def _select_with_predecessors(outbox: Table) -> Prepared:
+def _select_with_predecessors(outbox: Table) -> PreparedSql:
     row = outbox.alias("r")
     before = outbox.alias("p")
     statement = select(func.json_array(func.hex(row.c.event_id), *_columns_of(before)))
-    return Prepared(statement.select_from(row.outerjoin(before, is_before(before, row))).where(row.c.id.in_(IDS)))
+    return PreparedSql(statement.select_from(row.outerjoin(before, is_before(before, row))).where(row.c.id.in_(IDS)))
 
 
 @functools.lru_cache(16)
-def _select_predecessors(outbox: Table) -> Prepared:
+def _select_predecessors(outbox: Table) -> PreparedSql:
     """Cached, because building this statement takes longer than running it."""
     row = outbox.alias("r")
     before = outbox.alias("p")
     # The result is usually empty, and PyMySQL then spends its time on the description of each column.
     statement = select(func.json_array(row.c.id, *_columns_of(before)))
     is_open = [before.c.status != status.value for status in sorted(SETTLED)]
-    return Prepared(statement.select_from(row.join(before, is_before(before, row))).where(*is_open, row.c.id.in_(IDS)))
+    return PreparedSql(
+        statement.select_from(row.join(before, is_before(before, row))).where(*is_open, row.c.id.in_(IDS))
+    )
 
 
 def predecessors_of_locked(
@@ -147,7 +149,7 @@ def probably_sent(
     found = {}
     for row in rows:
         before = predecessors.get(row.id)
-        is_with_its_recorder = before is not None and before.status is Status.PENDING and before.held
+        is_with_its_recorder = before is not None and before.status is Status.PENDING and before.is_claimed
         if is_with_its_recorder and row.age < _MAX_MARK_LAG_SECONDS:
             found[row.previous_position] = predecessors[row.id].event_id
     return found
@@ -188,7 +190,7 @@ def postpone(
         connection.execute(waiting.values(due_at=from_now(delay)))
 
 
-def release_followers(connection: Connection, outbox: Table, positions: Collection[ChannelPosition]) -> None:
+def make_successors_due(connection: Connection, outbox: Table, positions: Collection[ChannelPosition]) -> None:
     """Make the successors of these dead letters due, after an operator has replayed or discarded them.
 
     They were postponed for up to a minute, because nobody knew when that would be.
@@ -203,7 +205,7 @@ def release_followers(connection: Connection, outbox: Table, positions: Collecti
     for channel, sequence in first.items():
         waiting = select(c.id).where(c.channel == channel, c.sequence > sequence, pending)
         ids += connection.execute(
-            waiting.order_by(c.sequence).limit(max(1, _MAX_RELEASED_ROWS // len(first)))
+            waiting.order_by(c.sequence).limit(max(1, _MAX_ROWS_MADE_DUE // len(first)))
         ).scalars()
     ids.sort()
     for some in batched(ids, _MAX_IDS_PER_UPDATE):
