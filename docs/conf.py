@@ -1,5 +1,7 @@
 """How Sphinx builds the documentation: ``make docs``."""
 
+import functools
+import os
 import re
 from pathlib import Path
 
@@ -31,16 +33,47 @@ html_theme_options = {
     "dark_css_variables": {"color-brand-primary": "#5fd0a5", "color-brand-content": "#5fd0a5"},
 }
 
+DOCS = Path(__file__).resolve().parent
+INCLUDE = re.compile(r"(?m)^```\{include} (?P<path>\S+)\n```$")
+LINK = re.compile(r"\[(?P<text>[^][]+)]\((?P<path>[\w./-]+)(?P<anchor>#[\w-]+)?\)")
 
-def offer_outside_pages(app, page, source):
-    """A page of the repository outside of docs/ is no part of the site, so a link to it becomes a download."""
-    outside = re.escape("../" * (page.count("/") + 1))
 
-    def download(link):
-        text = " ".join(link["text"].replace("`", "").split())
-        return f"{{download}}`{text} <{link['path']}>`"
+@functools.cache
+def including_pages():
+    """For each file outside of docs/ that the site shows, the page that includes it."""
+    pages = [*DOCS.glob("*.md"), *DOCS.glob("*/*.md")]
+    return {
+        (page.parent / include["path"]).resolve(): page
+        for page in pages
+        for include in INCLUDE.finditer(page.read_text(encoding="utf-8"))
+    }
 
-    source[0] = re.sub(rf"\[(?P<text>[^]]+)]\((?P<path>{outside}[\w/.-]+\.md)(#[\w-]+)?\)", download, source[0])
+
+def with_site_links(text, file, page):
+    """Links are written for the repository, relative to ``file``. Make them work on the site, from ``page``."""
+
+    def site_link(link):
+        target = (file.parent / link["path"]).resolve()
+        target = including_pages().get(target, target)
+        is_source_code = target.suffix != ".md" and not target.is_relative_to(DOCS)
+        if is_source_code and file != page:
+            # The notes for contributors name many modules, which are read in a clone.
+            return link["text"]
+        return f"[{link['text']}]({os.path.relpath(target, page.parent)}{link['anchor'] or ''})"
+
+    return LINK.sub(site_link, text)
+
+
+def include_outside_files(app, name, source):
+    """Expand each ``include`` here, because MyST would turn the links to an included file into downloads."""
+    page = DOCS / f"{name}.md"
+
+    def included(include):
+        file = (page.parent / include["path"]).resolve()
+        app.env.note_dependency(str(file))
+        return with_site_links(file.read_text(encoding="utf-8"), file, page)
+
+    source[0] = INCLUDE.sub(included, with_site_links(source[0], page, page))
 
 
 def inline_pictures(app, page, template, context, doctree):
@@ -55,5 +88,5 @@ def inline_pictures(app, page, template, context, doctree):
 
 
 def setup(app):
-    app.connect("source-read", offer_outside_pages)
+    app.connect("source-read", include_outside_files)
     app.connect("html-page-context", inline_pictures)

@@ -98,7 +98,7 @@ class Excuse(enum.Enum):
     )
     FORGOTTEN_SENDING = (
         "sending forgotten",
-        "../zzol_relay/recovery/LIMITS.md",
+        "concepts/rare-limits.md",
         "if Redis has lost the event, and the database does not know that it was sent",
     )
     GONE_BEFORE_THE_LOOK = (

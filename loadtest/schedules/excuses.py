@@ -33,25 +33,25 @@ class Excuse(Enum):
     REFUSED = ("concepts/guarantees.md", "After `max_attempts`, the event becomes a")
     CLEANED_UP = ("concepts/guarantees.md", "The cleanup has deleted the events from the database")
     CANNOT_TELL = (
-        "../zzol_relay/recovery/LIMITS.md",
+        "concepts/rare-limits.md",
         "the worker cannot always tell whether the cleanup has deleted lost events",
     )
-    FORGOTTEN = ("../zzol_relay/recovery/LIMITS.md", "is added a second time if that Redis has forgotten it")
+    FORGOTTEN = ("concepts/rare-limits.md", "is added a second time if that Redis has forgotten it")
     MARKING_LOST = ("concepts/guarantees.md", "and the worker sends it before it has noticed the restore")
     TRIMMED_UNREAD = ("api/relay.md", "if they were trimmed first")
     GONE_BEFORE_SCAN = ("running/failovers.md", "Redis has trimmed or lost it before the worker looked")
-    SENT_LATE = ("../zzol_relay/recovery/LIMITS.md", "a frozen process sends it over a minute after the failover")
-    UNKNOWN_SERVER = ("../zzol_relay/recovery/LIMITS.md", "before any process had told Redis of it")
-    LOOKS_DELETED = ("../zzol_relay/recovery/LIMITS.md", "the restore loses only the last five seconds")
+    SENT_LATE = ("concepts/rare-limits.md", "a frozen process sends it over a minute after the failover")
+    UNKNOWN_SERVER = ("concepts/rare-limits.md", "before any process had told Redis of it")
+    LOOKS_DELETED = ("concepts/rare-limits.md", "the restore loses only the last five seconds")
     LOOKS_CLEANED_UP = (
-        "../zzol_relay/recovery/LIMITS.md",
+        "concepts/rare-limits.md",
         "a cleanup runs before the worker looks, and the event is older than",
     )
     RECORDED_AGAIN = ("concepts/guarantees.md", "An undone event that is recorded again with its id")
     TRIMMED_AND_SENT_AGAIN = ("concepts/guarantees.md", "deleted for its age, can come again behind newer ones")
-    GIVEN_UP = ("../zzol_relay/recovery/LIMITS.md", "If 3 was past its retention, the relay has not waited for it")
+    GIVEN_UP = ("concepts/rare-limits.md", "If 3 was past its retention, the relay has not waited for it")
     SLIPPED_IN = ("running/failovers.md", "Rarely, a new 6 follows the old 5")
-    REPLACED_AGAIN = ("../zzol_relay/recovery/LIMITS.md", "the worker repairs the order once more")
+    REPLACED_AGAIN = ("concepts/rare-limits.md", "the worker repairs the order once more")
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", " ")

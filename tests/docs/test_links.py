@@ -1,6 +1,6 @@
 """Every link of every Markdown file leads to a file and a heading, and so does every address that the code prints.
 
-Sphinx checks only the pages of docs/, and not the headings of the files outside.
+These are the links as they work in the repository. ``test_website.py`` checks those of the built site.
 """
 
 import ast
@@ -77,7 +77,7 @@ def can_be_found(path: str, heading: str | None) -> bool:
     return f"{path}#{heading}" in moved or exists(ROOT / moved.get(path, path), heading)
 
 
-@pytest.mark.parametrize("commit", ["67d8c99", "de7ad2b"], ids=["1.3", "1.4"])
+@pytest.mark.parametrize("commit", ["67d8c99", "de7ad2b", "6119e17"], ids=["1.3", "1.4", "1.5"])
 def test_what_an_installed_release_names_still_exists(commit, tmp_path):
     """Teams keep the alerts, runbooks and files that ``init`` of a release has written, and read its errors."""
     if not check_out(commit, tmp_path):

@@ -1,8 +1,6 @@
-"""The tables of the pages say what the code does, and the website can be built."""
+"""The tables of the pages say what the code does."""
 
 import re
-import subprocess
-import sys
 import uuid
 from datetime import UTC, datetime
 
@@ -70,25 +68,6 @@ def test_settings_on_the_pages_exist(name):
 
 
 def test_the_links_of_the_readme_lead_to_files():
-    """Sphinx does not read the README."""
     links = re.findall(r"\]\(([\w./-]+)[#)]", (ROOT / "README.md").read_text(encoding="utf-8"))
     assert links
     assert [link for link in links if not (ROOT / link).exists()] == []
-
-
-@pytest.mark.timeout(400)
-def test_the_website_builds_without_warnings(tmp_path):
-    """Sphinx checks every link between the pages, and every docstring of the public API."""
-    pytest.importorskip("sphinx", reason="the extra 'docs' is not installed")
-    build = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--quiet", "-d", str(tmp_path / "cache"), "docs"]
-    done = subprocess.run(
-        [*build, str(tmp_path / "site")], cwd=ROOT,
-        capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    # The downloads are examples, and no pages of the site.
-    pages = [page for page in (tmp_path / "site").rglob("*.html") if "_downloads" not in page.parts]
-    remote = re.compile(
-        r"""<(?:script|img|iframe)[^>]*\ssrc="(?:https?:)?//|<link[^>]*rel="(?:stylesheet|preload)"[^>]*//"""
-    )
-    assert [page.name for page in pages if remote.search(page.read_text(encoding="utf-8"))] == []

@@ -36,20 +36,5 @@ it fails in a new process before its backoff has ended.
 **Why the inbox is a table.** Events are sent at least once, and duplicates are recognised by the event's id. A consumer
 stores that id in the database, because a write to Redis would not be a part of the handler's transaction.
 
-**Shared transactions.** Each handler has a savepoint, a flush and an empty session. A savepoint separates only writes,
-so the commit follows a handler that records or schedules an event, changes its session or connection, or registers
-Django's ``on_commit()``. Nothing is shared if the application listens for the begin or end of a session's transactions
-or for an engine's commit or rollback, or if ``session_class`` has its own ``__init__``, ``get_bind`` or ``close``.
-
-- If a handler raises, the events before it are committed. If it has also added a commit listener or used a second
-  engine, all run again, and the process stops sharing. ``commit()`` and ``rollback()`` raise in a handler.
-- All events run again after a deadlock, a lost connection, ``ROLLBACK``, a closed session, or a failed flush outside
-  ``begin_nested()``, even if the handler catches the error. The first five conflicts cost no attempt.
-
-**A timeout** always costs an attempt, even if the database is the cause. The handler is cancelled every second until it
-ends. Its connection is closed, and ``KILL`` ends its statement, which needs no privilege. Behind a proxy with its own
-connection ids there is no ``KILL``, so the channel waits for the statement. ``timeouts`` says what counts.
-
-**A channel's first event** never has ``gap`` set, but with ``on_gap="wait"`` it waits if its sequence is above 1.
-Events that ``types`` or ``versions`` leave out cause no gap.
+``docs/guides/consumers.md`` has the rules that users see: for shared transactions, timeouts and gaps.
 """

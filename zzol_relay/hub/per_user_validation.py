@@ -6,10 +6,7 @@ users, so a warning names a key only if that is the name of the rule in another 
 The rule names a top-level field that maps users to private data, so that each client gets only its own entry. With a
 wrong name, everybody gets everything. A ``Suspicion`` is a warning for operators.
 
-Each is logged once, and is a finding while the hub runs: ``per-user:STREAM`` for the name, and ``per-user-data:STREAM``
-for the data. With declared types, ``relay.hub()`` raises if a model has the dict below the top level, or only under a
-similar name. It only warns with ``render``, which may move the field, and if the models lack the name or cannot be
-checked, because the rule may be meant for snapshots.
+``docs/clients/private-data.md`` says how operators see it, and what is checked with declared types.
 """
 
 from __future__ import annotations

@@ -46,20 +46,7 @@ the poller then leave it alone, and later events of its channel wait behind it. 
   whether the database has lost commits. It becomes a dead letter only if another deployment uses the stream.
 - *Leases and due times in the database follow the database's clock,* so the clocks of your hosts need not agree.
 
-**Lock waits.** Transactions of other channels may wait for one that gives ``record_at_commit`` its own ``event_id`` at
-SERIALIZABLE. On MySQL from REPEATABLE READ on, they may also wait for one that rolls an event back to a savepoint.
-
-**Routing sessions.** If ``get_bind()`` chooses the primary only in a flush, that engine must be the session's ``bind``.
-If the reader is another user at the same address, it must return the primary for an ``Insert``. Snapshots and the inbox
-use the primary. A session with ``twophase=True`` may write anywhere. Writes through the driver's cursor or inside a
-SELECT are not checked, and ``position()`` cannot see where a ``text()`` goes.
-
-**Grants after a restore.** With a user that may call the procedures, the checks try a call, and fail. ``serve`` only
-logs an error, because its clients need no procedure. A user that only reads the outbox gets the warning "unverified"
-while the tables are newer than the last event of ``zzol_record``, also after ``OPTIMIZE TABLE`` or a ``chown`` of
-MariaDB's files. Without such an event, it cannot tell.
-
-**Parked rows** stay PENDING, with a ``due_at`` of 1 January 2024. A large burst delays other events until it is parked.
+**Parked rows** stay PENDING, with a ``due_at`` of 1 January 2024.
 
 Terms:
 

@@ -65,9 +65,5 @@ the drafts meanwhile, it installs the shards without them: the groups are back, 
 6. ``consumers/consumers.py``, ``subscriptions/shard.py`` and ``projections/shard.py``: how readers follow.
 7. ``cli/reshard.py``: the command.
 
-**Limits.** The command times out if a group, a projection or a process has not caught up, if a loss or a large backlog
-is open, or at 90% of ``maxmemory``. Delete the keys of a projection's unused version. After a process has used an
-outdated number, readers are told of a loss, except perhaps while a cluster's node of the first shard is down. With a
-copy of Redis from before the change, running projections save their states again. If none runs, moved channels get
-their states from the remaining events, and an error is logged.
+``docs/running/scaling.md`` has the causes of a timeout, and the limits.
 """

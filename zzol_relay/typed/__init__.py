@@ -30,17 +30,5 @@ Design decisions:
   a rolling deploy, an old process must live with the fields and types of a new one.
 - **Pydantic is imported inside functions,** which run only after the application has passed a model.
 
-Rare cases:
-
-- A serializer's key that is named like both a declared field and a subclass's field stays only if the model writes the
-  same value from its public fields alone. A serializer exhausts an ``Iterable``, so that counts as having had every
-  subclass. Prefer another name, and a ``list``.
-- If a validator needs a removed key, the model's own JSON is sent. If the model cannot read that either, the needed
-  keys are sent with a warning, unless one is excluded. The fields of an undeclared subclass are never sent.
-- If a row and its declared class write a column alike, it is serialized once. Otherwise both serializers apply.
-- If the declared class refuses a column that is not sent, its validators get the field's default. A mask may
-  depend on that column, so the row still counts as possibly unmasked.
-- All relationships are left out if their rows do not fit, have a cycle, would be unmasked or are too large.
-- The core schema is no stable API. ``declare`` warns of an unknown kind, inside which undeclared keys may be sent. It
-  refuses an alias that is only read or only written, and a table of SQLModel, which validates nothing.
+``docs/guides/typed-events.md`` has the rare cases.
 """

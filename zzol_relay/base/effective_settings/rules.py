@@ -15,14 +15,8 @@ sets another value. Processes that follow each other without a gap add up their 
 
 Nothing here does I/O. ``sync.py`` keeps a process up to date.
 
-A gap is over ten seconds. ``groups=False`` ends no pending increase, because it is the default. Only a process that
-declares a stream lowers its retention in Redis, so a plain worker never does. Redis keeps the longer one after a
-restore, and for a program without tables; both log a warning. It knows no other setting, and no retention of a stream
-with ``groups``. If ``block`` becomes ``skip``, processes that leave it out follow when it is stored.
-
-``operations/compared_settings.py`` lists the settings that are only compared. Across processes, ``inbox_retention``
-must reach ``heartbeat_interval``, ``retention`` must reach ``dedup_window``, and that must exceed ``poller_delay`` plus
-``claim_lease``. Otherwise there is a warning.
+``operations/compared_settings.py`` lists the settings that are only compared. ``docs/running/retention.md`` has the
+rules for short-lived processes and restores.
 """
 
 from __future__ import annotations

@@ -58,16 +58,6 @@ One failure: Redis loses two events
 
 If the database is down in step 4, the task tries again every half second. Ann's events are late, but none is missing.
 
-Limits
-------
-
-- An event that Redis does not bring takes about a second, and one more for every 1,000 channels of the hub. The log is
-  read with at most two connections. ``render`` gets the id ``0-0`` if Redis never had the entry.
-- A dead letter of the outbox is sent in its place, and not again at its replay. A discarded event is left out, unless
-  it was read before. With ``block``, an event waits until it is published or dead. Those of a paused stream wait too.
-- While the database is down, live delivery goes on. Unverified direct events beyond ``max_buffered`` are dropped.
-- For seconds after a restore, a client may get ``recovered: true``, and then has to subscribe again.
-
 The files
 ---------
 

@@ -27,11 +27,5 @@ Design decisions:
 - **The client must detect a lost command.** It gets no reply, as on a broken WebSocket. Only lost pongs are tolerated
   while Redis is down, so that clients stay connected.
 
-Users may put links to the hub into the application's own pages. So no cookie counts for a picture, a link, a download
-or a frame, even through a service worker. A GET of /connection/sse has commands in its URL, so its cookies need
-``Accept: text/event-stream``. A script that follows a link, as ``hx-boost`` does, gets 406: it would insert HTML.
-
-A possible trailer gets 411 if the backend, Django or ``identify`` would see it; ``Content-Length`` avoids that. An
-invalid URL gets 400, and a forbidden origin 403. /emulation returns 204, or 404 if the client's server has gone, 413
-beyond ``max_message``, 429 if too many commands wait, and 503 without Redis or in a restart.
+``docs/clients/http.md`` has the rules against forged links, and the status codes.
 """

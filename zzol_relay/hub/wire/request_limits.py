@@ -1,13 +1,6 @@
 """The limits for an HTTP request or a handshake, which the libraries would otherwise choose.
 
-- A handshake: 64 KiB and 128 headers (``WEBSOCKETS_MAX_NUM_HEADERS``), or HTTP 431. Before websockets 17, too many
-  headers close the connection. So do more fragments than ``frames_burst``, or than 4,096 from websockets 17.4 on.
-  Reading pauses at 16 waiting frames. Closing may take 5 s, or 10 s if the library closes.
-- ``serve`` and the dashboard: 64 KiB, 256 headers and one ``Host``, or HTTP 400. ``serve`` lets one pipelined request
-  and 2,048 unaccepted connections wait, and closes idle ones after 75 s. The dashboard takes 200 connections (503), and
-  forms of 256 KiB and 1,000 fields (413, 400). The probes take 100 headers and 64 KiB a line (431, 414).
-- Requests of the relay: a response may have 256 headers of 64 KiB, but a webhook's status counts anyway. Connecting may
-  take 90% of the timeout. Idle connections last a second, and cached addresses ten. A JWKS URL has 3 s and 256 KiB.
+``docs/reference/limits.md`` lists all such limits, and what a client gets beyond each.
 """
 
 from __future__ import annotations
