@@ -11,7 +11,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.losses import wait_until_seen
 from tests.support.outbox import column, execute
 from tests.support.streams import entries, statuses
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError, ReshardError
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.events.entry_ids import entry_order
@@ -59,6 +59,30 @@ def test_the_new_redis_takes_over_when_the_old_one_has_no_process(
     effects.wait_for(10)
     assert effects.of("A") == sent(own_client) == list(range(1, 11))
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 10})
+
+
+@pytest.mark.extended
+async def test_a_subscription_on_the_new_redis_skips_what_the_old_one_lost_before_its_start(
+    engine, make_relay, redis_client, own_redis, own_client
+):
+    worker = make_relay(engine, [ORDERS])
+    wait_until_seen(engine, "orders")
+    old = make_relay(engine, [ORDERS], worker=False)
+    worker.stop()
+    sell(old, engine, 1)
+    wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
+    # No worker repairs this loss before the move.
+    redis_client.flushall()
+
+    heard = []
+    new = make_relay(engine, [ORDERS], redis_url=own_redis.url, start=False)
+    async with new, new.subscribe("orders", lambda stream, batch: heard.extend(one.sequence for one in batch)):
+        assert sent(own_client) == []
+        old.stop()
+        sell(new, engine, 2)
+        await until(lambda: 2 in heard)
+    assert sent(own_client) == [1, 2]
+    assert heard == [2]
 
 
 @pytest.mark.extended
