@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from loadtest.bench import (
+    adapters,
     calls,
     capacity,
     cards,
@@ -41,6 +42,7 @@ _MODULES = (
     observers,
     publish,
     consume,
+    adapters,
     fanout,
     taps,
     calls,

@@ -82,6 +82,7 @@ class Benchmark:
     """A benchmark, with a ``summary`` for the list and a description of each variant.
 
     ``database_options`` go to its database server. The variants in ``second_table`` are printed apart.
+    Each of the ``groups`` of variants is printed in a table of its own.
     """
 
     name: str
@@ -90,6 +91,7 @@ class Benchmark:
     variants: Mapping[str, str]
     database_options: tuple[str, ...] = ()
     second_table: tuple[str, ...] = ()
+    groups: tuple[tuple[str, ...], ...] = ()
 
     def measure(self, services: Services, options: Options) -> Report:
         """Run it on these services."""
@@ -128,9 +130,8 @@ class Report:
         """The figures of each variant, and the aims below them."""
         first = dict(self.findings.variants)
         second = {name: first.pop(name) for name in self.benchmark.second_table}
-        tables = [self._table_of(first)]
-        if second:
-            tables.append(self._table_of(second))
+        groups = [{name: first.pop(name) for name in group} for group in self.benchmark.groups]
+        tables = [self._table_of(variants) for variants in (first, second, *groups) if variants]
         names = [f"{name} = {value}" for name, value in self.findings.names.items()]
         aims = [
             f"{name} = {aim.value:.2f}, {aim.kind} {aim.bound:g}: {aim.verdict(self.quick)}"

@@ -27,7 +27,9 @@ def bench(
     rounds: Annotated[int, typer.Option(min=0, help="The number of rounds. 0: the benchmark's default.")] = 0,
     seconds: Annotated[
         float,
-        typer.Option(min=0, help="Duration of dashboard, fanout, game, slow, taps, whole_way and writers. 0: default."),
+        typer.Option(
+            min=0, help="Duration of adapters, dashboard, fanout, game, slow, taps, whole_way and writers. 0: default."
+        ),
     ] = 0,
     events: Annotated[
         int, typer.Option(min=0, help="Event count for cleanup, consume, dashboard, idle and memory. 0: default.")

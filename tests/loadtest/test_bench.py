@@ -15,8 +15,17 @@ from loadtest.harness.servers import Services
 
 pytestmark = pytest.mark.load
 
-CHECK_A_PROMISE = ("repair", "taps", "whole_way")
+CHECK_A_PROMISE = ("adapters", "repair", "taps", "whole_way")
 RATIOS = {
+    "adapters": [
+        (f"{case}_{ours}.to_baseline.{ratio}", f"{case}_{ours}.{figure}", f"{case}_{baseline}.{figure}")
+        for case, ours, baseline in (
+            ("direct", "layer", "core"),
+            ("group_2000", "layer", "pubsub"),
+            ("emit_delayed", "keyed", "queue"),
+        )
+        for ratio, figure in (("rate", "per_s"), ("p50", "p50_ms"), ("cpu", "cpu_us.all"))
+    ],
     "cards": [
         (f"relay.{step}.{figure}_to_floor", f"relay.{step}.{figure}{unit}", f"floor.{step}.{figure}{unit}")
         for step in ("move", "join")

@@ -1,0 +1,197 @@
+"""The channel layer beside channels_redis, and the Socket.IO emitter beside a message queue in Redis.
+
+Each process is a web server without the network to its clients. It has the sockets of one game, and sends to the game
+of the next process. A relay runs only during its own variant, so no baseline pays for it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import statistics
+import uuid
+from importlib.metadata import version
+
+from sqlalchemy import make_url, text
+
+from loadtest.bench.adapters_process import Load, Received, Sent, Setup, serve
+from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
+from loadtest.bench.probes import TIMEOUT, cpu_seconds_of
+from loadtest.harness.measuring import interleave, median_ratio, percentile
+from loadtest.harness.network import delayed
+from loadtest.harness.outbox import wait_until_published
+from loadtest.harness.servers import Services, create_tables
+from zzol_relay.loadtest.processes import Processes
+
+__all__ = ["BENCHMARK"]
+
+_STEADY_PROCESSES = 2
+_PEAK_PROCESSES = 4
+_DATABASE_DELAY_SECONDS = 0.001
+_WARMUP_SHARE = 0.3
+"""A new relay opens its connections and compiles its statements during its first messages."""
+_RATIOS = {"per_s": "rate", "call_p50_ms": "call_p50", "p50_ms": "p50", "cpu_us.all": "cpu"}
+
+_Figures = dict[str, float]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Case:
+    """A load, and the backends that are compared under it. The first of them is the baseline."""
+
+    what: str
+    load: Load
+    backends: tuple[str, ...]
+    is_delayed: bool = False
+
+
+_BACKENDS = {
+    "core": "channels_redis",
+    "pubsub": "its pub/sub layer",
+    "layer": "our layer",
+    "queue": "native emit",
+    "shared": "emitter, shared channel",
+    "keyed": "emitter, a key per game",
+}
+_PEAK = Load(commits=True)
+_CASES = {
+    "direct": _Case("steady sends", Load(per_s=25), ("core", "pubsub", "layer")),
+    "recorded": _Case("steady commits", Load(per_s=25, commits=True), ("core", "layer")),
+    "peak": _Case("peak commits", _PEAK, ("core", "layer")),
+    "peak_delayed": _Case("peak commits, delayed database", _PEAK, ("core", "layer"), is_delayed=True),
+    # Both deliver 8,000 messages per second in each process.
+    "group_100": _Case("100 sockets", Load(per_s=80, sockets=100), ("pubsub", "layer")),
+    "group_2000": _Case("2,000 sockets", Load(per_s=4, sockets=2000), ("pubsub", "layer")),
+    "emit": _Case("peak commits", _PEAK, ("queue", "shared", "keyed")),
+    "emit_delayed": _Case("peak commits, delayed database", _PEAK, ("queue", "shared", "keyed"), is_delayed=True),
+}
+_VARIANTS = {f"{name}_{backend}": (name, backend) for name, case in _CASES.items() for backend in case.backends}
+
+
+class _RoundRunner:
+    """Measures one variant at a time, in the same processes."""
+
+    def __init__(self, services: Services, processes: Processes, delayed_url: str, options: Options) -> None:
+        self._services = services
+        self._processes = processes
+        self._delayed_url = delayed_url
+        self._options = options
+        self.seconds = options.seconds or options.choose(0.05, 1.5)
+        self.lost_or_repeated = 0
+
+    def take(self, case: _Case, backend: str) -> _Figures:
+        """One round of a variant. Its CPU time is for one message to one socket."""
+        setup = self._setup(case, backend)
+        self._processes.ask(setup, TIMEOUT)
+        self._exchange(self.seconds * _WARMUP_SHARE)
+        before = self._cpu_seconds()
+        sent, received = self._exchange(self.seconds)
+        cpu = {name: seconds - before[name] for name, seconds in self._cpu_seconds().items()}
+        self._processes.ask(None, TIMEOUT)
+        calls = [seconds for each in sent for seconds in each.calls]
+        latencies = [seconds for each in received for seconds in each.latencies]
+        if not latencies:
+            raise RuntimeError(f"no message arrived with {_BACKENDS[backend]}")
+        return {
+            "per_s": len(calls) / max(each.seconds for each in sent),
+            "call_p50_ms": 1000 * percentile(calls, 0.5),
+            "call_p95_ms": 1000 * percentile(calls, 0.95),
+            "p50_ms": 1000 * percentile(latencies, 0.5),
+            "p95_ms": 1000 * percentile(latencies, 0.95),
+            **{f"cpu_us.{name}": 1e6 * seconds / len(latencies) for name, seconds in cpu.items()},
+        }
+
+    def _setup(self, case: _Case, backend: str) -> Setup:
+        sockets = self._options.choose(max(1, case.load.sockets // 20), case.load.sockets)
+        return Setup(
+            backend=backend,
+            load=dataclasses.replace(case.load, sockets=sockets),
+            processes=_STEADY_PROCESSES if case.load.per_s else len(self._processes.pids),
+            database_url=self._delayed_url if case.is_delayed else self._services.database_url,
+            redis_url=self._services.redis_url,
+            prefix=uuid.uuid4().hex[:8],
+        )
+
+    def _exchange(self, seconds: float) -> tuple[list[Sent], list[Received]]:
+        """Send for so long, and wait for all the work that follows."""
+        sent = [each for each in self._processes.ask(seconds, seconds + TIMEOUT) if each]
+        counts = [len(each.calls) for each in sent]
+        received = [each for each in self._processes.ask(counts, TIMEOUT) if each]
+        self.lost_or_repeated += sum(each.lost_or_repeated for each in received)
+        if not wait_until_published(self._services.engine, TIMEOUT):
+            raise TimeoutError(f"the outbox has unpublished rows after {TIMEOUT:g} s")
+        return sent, received
+
+    def _cpu_seconds(self) -> _Figures:
+        database = self._services.database
+        assert database is not None
+        assert database.pid is not None
+        assert self._services.redis.pid is not None
+        parts = {
+            "application": sum(map(cpu_seconds_of, self._processes.pids)),
+            "redis": cpu_seconds_of(self._services.redis.pid),
+            "database": cpu_seconds_of(database.pid),
+        }
+        return parts | {"all": sum(parts.values())}
+
+
+def _run(services: Services, options: Options) -> Findings:
+    rounds = options.rounds or options.choose(1, 3)
+    count = options.choose(_STEADY_PROCESSES, _PEAK_PROCESSES)
+    _create_games(services, count)
+    url = make_url(services.database_url)
+    assert url.port is not None
+    with delayed([url.port], _DATABASE_DELAY_SECONDS) as (port,), Processes() as processes:
+        processes.start(count, serve)
+        delayed_url = url.set(port=port).render_as_string(hide_password=False)
+        runner = _RoundRunner(services, processes, delayed_url, options)
+        takes = {
+            name: functools.partial(runner.take, _CASES[case], backend) for name, (case, backend) in _VARIANTS.items()
+        }
+        taken = interleave(takes, rounds=rounds, warmup=0)
+    growth = _ratio(taken["group_2000_layer"], taken["group_100_layer"], "cpu_us.all")
+    return Findings(
+        settings={
+            "rounds": rounds,
+            "seconds": runner.seconds,
+            "steady_processes": _STEADY_PROCESSES,
+            "peak_processes": count,
+            "database_delay_ms": 1000 * _DATABASE_DELAY_SECONDS,
+            **{package: version(package) for package in ("channels_redis", "Flask-SocketIO", "python-socketio")},
+        },
+        variants={name: _summary(taken, name) for name in taken},
+        aims={
+            "lost_or_repeated": Aim(runner.lost_or_repeated, "at most", 0),
+            # A linear cost gives less than 1, because more sockets share the cost of the send.
+            "cpu_per_socket_2000_to_100": Aim(growth, "at most", 1.0),
+        },
+    )
+
+
+def _create_games(services: Services, count: int) -> None:
+    create_tables(services.engine)
+    with services.engine.begin() as connection:
+        connection.execute(text("CREATE TABLE bench_game (id INT PRIMARY KEY, moves INT NOT NULL)"))
+        connection.execute(text("INSERT INTO bench_game VALUES (:id, 0)"), [{"id": game} for game in range(count)])
+
+
+def _summary(taken: dict[str, list[_Figures]], name: str) -> _Figures:
+    """The medians of a variant's rounds, and its ratios to its baseline."""
+    case, _ = _VARIANTS[name]
+    baseline = taken[f"{case}_{_CASES[case].backends[0]}"]
+    medians = {figure: statistics.median(one[figure] for one in taken[name]) for figure in taken[name][0]}
+    ratios = {f"to_baseline.{label}": _ratio(taken[name], baseline, figure) for figure, label in _RATIOS.items()}
+    return medians | ratios
+
+
+def _ratio(over: list[_Figures], under: list[_Figures], figure: str) -> float:
+    return median_ratio([one[figure] for one in over], [one[figure] for one in under])
+
+
+BENCHMARK = Benchmark(
+    "adapters",
+    "the channel layer and the Socket.IO emitter, beside the frameworks' own Redis backends",
+    _run,
+    {name: f"{_CASES[case].what}; {_BACKENDS[backend]}" for name, (case, backend) in _VARIANTS.items()},
+    groups=tuple(tuple(f"{name}_{backend}" for backend in case.backends) for name, case in _CASES.items()),
+)

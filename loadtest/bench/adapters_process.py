@@ -1,0 +1,125 @@
+"""A process of ``bench adapters``: sends messages, and times those that its sockets get."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import gc
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import Any
+
+__all__ = ["Load", "Message", "Received", "Send", "Sent", "Setup", "serve"]
+
+Message = dict[str, Any]
+Send = Callable[[int, Message], Awaitable[None]]
+"""Sends a message to the sockets of a game."""
+
+_DELIVERY_TIMEOUT_SECONDS = 30.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Load:
+    """The work of each process. Without ``per_s``, it sends as fast as it can."""
+
+    per_s: float = 0
+    sockets: int = 1
+    commits: bool = False
+    """Whether each message belongs to a transaction that updates its game's row."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Setup:
+    """One round of a variant. Only the first ``processes`` take part."""
+
+    backend: str
+    load: Load
+    processes: int
+    database_url: str
+    redis_url: str
+    prefix: str
+    """Keeps a baseline apart from the groups and listeners that its earlier rounds have left."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Sent:
+    """The seconds of each call, with its transaction, and of the whole run."""
+
+    calls: list[float]
+    seconds: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Received:
+    """For each delivery, the seconds since its call began."""
+
+    latencies: list[float]
+    lost_or_repeated: int
+
+
+class _Deliveries:
+    def __init__(self, sockets: int) -> None:
+        self._sockets = sockets
+        self._numbers: Counter[int] = Counter()
+        self._latencies: list[float] = []
+
+    def add(self, message: Message) -> None:
+        self._numbers[message["number"]] += 1
+        self._latencies.append(time.monotonic() - message["at"])
+
+    async def take(self, count: int) -> Received:
+        """Wait until all sockets have ``count`` messages, and reset the counts."""
+        deadline = time.monotonic() + _DELIVERY_TIMEOUT_SECONDS
+        while len(self._latencies) < count * self._sockets and time.monotonic() < deadline:
+            await asyncio.sleep(0.01)
+        self._numbers.subtract(dict.fromkeys(range(count), self._sockets))
+        received = Received(self._latencies, sum(map(abs, self._numbers.values())))
+        self._numbers.clear()
+        self._latencies = []
+        return received
+
+
+def serve(pipe: Connection, number: int) -> None:
+    """Answers each message: a ``Setup``, then pairs of seconds to send and all senders' counts, then None."""
+    with suppress(EOFError):
+        while True:
+            setup = pipe.recv()
+            if isinstance(setup, Setup) and number < setup.processes:
+                asyncio.run(_take_part(pipe, number, setup))
+            pipe.send(None)
+
+
+async def _take_part(pipe: Connection, number: int, setup: Setup) -> None:
+    # Not at the top, so that loadtest starts without these frameworks.
+    from loadtest.bench import adapters_channels, adapters_socketio
+
+    is_channels = setup.backend in adapters_channels.BACKENDS
+    application = adapters_channels.application if is_channels else adapters_socketio.application
+    deliveries = _Deliveries(setup.load.sockets)
+    async with application(setup, number, deliveries.add) as send:
+        # A round is so short that one collection of all modules would distort it.
+        gc.freeze()
+        pipe.send("ready")
+        while seconds := await asyncio.to_thread(pipe.recv):
+            pipe.send(await _send_for(seconds, send, number, setup))
+            counts = await asyncio.to_thread(pipe.recv)
+            pipe.send(await deliveries.take(counts[number - 1]))
+
+
+async def _send_for(seconds: float, send: Send, number: int, setup: Setup) -> Sent:
+    """Send at least one message. At a steady rate, the processes take turns."""
+    game = (number + 1) % setup.processes
+    interval = 1 / setup.load.per_s if setup.load.per_s else 0.0
+    await asyncio.sleep(interval * number / setup.processes)
+    calls: list[float] = []
+    started = time.monotonic()
+    while not calls or time.monotonic() < started + seconds:
+        at = time.monotonic()
+        await send(game, {"type": "moved", "number": len(calls), "at": at, "player": "ann", "square": 4})
+        calls.append(time.monotonic() - at)
+        due = started + min(seconds, len(calls) * interval)
+        await asyncio.sleep(due - time.monotonic())
+    return Sent(calls, time.monotonic() - started)
