@@ -1,9 +1,11 @@
 """The programs of docs/tutorials/existing-app.md and its reference, in two server processes and with real clients."""
 
 import json
+import re
 import signal
 import subprocess
 import sys
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,9 +15,13 @@ import socketio
 from websockets.sync.client import connect
 
 from tests.support.outbox import column, execute
+from tests.support.pages import Page
+from tests.support.processes import ROOT
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from tests.support.web import request
+from zzol_relay import Event, InvalidEventError
+from zzol_relay.base.events.event import validate
 from zzol_relay.embedded import free_port
 
 pytestmark = pytest.mark.docs
@@ -40,15 +46,22 @@ def wait_for_log(servers, text):
         wait_until(lambda server=server: text in server.errors)
 
 
-def play(move, redis_client):
+def moves_in(redis_client, stream):
+    """The room and the square of each move, in commit order."""
+    found = sorted(entries(redis_client, stream), key=lambda each: each.sequence)
+    if stream == "room":
+        return [(each.subject.removeprefix("room:"), each.data["square"]) for each in found]
+    return [(each.data["rooms"][0], json.loads(each.data["frames"][0][1:])[1]["square"]) for each in found]
+
+
+def play(move, redis_client, stream="room"):
     """Both processes move in room A at the same time. Returns the squares that each room must get."""
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda process: [move(process, "A", process * MOVES + n) for n in range(MOVES)], range(2)))
     move(0, "A", LAST)
     move(1, "B", LAST)
-    wait_until(lambda: len(entries(redis_client)) == 2 * MOVES + 2)
-    in_a = sorted((each for each in entries(redis_client) if each.subject == "room:A"), key=lambda each: each.sequence)
-    return {"A": [each.data["square"] for each in in_a], "B": [LAST]}
+    wait_until(lambda: len(moves_in(redis_client, stream)) == 2 * MOVES + 2)
+    return {"A": [square for room, square in moves_in(redis_client, stream) if room == "A"], "B": [LAST]}
 
 
 def check_socketio_clients(ports, redis_client):
@@ -63,7 +76,9 @@ def check_socketio_clients(ports, redis_client):
             client.eio.request_timeout = 30
             client.connect(f"http://127.0.0.1:{port}", transports=["websocket"], wait_timeout=30)
             client.call("join", room)
-        expected = play(lambda process, *move: clients[ports[process], "A"].call("move", move), redis_client)
+        expected = play(
+            lambda process, *move: clients[ports[process], "A"].call("move", move), redis_client, "socketio"
+        )
         wait_until(lambda: all(LAST in squares for squares in received.values()))
     finally:
         with ThreadPoolExecutor(len(clients)) as pool:
@@ -96,7 +111,9 @@ def test_flask_socketio(options, has_queue, guide, run_program, engine, redis_se
     if has_consumer:
         execute(engine, "CREATE TABLE score (room VARCHAR(20) PRIMARY KEY, moves INT)")
         program = guide.programs["flask_game.py"]
-        guide.programs["flask_game.py"] = program.replace('name="room"', 'name="room", groups=True')
+        program = program.replace("[Stream(", '[Stream(name="room", groups=True), Stream(')
+        record = 'relay.record(db.session, f"room:{room}", "moved")'
+        guide.programs["flask_game.py"] = program.replace("db.session.commit()", f"{record}; db.session.commit()")
     env = {"MESSAGE_QUEUE": redis_server.url} if has_queue else {}
     ports = [free_port(), free_port()]
     servers = [run_program(guide, GUNICORN, "--bind", f"127.0.0.1:{port}", *options.split(), **env) for port in ports]
@@ -148,3 +165,16 @@ def test_flask_db_keeps_our_tables_and_starts_no_relay(page, run_program, engine
     assert "create_table('move'" in revision.read_text()
     assert "zzol" not in revision.read_text()
     assert column(engine, "SELECT name FROM zzol_relay_instance") == []
+
+
+@pytest.mark.parametrize("name", ["new message", "order:paid"])
+def test_the_error_for_a_type_points_to_the_emitter(name):
+    with pytest.raises(InvalidEventError, match=r"existing-app\.md#keep-your-event-names"):
+        validate(Event("room:A", name))
+
+
+def test_the_bounds_are_those_of_the_package():
+    bounds = set(re.findall(r"`(\w+>=[^`]+)`", Page("tutorials/existing-app.md").text))
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert bounds
+    assert bounds <= set(project["dependencies"])

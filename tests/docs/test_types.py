@@ -46,8 +46,9 @@ relay: Relay
 hub: Hub
 """
 KNOWN_TO_FLASK_SNIPPETS = """
-from zzol_relay.flask import FlaskRelay
+from zzol_relay.flask import Emitter, FlaskRelay
 relay: FlaskRelay
+emitter: Emitter
 """
 DURATIONS = """
 relay = Relay("sqlite://", [Stream(name="a", retention="10m", keep=timedelta(days=7))], retention=timedelta(days=2))

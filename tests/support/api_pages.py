@@ -17,8 +17,9 @@ _WIDTH = 100
 _MODULE_PAGES = {
     "hub.md": ("The hub", ["hub"]),
     "projections.md": ("Projections", ["projections"]),
-    "django.md": ("Django", ["django", "django.testing"]),
+    "django.md": ("Django", ["django", "django.channels", "django.testing"]),
     "flask.md": ("Flask", ["flask"]),
+    "socketio.md": ("python-socketio", ["socketio"]),
     "testing.md": ("Testing", ["testing"]),
     "loadtest.md": ("Load tests", ["loadtest"]),
     "embedded.md": ("Private servers", ["embedded"]),

@@ -21,8 +21,8 @@ import typer
 import zzol_relay
 
 MODULES = (
-    "", ".dashboard", ".django", ".django.testing", ".embedded", ".flask", ".hub", ".loadtest", ".metrics",
-    ".migrations", ".probes", ".projections", ".sql_api", ".testing", ".tracing",
+    "", ".dashboard", ".django", ".django.channels", ".django.testing", ".embedded", ".flask", ".hub", ".loadtest",
+    ".metrics", ".migrations", ".probes", ".projections", ".socketio", ".sql_api", ".testing", ".tracing",
 )  # fmt: skip
 SPECIAL_METHODS = {"__enter__", "__aenter__", "__iter__", "__aiter__", "__len__", "__getitem__", "__call__"}
 ONLY_RETURNED = {

@@ -9,6 +9,7 @@
    their features.
 5. ``forks``: detects that the process was forked or monkey-patched.
 6. ``internals``: gives Django, the commands, ``serve`` and ``testing`` access to the process of a relay.
+7. ``adapters``: what the adapters for Socket.IO and Channels share.
 
 The outbox runs in threads. The hub, subscriptions and projections run on the application's event loop. So recording
 works in any server, with or without asyncio.

@@ -9,7 +9,8 @@ this process, and ``config`` and ``databases`` read Django's settings. ``declara
 
 ``consumers`` run in a ``handler_transaction``. ``asgi`` serves the hub, with ``handshakes``, ``hub_users``,
 ``sessions`` and ``logins``. Both use Django on ``threads`` of their own. ``dashboard`` is a view.
-``replicas`` deals with routers that send reads elsewhere.
+``replicas`` deals with routers that send reads elsewhere. ``channels`` is a layer for Django Channels, and ``callers``
+finds the transaction of its calls.
 
 ``apps`` and ``models`` connect it to Django's signals: ``tables`` for ``migrate`` and ``flush``, and ``checks``.
 ``management`` has the commands. ``data`` turns Django's values into JSON, and ``testing`` helps your tests.

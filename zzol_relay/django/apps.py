@@ -8,6 +8,7 @@ from django.apps import AppConfig, apps
 from django.core import checks, signals
 from django.db.models.signals import pre_migrate
 
+from zzol_relay.django.callers import track_connections
 from zzol_relay.django.checks import check_relay
 from zzol_relay.django.config import SETTING, configs, store_database_names
 from zzol_relay.django.logins import watch_logins
@@ -23,6 +24,7 @@ class RelayConfig(AppConfig):
 
     def ready(self) -> None:
         store_database_names()
+        track_connections()
         checks.register(check_relay, "zzol_relay")
         # Before the project's migrations, so that they can record events.
         pre_migrate.connect(create_tables, sender=self)

@@ -21,6 +21,7 @@ from zzol_relay.base.telemetry import Observer
 from zzol_relay.django.private import in_tests
 
 SETTING = "ZZOL_RELAY"
+LAYER_BACKEND = "zzol_relay.django.channels.ChannelLayer"
 _OWN_KEYS = ("database", "streams", "worker", "autostart", "observers")
 _real_names: dict[str, object] = {}
 
@@ -63,6 +64,28 @@ def alias_of(using: str | None, stream: str | None = None) -> str:
             f"the database {using!r} has no outbox; {SETTING} has one in {', '.join(map(repr, known))}"
         )
     return using
+
+
+def layer_streams() -> list[str]:
+    """The streams of our layers in ``CHANNEL_LAYERS``. Raises ``ConfigurationError`` if one is wrong."""
+    layers = getattr(django_settings, "CHANNEL_LAYERS", None) or {}
+    ours = [each for each in layers.values() if isinstance(each, Mapping) and each.get("BACKEND") == LAYER_BACKEND]
+    streams = [stream_of_layer(each.get("CONFIG", {})) for each in ours]
+    for stream in streams:
+        if not any(stream in config.streams for config in configs().values()):
+            raise ConfigurationError(f'CHANNEL_LAYERS: add the stream {stream!r} to "streams" in {SETTING}')
+    return streams
+
+
+def stream_of_layer(options: Mapping[str, object]) -> str:
+    """Read the ``CONFIG`` of a channel layer."""
+    stream = options.get("stream")
+    if not stream or not isinstance(stream, str) or len(options) > 1:
+        raise ConfigurationError(
+            'CHANNEL_LAYERS: this backend takes only the name of a stream, as in "CONFIG": {"stream": "sockets"}.'
+            f' The address of Redis is "redis_url" in {SETTING}'
+        )
+    return stream
 
 
 @functools.cache

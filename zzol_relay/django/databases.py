@@ -50,15 +50,27 @@ def is_closed_to_tests(alias: str) -> bool:
     return not any(re.fullmatch(pattern, name) for pattern in patterns)
 
 
+def is_test_in_memory(alias: str) -> bool:
+    """Whether a test runs on SQLite in memory. That has no outbox, so only a test that records is refused."""
+    wrapper: Any = connections[alias]
+    return in_tests() and wrapper.vendor == "sqlite" and bool(wrapper.is_in_memory_db())
+
+
+def _refuse_memory(wrapper: Any) -> None:
+    if wrapper.is_in_memory_db():
+        raise ConfigurationError(
+            f"the database {wrapper.alias!r} is SQLite in memory, but the outbox needs a file. For tests, add"
+            f' "TEST": {{"NAME": "test.sqlite3"}} to DATABASES["{wrapper.alias}"]'
+        )
+
+
 def _new_engine(alias: str) -> Engine:
     wrapper: Any = connections[alias]
     values = wrapper.settings_dict
     if wrapper.vendor == "sqlite":
-        if wrapper.is_in_memory_db():
-            raise ConfigurationError(
-                f"the database {alias!r} is SQLite in memory, but the outbox needs a file. For tests, add"
-                f' "TEST": {{"NAME": "test.sqlite3"}} to DATABASES["{alias}"]'
-            )
+        if is_test_in_memory(alias):
+            return create_engine("sqlite://", poolclass=NullPool)
+        _refuse_memory(wrapper)
         return create_engine(URL.create("sqlite", database=str(values["NAME"])), poolclass=NullPool)
     # The URL only names the database in messages. The listener gives the arguments.
     on_socket = values["HOST"].startswith("/")
@@ -84,6 +96,7 @@ def _new_engine(alias: str) -> Engine:
 def borrowed(wrapper: Any) -> Connection:
     """Django's open connection, for our statements. They raise the errors of SQLAlchemy: see ``django_error``."""
     if wrapper.vendor == "sqlite":
+        _refuse_memory(wrapper)
         return borrow(wrapper.connection, "sqlite")
     return borrow(wrapper.connection, f"{'mariadb' if wrapper.mysql_is_mariadb else 'mysql'}+{_driver(wrapper)}")
 

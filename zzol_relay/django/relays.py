@@ -20,8 +20,8 @@ from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.private_access import call_before_exit
-from zzol_relay.django.config import Config, alias_of, configs, forget_configs
-from zzol_relay.django.databases import engine_of, is_closed_to_tests
+from zzol_relay.django.config import LAYER_BACKEND, Config, alias_of, configs, forget_configs, layer_streams
+from zzol_relay.django.databases import engine_of, is_closed_to_tests, is_test_in_memory
 from zzol_relay.django.private import in_tests
 from zzol_relay.typed.declarations import EventTypes
 
@@ -141,13 +141,15 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
         worker=config.worker if worker is None else worker,
     )
     _declare_types(relay)
+    for stream in layer_streams():
+        process_of(relay).adapter_streams.add_adapter(stream, LAYER_BACKEND)
     has_test_database = in_tests() and not is_closed_to_tests(alias)
     made = _made[alias] = _CachedRelay(relay, config, connections.settings[alias]["NAME"], has_test_database)
     return made
 
 
 def _may_start(alias: str) -> bool:
-    if is_closed_to_tests(alias):
+    if is_closed_to_tests(alias) or is_test_in_memory(alias):
         return False
     # uWSGI forks without telling Python. If threads run in its master, the workers hang.
     uwsgi: Any = sys.modules.get("uwsgi")

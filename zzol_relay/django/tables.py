@@ -14,14 +14,14 @@ from django.db import connections, router
 from zzol_relay.base.database.migrate import upgrade
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.django.config import configs
-from zzol_relay.django.databases import engine_of
+from zzol_relay.django.databases import engine_of, is_test_in_memory
 from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import reset_relays
 
 
 def create_tables(using: str, verbosity: int = 1, stdout: Any = None, **signal: Any) -> None:
     """Create or update the tables, if this database has an outbox and the routers allow it."""
-    if (config := configs().get(using)) is None:
+    if (config := configs().get(using)) is None or is_test_in_memory(using):
         return
     if router.allow_migrate(using, "zzol_relay"):
         applied = upgrade(engine_of(using), config.settings)

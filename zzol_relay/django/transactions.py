@@ -34,7 +34,7 @@ _KEY = "zzol_relay_transaction"
 def statements(alias: str) -> Iterator[Any]:
     """Django's connection, which must be in an atomic block. Errors of the database come out as with the ORM."""
     wrapper = connections[alias]
-    if not _in_own_block(wrapper):
+    if not in_own_block(wrapper):
         raise RecordingError(_no_transaction(alias))
     wrapper.validate_thread_sharing()
     wrapper.validate_no_broken_transaction()
@@ -69,6 +69,11 @@ def after_commit(wrapper: Any, callback: Callable[[list[Any]], None], item: Hash
         callback([item])
 
 
+def defer_in_test(wrapper: Any, callback: Callable[[], None]) -> None:
+    """Call ``callback`` when the application's open block commits, unless its savepoint is rolled back before."""
+    _watch(wrapper).defer(callback)
+
+
 def waits_for_commit(wrapper: Any) -> bool:
     """Whether the open transaction of this connection has recorded, or has work for ``after_commit``."""
     return _KEY in vars(wrapper)
@@ -98,6 +103,9 @@ class _Watch:
         self._recorder: Recorder | None = None
         self._recorded: OpenTransaction | None = None
         self.callbacks: dict[Callable[[list[Any]], None], dict[Hashable, None]] = {}
+        self._deferred: list[Callable[[], None]] = []
+        self._deferred_before: dict[str, int] = {}
+        """For each savepoint, how many callbacks were deferred before it."""
         is_in_test_case = wrapper.in_atomic_block and is_from_test_case(wrapper.atomic_blocks[0])
         self._block_in_test = _outermost_own_block(wrapper) if is_in_test_case else None
         self._overrides: dict[str, Any] = {_KEY: self, "commit": self._commit, "rollback": self._rollback}
@@ -115,6 +123,11 @@ class _Watch:
             self._recorder = recorder
             self._recorded = recorder.join(borrowed(self._wrapper), self._wrapper.close)
         return self._recorded
+
+    def defer(self, callback: Callable[[], None]) -> None:
+        self._deferred.append(callback)
+        self._overrides |= {"savepoint": self._begin_block, "savepoint_rollback": self._roll_back_block}
+        vars(self._wrapper).update(self._overrides)
 
     def commit_in_test(self) -> None:
         has_ended = self._block_in_test is not None and self._block_in_test not in self._wrapper.atomic_blocks
@@ -154,7 +167,13 @@ class _Watch:
     def _begin_block(self) -> Any:
         # The block before this one has ended unnoticed if it had no savepoint.
         self.commit_in_test()
-        return type(self._wrapper).savepoint(self._wrapper)
+        savepoint_id = type(self._wrapper).savepoint(self._wrapper)
+        self._deferred_before[savepoint_id] = len(self._deferred)
+        return savepoint_id
+
+    def _roll_back_block(self, savepoint_id: str) -> None:
+        del self._deferred[self._deferred_before.get(savepoint_id, 0) :]
+        type(self._wrapper).savepoint_rollback(self._wrapper, savepoint_id)
 
     def _end_block(self, savepoint_id: str) -> None:
         """Override ``savepoint_commit``. Django also calls this after it has rolled back to the savepoint."""
@@ -182,13 +201,15 @@ class _Watch:
             self._recorded.on_commit(self._recorded.events, outer)
         for callback, items in self.callbacks.items():
             callback(list(items))
+        for deferred in self._deferred:
+            deferred()
 
     def _end(self) -> None:
         for name in self._overrides:
             vars(self._wrapper).pop(name, None)
 
 
-def _in_own_block(wrapper: Any) -> bool:
+def in_own_block(wrapper: Any) -> bool:
     """Whether the application has opened an ``atomic()`` block.
 
     The blocks of ``TestCase`` do not count: code that relies on them would fail outside of tests.
@@ -197,7 +218,7 @@ def _in_own_block(wrapper: Any) -> bool:
 
 
 def _outermost_own_block(wrapper: Any) -> object | None:
-    if not _in_own_block(wrapper):
+    if not in_own_block(wrapper):
         return None
     outermost: object = None
     for block in reversed(wrapper.atomic_blocks):

@@ -10,9 +10,11 @@ from typing import Any, TypeVar
 
 from flask import Flask, current_app, has_app_context
 from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.orm import Session
 
 from zzol_relay import migrations
 from zzol_relay.app import Relay
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.event import Event
@@ -100,9 +102,9 @@ class FlaskRelay:
         ::
 
             @relay.listener("room")
-            def forward(stream, entries):
+            def clear_cache(stream, entries):
                 for entry in entries:
-                    socketio.emit(entry.type, entry.json(), to=entry.channel, ignore_queue=True)
+                    cache.delete(f"board:{entry.key}")
 
         Each call has a new application context. It must be quick, because it blocks the relay's event loop.
         """
@@ -198,6 +200,16 @@ def relay_of(target: object) -> Relay | None:
         lifecycle: Lifecycle = target.extensions[_EXTENSION_NAME]
         return lifecycle.relay
     return None
+
+
+def add_adapter(relay: FlaskRelay, stream: str, owner: object) -> None:
+    """Keep hubs and other adapters off this stream, in each application."""
+    relay._add(lambda lifecycle: process_of(lifecycle.relay).adapter_streams.add_adapter(stream, owner))
+
+
+def session_of(relay: FlaskRelay) -> Session:
+    """The ``db.session`` of the current application context."""
+    return relay._db.session()
 
 
 def _settings_of(app: Flask) -> Settings:

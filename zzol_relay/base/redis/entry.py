@@ -209,6 +209,11 @@ def is_first_sending(entry: Entry) -> bool:
     return b"prevsequence" in fields and b"formerids" not in fields and not entry.replayed
 
 
+def is_republished(entry: Entry) -> bool:
+    """Whether an operator's ``republish`` has added it."""
+    return b"restored" in entry._by_name
+
+
 def is_repeat(entry: Entry) -> bool:
     """Whether a repair has added an event that the live reader has had, or that is older than the reader."""
     return entry._repeat

@@ -76,6 +76,8 @@ class Database:
 
     ``engine`` is the application's ``Engine`` or ``AsyncEngine``, or a URL. With an ``AsyncEngine`` the relay connects
     through PyMySQL. Raises ``ConfigurationError`` for a database or driver that is not supported.
+
+    With ``allow_memory``, SQLite in memory raises only at its first use, so that tests can create an application.
     """
 
     def __init__(
@@ -83,6 +85,8 @@ class Database:
         engine: Engine | AsyncEngine | str,
         settings: Settings,
         observe: Observer = lambda event: None,
+        *,
+        allow_memory: bool = False,
     ) -> None:
         check_sqlalchemy()
         self.tables = Tables(settings.table_prefix, settings.schema)
@@ -101,9 +105,16 @@ class Database:
             )
         if reason := unsupported_driver(url):
             raise ConfigurationError(reason)
-        if self.is_sqlite and (url.database in (None, "", ":memory:") or "mode=memory" in str(url)):
-            raise ConfigurationError("SQLite must be a file: the relay's threads need connections of their own")
+        self.is_in_memory = is_in_memory(url)
+        if not allow_memory:
+            self.refuse_memory()
         self.engine = _sqlite_engine(url) if self.is_sqlite else self._mysql_engine(url, settings)
+        if self.is_in_memory:
+            event.listen(self.engine, "do_connect", lambda *arguments: self.refuse_memory())
+
+    def refuse_memory(self) -> None:
+        if self.is_in_memory:
+            raise ConfigurationError("SQLite must be a file: the relay's threads need connections of their own")
 
     def _mysql_engine(self, url: URL, settings: Settings) -> Engine:
         sync_url = url.set(drivername="mysql+pymysql") if url.get_dialect().is_async else url
@@ -379,6 +390,12 @@ def _for_pymysql(keywords: dict[str, Any]) -> dict[str, Any]:
                 " give the relay a synchronous engine"
             )
     return {name: given[name] for name in _SHARED_ARGUMENTS if given.get(name) is not None}
+
+
+def is_in_memory(url: URL) -> bool:
+    """Whether this is a SQLite database that no other process can open."""
+    is_sqlite = url.get_backend_name() == "sqlite"
+    return is_sqlite and (url.database in (None, "", ":memory:") or "mode=memory" in str(url))
 
 
 def _sqlite_engine(url: URL) -> Engine:

@@ -1,19 +1,14 @@
-"""The recipes of docs/tutorials/existing-app.md, pasted into its Flask program as the page says."""
+"""The Socket.IO recipes of an earlier release's manual keep working. They come from the git history."""
 
 import re
-import tomllib
 
 import pytest
 
-from tests.support.pages import Page
-from tests.support.processes import ROOT
-from zzol_relay import Event, InvalidEventError
-from zzol_relay.base.events.event import validate
+from tests.support.releases import check_out
 from zzol_relay.embedded import free_port
 
 pytestmark = pytest.mark.docs
 
-GUIDE = "tutorials/existing-app.md"
 CLIENT = """
 from datetime import UTC, datetime
 from flask_game import *
@@ -94,29 +89,33 @@ def paste(guide, heading, place):
     guide.programs["flask_game.py"] = program
 
 
-@pytest.mark.parametrize("name", ["new message", "order:paid"])
-def test_the_error_for_a_type_points_to_the_recipe(name):
-    with pytest.raises(InvalidEventError, match=f"{GUIDE}#keep-your-event-names"):
-        validate(Event("room:A", name))
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("release")
+    if not check_out("b89d84e3", directory):
+        pytest.skip("this clone does not have the release")
+    return directory
 
 
-def test_clients_get_the_same_names_and_arguments_as_from_emit(page, run_program, relay_tables):
-    guide = page(GUIDE)
+@pytest.fixture
+def guide(page, release):
+    return page(str(release / "docs/tutorials/existing-app.md"))
+
+
+def test_clients_get_the_same_names_and_arguments_as_from_emit(guide, run_program, relay_tables):
     paste(guide, "Keep your event names", r"(?P<indent>)@relay.listener(.+\n)+")
     assert run_program(guide, CLIENT + NAMES).output() == ["2026-01-02T03:04:00+00:00"]
 
 
 @pytest.mark.parametrize("has_recipe", [False, True])
-def test_the_cache_is_cleared_before_a_client_gets_the_event(has_recipe, page, run_program, relay_tables):
-    guide = page(GUIDE)
+def test_the_cache_is_cleared_before_a_client_gets_the_event(has_recipe, guide, run_program, relay_tables):
     if has_recipe:
         paste(guide, "Clear caches before the emit", r"(?m)^(?=(?P<indent> +)socketio.emit)")
     assert run_program(guide, CLIENT + CACHE).output() == ["fresh" if has_recipe else "stale"]
 
 
 @pytest.mark.parametrize(("is_sqlite", "has_app_fixture"), [(False, True), (True, True), (True, False)])
-def test_existing_tests_get_their_events_without_redis(is_sqlite, has_app_fixture, page, run_program, tmp_path):
-    guide = page(GUIDE)
+def test_existing_tests_get_their_events_without_redis(is_sqlite, has_app_fixture, guide, run_program, tmp_path):
     tests = EXISTING_TESTS
     if not has_app_fixture:
         guide.programs["conftest.py"] += re.search(r"(?s)fixture instead:\n\n```python(.*?)```", guide.text)[1]
@@ -129,10 +128,3 @@ def test_existing_tests_get_their_events_without_redis(is_sqlite, has_app_fixtur
     lines = run_program(guide, "import pytest; pytest.main()", "-q", str(tmp_path), **env).output()
     assert lines[-1].startswith("2 passed"), "\n".join(lines)
     assert "error" not in lines[-1], "\n".join(lines)
-
-
-def test_the_bounds_are_those_of_the_package():
-    bounds = set(re.findall(r"`(\w+>=[^`]+)`", Page(GUIDE).text))
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert bounds
-    assert bounds <= set(project["dependencies"])

@@ -1,0 +1,146 @@
+"""``AsyncEmitter`` in one process: an application's own tests, the stored format, and what operators send again."""
+
+import asyncio
+import uuid
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from unittest import mock
+
+import pytest
+import socketio
+from aiohttp import web
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+from websockets.asyncio.client import connect
+
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import make_dead
+from tests.support.streams import entries
+from tests.support.waiting import until
+from zzol_relay import ConfigurationError, DeadLetterFilter, RecordingError, Relay, Stream
+from zzol_relay.socketio import AsyncEmitter
+
+NO_REDIS = "unix:///nonexistent/redis.sock"
+
+
+@pytest.fixture
+def sio():
+    return socketio.AsyncServer(async_mode="aiohttp", monitor_clients=False)
+
+
+@asynccontextmanager
+async def client_of(sio):
+    """A WebSocket in the room A, and its sid."""
+    app = web.Application()
+    sio.attach(app)
+    runner = web.AppRunner(app)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    try:
+        async with connect(f"ws://127.0.0.1:{runner.addresses[0][1]}/socket.io/?EIO=4&transport=websocket") as client:
+            await client.recv()
+            await client.send("40")
+            await client.recv()
+            ((sid, _),) = sio.manager.get_participants("/", None)
+            await sio.enter_room(sid, "A")
+            yield client, sid
+    finally:
+        await runner.cleanup()
+
+
+async def commit(engine, call, *arguments, **options):
+    with Session(engine) as session:
+        await call(session, *arguments, **options)
+        session.commit()
+
+
+@pytest.mark.parametrize("is_in_memory", [True, False])
+async def test_a_test_needs_no_redis_and_no_tables(is_in_memory, sio, tmp_path):
+    engine = create_async_engine("sqlite+aiosqlite://" + ("" if is_in_memory else f"/{tmp_path}/game.db"))
+    relay = Relay(engine, [Stream(name="io")], redis_url=NO_REDIS)
+    emitter = AsyncEmitter(relay, sio, "io", testing=not is_in_memory)
+    async with emitter, client_of(sio) as (client, sid), AsyncSession(engine) as session:
+        await emitter.emit(session, "undone")
+        await session.rollback()
+        await emitter.emit(session, "over", (1, 2), room="A")
+        await emitter.close_room(session, "A")
+        await session.commit()
+        assert sio.rooms(sid) == [sid]
+        assert await client.recv() == '42["over",1,2]'
+    await engine.dispose()
+
+
+async def test_a_test_may_replace_only_the_session_and_mock_the_server(sio, sqlite_url):
+    emitter = AsyncEmitter(Relay(sqlite_url, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
+    engine = create_engine("sqlite://")
+    with mock.patch.object(sio, "emit") as emit:
+        await commit(engine, emitter.emit, "moved", {"square": 4}, room="A")
+        emit.assert_called_once_with("moved", {"square": 4}, room="A")
+        await until(lambda: emit.await_count)
+    engine.dispose()
+
+
+async def test_first_mistakes_are_named(sio, sqlite_engine, make_relay, caplog):
+    relay = make_relay(sqlite_engine, start=False)
+    with pytest.raises(ConfigurationError, match="AsyncServer"):
+        AsyncEmitter(relay, socketio.Server(async_mode="threading"), "room")
+    emitter = AsyncEmitter(relay, sio, "room")
+    with pytest.raises(RecordingError, match="first argument"):
+        await emitter.emit("moved", {})
+    async with client_of(sio):
+        await commit(sqlite_engine, emitter.emit, "moved")
+    assert "add 'async with emitter:'" in caplog.text
+
+
+@ON_ONE_DATABASE
+async def test_the_stored_format(sio, engine, relay_tables, make_relay, redis_client):
+    emitter = AsyncEmitter(make_relay(engine), sio, "room")
+    room = uuid.UUID(int=1)
+    await commit(engine, emitter.emit, "a b", b"\x00", to=["A", 7, room], skip_sid="s", namespace="/n")
+    await commit(engine, emitter.enter_room, "s", "A", key=0)
+    await commit(engine, emitter.leave_room, "s", "A")
+    await commit(engine, emitter.close_room, "A")
+    await until(lambda: len(entries(redis_client)) == 4)
+    frames = ['51-/n,["a b",{"_placeholder":true,"num":0}]', {"base64": "AA=="}]
+    rooms = ["A", 7, {"uuid": str(room)}]
+    assert [(each.subject, each.data) for each in entries(redis_client)] == [
+        ("room:all", {"type": "emit", "namespace": "/n", "rooms": rooms, "skip_sids": ["s"], "frames": frames}),
+        ("room:0", {"type": "enter_room", "namespace": "/", "room": "A", "sid": "s"}),
+        ("room:all", {"type": "leave_room", "namespace": "/", "room": "A", "sid": "s"}),
+        ("room:all", {"type": "close_room", "namespace": "/", "room": "A"}),
+    ]
+
+
+@ON_ONE_DATABASE
+async def test_a_replay_forwards_emits_but_changes_no_room(sio, engine, relay_tables, make_relay, redis_client):
+    relay = make_relay(engine, mode="polling", worker=False)
+    emitter = AsyncEmitter(relay, sio, "room")
+    async with emitter, client_of(sio) as (client, sid):
+        await commit(engine, emitter.close_room, "A")
+        await commit(engine, emitter.emit, "late", to=sid)
+        make_dead(engine)
+        assert relay.dead_letters.replay(DeadLetterFilter()) == 2
+        await until(lambda: relay.run_once() == 0 and len(entries(redis_client)) == 2)
+        assert await client.recv() == '42["late"]'
+        assert "A" in sio.rooms(sid)
+
+
+@ON_ONE_DATABASE
+async def test_republished_and_foreign_entries_are_skipped(sio, engine, relay_tables, make_relay, redis_client, caplog):
+    relay = make_relay(engine, mode="polling", worker=False)
+    emitter = AsyncEmitter(relay, sio, "room")
+    async with emitter, client_of(sio) as (client, _):
+        await commit(engine, emitter.emit, "once")
+        relay.run_once()
+        assert await client.recv() == '42["once"]'
+        redis_client.flushall()
+        done = await asyncio.to_thread(relay.republish, datetime.now(UTC) - timedelta(hours=1))
+        assert done.restored == 1
+        relay.publish_sync("room:all", "emit", {"type": "secret"})
+        await commit(engine, emitter.emit, "next")
+        relay.run_once()
+        assert await client.recv() == '42["next"]'
+    assert "may have missed events" in caplog.text
+    assert "could not forward an event" in caplog.text
+    assert "secret" not in caplog.text

@@ -1,0 +1,152 @@
+"""``Emitter`` in an application's own tests: no Redis and no tables. ``test_differential.py`` has real clients."""
+
+import uuid
+from contextlib import suppress
+from datetime import datetime
+
+import pytest
+from flask import Flask
+from flask_socketio import SocketIO
+from flask_sqlalchemy import SQLAlchemy
+
+from zzol_relay import ConfigurationError, InvalidEventError, PayloadTooLargeError, Stream, UnknownStreamError
+from zzol_relay.flask import Emitter, FlaskRelay
+
+
+class Game:
+    def __init__(self, url, *, testing):
+        self.app = Flask(__name__)
+        self.app.config.update(SQLALCHEMY_DATABASE_URI=url, ZZOL_REDIS_URL="unix:///nonexistent/redis.sock")
+        self.db = SQLAlchemy(self.app)
+        self.session = self.db.session
+        socketio = SocketIO(self.app, async_mode="threading")
+        self.relay = FlaskRelay(self.db, [Stream(name="io"), Stream(name="room")])
+        self.relay.init_app(self.app)
+        self.emitter = Emitter(self.relay, "io")
+        self.app.testing = testing
+        socketio.on_event("act", lambda: self._action())
+        self.ann = socketio.test_client(self.app)
+        self.bob = socketio.test_client(self.app)
+
+    def handle(self, action):
+        """Run the function as the handler of an event from Ann."""
+        self._action = action
+        self.ann.emit("act")
+
+
+def names(client):
+    return [each["name"] for each in client.get_received()]
+
+
+@pytest.fixture(params=["memory", "memory without testing", "file"])
+def game(request, sqlite_url):
+    game = Game(sqlite_url if request.param == "file" else "sqlite://", testing="without" not in request.param)
+    yield game
+    with game.app.app_context():
+        game.db.engine.dispose()
+
+
+def test_the_default_recipients_are_those_of_flask_socketio(game, caplog):
+    @game.handle
+    def handler():
+        game.emitter.emit("own", to=None)
+        game.emitter.emit("others", broadcast=True, include_self=False)
+        game.emitter.server_emit("all")
+        assert names(game.ann) == []
+        game.session.commit()
+
+    assert (names(game.ann), names(game.bob)) == (["own", "all"], ["others", "all"])
+    assert bool(caplog.messages) == ("must be a file" in caplog.text) == (not game.app.testing)
+
+
+def test_only_what_commits_is_sent_with_the_data_of_its_call(game):
+    @game.handle
+    def handler():
+        game.emitter.emit("undone")
+        game.session.rollback()
+        board = [1]
+        game.emitter.emit("first", (board, b"\x00"))
+        board.append(2)
+        with suppress(KeyError), game.session.begin_nested():
+            with game.session.begin_nested():
+                game.emitter.emit("released, and then undone")
+            raise KeyError
+        with game.session.begin_nested():
+            game.emitter.emit("released")
+        game.session.begin_nested()
+        game.emitter.emit("open")
+        game.session.commit()
+
+    received = [(each["name"], each["args"]) for each in game.ann.get_received()]
+    assert received == [("first", [[1], b"\x00"]), ("released", []), ("open", [])]
+
+
+def test_changes_of_a_room_keep_their_place(game):
+    room = uuid.UUID(int=7)
+
+    @game.handle
+    def handler():
+        for name, change in (("game over", game.emitter.close_room), ("rematch", game.emitter.leave_room)):
+            game.emitter.enter_room(room)
+            game.emitter.emit(name, to=room)
+            change(room)
+            game.emitter.emit("missed", to=room)
+        game.session.commit()
+
+    assert (names(game.ann), names(game.bob)) == (["game over", "rematch"], [])
+
+
+def test_a_missing_commit_sends_nothing_and_warns_once_for_each_name(game, caplog, request):
+    first, second = f"a {request.node.name}", f"b {request.node.name}"
+    for name in (first, first, second):
+        game.handle(lambda name=name: game.emitter.emit(name, "secret"))
+    game.handle(lambda: (game.emitter.emit("undone"), game.session.rollback()))
+    assert names(game.ann) == []
+    assert [record.event_name for record in caplog.records if record.levelname == "WARNING"] == [first, second]
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "says"),
+    [
+        ({"callback": print}, InvalidEventError, "callback"),
+        ({"ignore_queue": True}, InvalidEventError, "ignore_queue"),
+        ({"to": None}, InvalidEventError, "no current client"),
+        ({"include_self": False}, InvalidEventError, "no current client"),
+        ({"to": ["A", None]}, InvalidEventError, "room"),
+        ({"to": object()}, InvalidEventError, "room"),
+        ({"key": "k" * 999}, InvalidEventError, "channel"),
+        ({"data": "x" * 300_000}, PayloadTooLargeError, "bytes"),
+        ({"data": datetime(2026, 1, 2)}, TypeError, "not JSON serializable"),
+        ({"rom": "A"}, TypeError, "rom"),
+    ],
+)
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_the_limits_of_production_raise_at_the_call(game, options, error, says):
+    with game.app.app_context():
+        with pytest.raises(error, match=says):
+            game.emitter.emit("refused", **{"to": "A"} | options)
+        game.emitter.server_emit("next")
+        game.session.commit()
+    assert names(game.ann) == ["next"]
+
+
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_the_stream_belongs_to_one_emitter(game):
+    with pytest.raises(ConfigurationError, match="private"):
+        game.relay.current.hub("room", "io", tokens=None)
+    with pytest.raises(ConfigurationError, match="twice"):
+        Emitter(game.relay, "io")
+    with pytest.raises(UnknownStreamError):
+        Emitter(game.relay, "absent")
+    game.relay.current.hub("room", tokens=None)
+    with pytest.raises(ConfigurationError, match="private"):
+        Emitter(game.relay, "room")
+
+
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_sqlite_in_memory_still_has_no_outbox(game):
+    relay = game.relay.current
+    for use in (relay.start, relay.status, lambda: relay.record(game.session, "room:A", "moved")):
+        with game.app.app_context(), pytest.raises(ConfigurationError, match="must be a file"):
+            use()

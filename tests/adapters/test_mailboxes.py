@@ -1,0 +1,61 @@
+"""The groups and queues of the channel layer."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from zzol_relay.django.channels import mailboxes
+from zzol_relay.django.channels.mailboxes import MAX_QUEUE_BYTES, Mailboxes, Send
+
+
+def broadcast(boxes, message):
+    with boxes.batch():
+        boxes.apply(Send(message, group="g"))
+
+
+async def test_a_full_queue_drops_only_its_own_messages_and_logs_each_overflow(caplog):
+    boxes = Mailboxes()
+    boxes.join("g", "stuck")
+    boxes.join("g", "reader")
+    message = bytes(MAX_QUEUE_BYTES // 100)
+    for _ in range(2):
+        for _ in range(110):
+            broadcast(boxes, message)
+            assert await boxes.receive("reader") is message
+        for _ in range(99):
+            assert await boxes.receive("stuck") is message
+    logged = [(each.levelname, each.channel_name, getattr(each, "dropped", None)) for each in caplog.records]
+    assert logged == [("ERROR", "stuck", None), ("WARNING", "stuck", 11)] * 2
+
+
+async def test_a_cancelled_receive_loses_nothing():
+    boxes = Mailboxes()
+    boxes.join("g", "a")
+    receiving = asyncio.create_task(boxes.receive("a"))
+    await asyncio.sleep(0)
+    broadcast(boxes, b"1")
+    receiving.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await receiving
+    assert await boxes.receive("a") == b"1"
+
+
+async def test_only_the_mailbox_of_a_socket_that_has_ended_expires(monkeypatch):
+    now = 0
+    monkeypatch.setattr(mailboxes, "time", SimpleNamespace(monotonic=lambda: now))
+    boxes = Mailboxes()
+
+    async def connect(name):
+        boxes.open(name)
+        boxes.join("quiet", name)
+
+    await connect("busy")
+    await asyncio.gather(connect("ended"), connect("idle"))
+    receiving = asyncio.create_task(boxes.receive("idle"))
+    await asyncio.sleep(0)
+    for seconds, members in ((59, ["busy", "ended", "idle"]), (600, ["busy", "idle"]), (10**6, ["idle"])):
+        now = seconds
+        broadcast(boxes, b"")
+        assert [name for name in ("busy", "ended", "idle") if boxes.membership("quiet", name)] == members
+    receiving.cancel()

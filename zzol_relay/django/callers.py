@@ -1,0 +1,80 @@
+"""Lets a coroutine use the database connection of the synchronous code that waits for it.
+
+Django keeps connections per thread, and hides them while an event loop runs on that thread. ``async_to_sync()`` runs
+the coroutine elsewhere, and ``sync_to_async()`` leads back. ``asyncio.run()`` runs it on the caller's own thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from asgiref.sync import SyncToAsync, sync_to_async
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from zzol_relay.base.errors import RecordingError
+from zzol_relay.django.transactions import in_own_block
+
+_THREAD_TIMEOUT_SECONDS = 60.0
+
+_by_thread: weakref.WeakValueDictionary[tuple[int, str], Any] = weakref.WeakValueDictionary()
+"""Each thread's connections, by its id and their aliases."""
+
+
+def track_connections() -> None:
+    """Remember each thread's connections from now on."""
+    connection_created.connect(_track)
+    for wrapper in connections.all(initialized_only=True):
+        _track(wrapper)
+
+
+async def ask_caller(alias: str, work: Callable[[], bool]) -> bool:
+    """Return ``work()``, called where ``connections[alias]`` is the caller's. Return False if there is no caller."""
+    wrapper = _by_thread.get((threading.get_ident(), alias))
+    if wrapper is not None and in_own_block(wrapper):
+        return contextvars.copy_context().run(_with_connection, wrapper, work)
+    if _is_on_thread_of_other_loop():
+        # This thread is the caller's, and has no transaction. sync_to_async() would wait for it for ever.
+        return False
+    has_begun = False
+
+    def begin() -> bool:
+        nonlocal has_begun
+        has_begun = True
+        return work()
+
+    try:
+        async with asyncio.timeout(_THREAD_TIMEOUT_SECONDS):
+            return await sync_to_async(begin)()
+    except RuntimeError:
+        if has_begun:
+            raise
+        # asgiref has no thread for a background task that synchronous code has started and left.
+        return False
+    except TimeoutError:
+        raise RecordingError(
+            f"the caller's thread was busy for {_THREAD_TIMEOUT_SECONDS:g} s, so the channel layer does not know its"
+            " transaction. If that thread waits for this call, make the call with async_to_sync()"
+        ) from None
+
+
+def _track(connection: Any, **signal: object) -> None:
+    # A copy has the same alias.
+    if connection in connections.all(initialized_only=True):
+        _by_thread[threading.get_ident(), connection.alias] = connection
+
+
+def _with_connection(wrapper: Any, work: Callable[[], bool]) -> bool:
+    connections[wrapper.alias] = wrapper
+    return work()
+
+
+def _is_on_thread_of_other_loop() -> bool:
+    """Whether code in ``sync_to_async()``, such as a view under ASGI, has started the running loop."""
+    outer = getattr(SyncToAsync.threadlocal, "main_event_loop", None)
+    return outer is not None and outer.is_running() and outer is not asyncio.get_running_loop()

@@ -1,0 +1,197 @@
+"""The groups and the receive queues of this process's sockets. Any thread and any event loop may use them."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import threading
+import time
+import weakref
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import msgspec
+
+from zzol_relay.app.adapters import log
+
+MAX_QUEUE_BYTES = 32 * 1024 * 1024
+"""For each socket. A full queue drops new messages. The queues of a group share each message's memory."""
+_BYTES_PER_MESSAGE = 64
+"""What a queued message costs beside its content."""
+_EXPIRY_SECONDS = 60.0
+"""Channels does not report the end of a socket. A mailbox goes if its task has ended, and it is unread for so long."""
+_MAX_IDLE_SECONDS = 86_400.0
+"""An unread mailbox goes after this time even if its task lives. That task may create one for each of its jobs."""
+_SWEEP_INTERVAL_SECONDS = 10.0
+
+
+class Send(msgspec.Struct, tag="send", omit_defaults=True):
+    """A message in MessagePack, for a group or for one socket. This and ``Discard`` are stored formats."""
+
+    message: bytes
+    group: str = ""
+    channel: str = ""
+
+
+class Discard(msgspec.Struct, tag="group_discard"):
+    """Ends one membership. If the socket has joined the group again since the call, it stays."""
+
+    group: str
+    channel: str
+    membership: int
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _Mailbox:
+    name: str
+    task: weakref.ref[asyncio.Task[Any]] | None
+    read_at: float
+    messages: deque[bytes] = dataclasses.field(default_factory=deque)
+    size: int = 0
+    dropped: int = 0
+    """Messages that did not fit, since the queue was last empty."""
+    waiters: set[asyncio.Future[None]] = dataclasses.field(default_factory=set)
+    memberships: dict[str, int] = dataclasses.field(default_factory=dict)
+
+    def put(self, message: bytes) -> None:
+        size = len(message) + _BYTES_PER_MESSAGE
+        if self.size + size <= MAX_QUEUE_BYTES:
+            self.messages.append(message)
+            self.size += size
+            return
+        self.dropped += 1
+        if self.dropped == 1:
+            log.error(
+                "a socket's queue is full, so it misses messages; its consumer or its client is stuck or too slow",
+                extra={"channel_name": self.name, "bytes": self.size},
+            )
+
+    def take(self) -> bytes:
+        message = self.messages.popleft()
+        self.size -= len(message) + _BYTES_PER_MESSAGE
+        if self.dropped and not self.messages:
+            log.warning("a socket has caught up", extra={"channel_name": self.name, "dropped": self.dropped})
+            self.dropped = 0
+        return message
+
+    def is_expired(self, now: float) -> bool:
+        task = None if self.task is None else self.task()
+        limit = _EXPIRY_SECONDS if task is None or task.done() else _MAX_IDLE_SECONDS
+        return not self.waiters and now - self.read_at > limit
+
+
+class Mailboxes:
+    """A mailbox for each channel name, and the members of each group."""
+
+    def __init__(self) -> None:
+        # Reentrant, because the garbage collector may close a ``receive`` of an abandoned loop at any time.
+        self._lock = threading.RLock()
+        self._by_name: dict[str, _Mailbox] = {}
+        self._groups: dict[str, set[_Mailbox]] = {}
+        self._joins = 0
+        self._swept_at = time.monotonic()
+        self._to_wake: set[asyncio.Future[None]] = set()
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._by_name
+
+    def open(self, name: str) -> None:
+        """Create a mailbox that belongs to the current task."""
+        task = asyncio.current_task()
+        with self._lock:
+            self._sweep()
+            self._mailbox(name).task = None if task is None else weakref.ref(task)
+
+    def join(self, group: str, name: str) -> None:
+        with self._lock:
+            mailbox = self._mailbox(name)
+            self._joins += 1
+            mailbox.memberships[group] = self._joins
+            self._groups.setdefault(group, set()).add(mailbox)
+
+    def membership(self, group: str, name: str) -> int:
+        """The number of the socket's last join of this group, or 0 if it is no member."""
+        mailbox = self._by_name.get(name)
+        return 0 if mailbox is None else mailbox.memberships.get(group, 0)
+
+    async def receive(self, name: str) -> bytes:
+        """Wait for the next message. A cancelled call loses none."""
+        while True:
+            with self._lock:
+                mailbox = self._mailbox(name)
+                mailbox.read_at = time.monotonic()
+                if mailbox.messages:
+                    return mailbox.take()
+                waiter = asyncio.get_running_loop().create_future()
+                mailbox.waiters.add(waiter)
+            try:
+                await waiter
+            finally:
+                with self._lock:
+                    mailbox.read_at = time.monotonic()
+                    mailbox.waiters.discard(waiter)
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Call ``apply`` in this block. Its end wakes the receivers, with one call for each event loop."""
+        yield
+        by_loop = defaultdict(list)
+        with self._lock:
+            self._sweep()
+            for waiter in self._to_wake:
+                by_loop[waiter.get_loop()].append(waiter)
+            self._to_wake = set()
+        for loop, waiters in by_loop.items():
+            # The loop may be closed.
+            with suppress(RuntimeError):
+                loop.call_soon_threadsafe(_wake, waiters)
+
+    def apply(self, command: Send | Discard) -> None:
+        with self._lock:
+            named = self._by_name.get(command.channel)
+            if isinstance(command, Send):
+                recipients = self._groups.get(command.group, ()) if named is None else (named,)
+                for mailbox in recipients:
+                    mailbox.put(command.message)
+                    self._to_wake.update(mailbox.waiters)
+            elif named is not None and named.memberships.get(command.group) == command.membership:
+                self._leave(command.group, named)
+
+    def clear(self) -> None:
+        """Drop all messages and groups. Receivers go on waiting."""
+        with self._lock:
+            self._groups.clear()
+            for mailbox in self._by_name.values():
+                mailbox.memberships.clear()
+                mailbox.messages.clear()
+                mailbox.size = 0
+
+    def _mailbox(self, name: str) -> _Mailbox:
+        if name not in self._by_name:
+            self._by_name[name] = _Mailbox(name=name, task=None, read_at=time.monotonic())
+        return self._by_name[name]
+
+    def _leave(self, group: str, mailbox: _Mailbox) -> None:
+        del mailbox.memberships[group]
+        self._groups[group].remove(mailbox)
+        if not self._groups[group]:
+            del self._groups[group]
+
+    def _sweep(self) -> None:
+        now = time.monotonic()
+        if now - self._swept_at < _SWEEP_INTERVAL_SECONDS:
+            return
+        self._swept_at = now
+        expired = [mailbox for mailbox in self._by_name.values() if mailbox.is_expired(now)]
+        for mailbox in expired:
+            del self._by_name[mailbox.name]
+            for group in tuple(mailbox.memberships):
+                self._leave(group, mailbox)
+
+
+def _wake(waiters: list[asyncio.Future[None]]) -> None:
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(None)

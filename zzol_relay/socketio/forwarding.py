@@ -1,0 +1,105 @@
+"""Applies recorded commands to the clients of this process. Socket.IO's message queue is not involved.
+
+Frames go to Engine.IO as they were encoded. Decoding them for ``emit()`` could change them, and would apply the limits
+for clients' input. We keep no queue: Engine.IO has one for each socket, which it drops at the ping timeout.
+
+One send can take long. If the socket's ping has timed out, Engine.IO runs the application's disconnect handler in it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+
+from zzol_relay.app.adapters import forward_each, log
+from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.redis.entry import Entry
+from zzol_relay.socketio.commands import CloseRoom, Command, Emit, LeaveRoom, RoomChange, native_room
+
+Frames = list[str | bytes]
+
+_decoder: msgspec.json.Decoder[Command] = msgspec.json.Decoder(Command)
+
+
+def forward(server: Any, entries: Sequence[Entry]) -> None:
+    """Forward to the clients of a ``socketio.Server``."""
+    for eio_sid, frames in _frames_by_socket(server.manager, entries).items():
+        socket = server.eio.sockets.get(eio_sid)
+        if socket is None or socket.closing:
+            continue
+        last_ping = socket.last_ping
+        if last_ping and time.time() - last_ping > server.eio.ping_timeout:
+            server.start_background_task(_send, server.eio, eio_sid, frames)
+        else:
+            _send(server.eio, eio_sid, frames)
+
+
+def forward_async(server: Any, entries: Sequence[Entry], tasks: TaskSet) -> None:
+    """Forward to the clients of a ``socketio.AsyncServer``.
+
+    Tasks begin in the order of their creation, and a send to an open socket does not suspend. So frames stay in order.
+    """
+    for eio_sid, frames in _frames_by_socket(server.manager, entries).items():
+        tasks.start(_send_async(server.eio, eio_sid, frames), name="zzol-relay-socketio-send")
+
+
+def change_room(manager: Any, change: RoomChange) -> None:
+    """Change a room in this process only. A client that is not connected here is ignored."""
+    room = native_room(change.room)
+    if isinstance(change, CloseRoom):
+        manager.basic_close_room(room, change.namespace)
+    elif isinstance(change, LeaveRoom):
+        manager.basic_leave_room(change.sid, change.namespace, room)
+    elif manager.eio_sid_from_sid(change.sid, change.namespace) is not None:
+        manager.basic_enter_room(change.sid, change.namespace, room)
+
+
+def _frames_by_socket(manager: Any, entries: Sequence[Entry]) -> dict[str, Frames]:
+    """Change the rooms and choose the recipients, in the order of the entries."""
+    by_socket: dict[str, Frames] = defaultdict(list)
+
+    def apply(command: Command) -> None:
+        if not isinstance(command, Emit):
+            change_room(manager, command)
+            return
+        frames: Frames = [frame if isinstance(frame, str) else frame.base64 for frame in command.frames]
+        for eio_sid in _recipients(manager, command):
+            by_socket[eio_sid] += frames
+
+    forward_each(entries, _decoder, apply, replayable=Emit)
+    return by_socket
+
+
+def _recipients(manager: Any, emit: Emit) -> list[str]:
+    if emit.rooms == []:
+        return []
+    rooms = None if emit.rooms is None else [native_room(room) for room in emit.rooms]
+    skipped = set(emit.skip_sids)
+    return [eio_sid for sid, eio_sid in manager.get_participants(emit.namespace, rooms) if sid not in skipped]
+
+
+def _send(eio: Any, eio_sid: str, frames: Frames) -> None:
+    with _logging_errors():
+        for frame in frames:
+            eio.send(eio_sid, frame)
+
+
+async def _send_async(eio: Any, eio_sid: str, frames: Frames) -> None:
+    with _logging_errors():
+        for frame in frames:
+            await eio.send(eio_sid, frame)
+
+
+@contextmanager
+def _logging_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        log.warning(
+            "could not send to a Socket.IO client; it may have just left", extra={"error": type(error).__name__}
+        )
