@@ -106,6 +106,11 @@ class Excuse(enum.Enum):
         "running/failovers.md",
         "Redis has trimmed or lost it before the worker looked",
     )
+    BEFORE_THE_SUBSCRIPTION = (
+        "older than the subscription",
+        "concepts/rare-limits.md",
+        "A subscription skips a repaired event that was first sent before its start",
+    )
     LEFT_BEHIND = (
         "left behind in a move",
         "concepts/guarantees.md",

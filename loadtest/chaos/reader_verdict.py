@@ -150,7 +150,11 @@ def verify_subscription(history: History, heard: Sequence[tuple[str, str]]) -> I
     yield from direct_in_order(evidence, "subscription", who, arrivals(got))
 
     have = {event_id for _, event_id in got}
+    owed_to_neither = set(_lost_before_the_move(history, heard, missing=evidence.rows.keys() - have))
     for event_id, row in evidence.rows.items():
+        if event_id in owed_to_neither:
+            yield Case("subscription", who, event_id, Excuse.BEFORE_THE_SUBSCRIPTION)
+            continue
         yield Case("subscription", who, event_id)
         if event_id not in have:
             yield Finding("subscription", "lost", event_id, f"{row} never came")
@@ -170,6 +174,39 @@ def verify_subscription(history: History, heard: Sequence[tuple[str, str]]) -> I
             yield Finding("subscription", "lost", direct.event_id, f"{about}, and on_loss was not called in time")
 
 
+def _lost_before_the_move(history: History, heard: Sequence[tuple[str, str]], missing: Iterable[str]) -> Iterator[str]:
+    """The ``missing`` events that the old Redis lost unread, and that only the new Redis got again.
+
+    Each Redis has a subscription of its own. The old one cannot read the repair, and the new one began after the event.
+    """
+    evidence = history.evidence
+    move_began = next((began for began, over in evidence.deploys if over == evidence.moved), None)
+    if move_began is None:
+        return
+    new_urls = {url for (entry_id, _), url in evidence.redis_of.items() if time_of(entry_id) > evidence.moved}
+    furthest = _furthest_by_scan(evidence, heard)
+
+    def is_on_new_redis(entry_id: str, event_id: str) -> bool:
+        return time_of(entry_id) > evidence.moved or evidence.redis_of.get((entry_id, event_id)) in new_urls
+
+    def was_lost_unread(entry_id: str, event_id: str) -> bool:
+        losses = [one for one in evidence.losses_of(entry_id, move_began) if one not in evidence.deploys]
+        if not losses or _has_passed(evidence, furthest, entry_id, event_id):
+            return False
+        began, over = min(losses)
+        has_survived = any(scan > over for scan in evidence.sightings.get((entry_id, event_id), ()))
+        was_notified = any(began <= loss.at <= evidence.moved for loss in evidence.told)
+        return was_notified and not has_survived
+
+    for event_id in missing:
+        row = evidence.rows[event_id]
+        is_older = bool(row.first_entry_id) and time_of(row.first_entry_id) < move_began
+        is_repaired = bool(row.entry_id) and is_on_new_redis(row.entry_id, event_id)
+        on_old_redis = [one for one in history.entries_of(event_id, row.sequence) if not is_on_new_redis(one, event_id)]
+        if is_older and is_repaired and all(was_lost_unread(one, event_id) for one in on_old_redis):
+            yield event_id
+
+
 def _was_notified(evidence: Evidence, on_loss: OnLoss, direct: Direct, losses: Sequence[Period]) -> bool:
     """Whether ``on_loss`` was called in time for this lost event.
 
@@ -187,18 +224,24 @@ def _passed_in_shard(evidence: Evidence, heard: Iterable[tuple[str, str]]) -> se
 
     A subscription reads a shard in order. So it has passed all that the shard had before an entry that it got.
     """
+    furthest = _furthest_by_scan(evidence, heard)
+    sent = evidence.sent.values()
+    return {one.event_id for one in sent if _has_passed(evidence, furthest, one.entry_id, one.event_id)}
+
+
+def _furthest_by_scan(evidence: Evidence, heard: Iterable[tuple[str, str]]) -> dict[float, tuple[int, int]]:
+    """For each scan, its last entry that the subscription got."""
     furthest: dict[float, tuple[int, int]] = {}
     for entry_id, event_id in heard:
         order = entry_order(entry_id)
         for scan in evidence.sightings.get((entry_id, event_id), ()):
             furthest[scan] = max(order, furthest.get(scan, order))
+    return furthest
 
-    passed = set()
-    for direct in evidence.sent.values():
-        scans = evidence.sightings.get((direct.entry_id, direct.event_id), ())
-        if any(entry_order(direct.entry_id) < furthest.get(scan, (0, 0)) for scan in scans):
-            passed.add(direct.event_id)
-    return passed
+
+def _has_passed(evidence: Evidence, furthest: dict[float, tuple[int, int]], entry_id: str, event_id: str) -> bool:
+    scans = evidence.sightings.get((entry_id, event_id), ())
+    return any(entry_order(entry_id) < furthest.get(scan, (0, 0)) for scan in scans)
 
 
 def verify_projection(history: History) -> Iterator[Remark]:

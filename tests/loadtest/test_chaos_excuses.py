@@ -155,8 +155,39 @@ FORGOTTEN = replace(
     lossy=[(7.0, 7.5)],
     **twice_at_client("6500-0"),
 )
+MOVE = (4.0, 6.0)
+REPAIRED_IN_A_MOVE = Evidence(
+    committed={"a", "b"},
+    outbox={"a": "PUBLISHED", "b": "PUBLISHED"},
+    rows={"a": Row("room:A", 1, 1.0, "5900-0", first_entry_id="1000-0"), "b": Row("room:A", 2, 7.0, "7000-0")},
+    entries=[Entry(SHARD, "5900-0", "a", "room:A", 1), Entry(SHARD, "7000-0", "b", "room:A", 2)],
+    redis_of={("1000-0", "a"): "old", ("5900-0", "a"): "new", ("7000-0", "b"): "new"},
+    heard=[("7000-0", "b")],
+    told=told(2.7),
+    notices={"repaired"},
+    lossy=[FLUSH, MOVE],
+    split=[MOVE],
+    deploys=[MOVE],
+    moved=6.0,
+)
+OWED_DESPITE_A_MOVE = {
+    "the deploy was no move": {"moved": float("inf")},
+    "the old Redis has lost nothing": {"lossy": [MOVE]},
+    "the entry has survived the loss": {"sightings": {("1000-0", "a"): [2.8]}},
+    "on_loss was not called": {"told": []},
+    "the old Redis got the repair": {"redis_of": {**REPAIRED_IN_A_MOVE.redis_of, ("5900-0", "a"): "old"}},
+    "it was first sent during the move": {"deploys": [(0.5, 6.0)]},
+    "the subscription has read past it": {
+        "heard": [TAP, ("7000-0", "b")],
+        "sightings": {("1000-0", "a"): [2.2], TAP: [2.2]},
+    },
+}
 
 PLANTED = [
+    *(
+        Planted(Excuse.BEFORE_THE_SUBSCRIPTION, name, REPAIRED_IN_A_MOVE, fault, "subscription lost a")
+        for name, fault in OWED_DESPITE_A_MOVE.items()
+    ),
     Planted(
         Excuse.LOST_BY_REDIS, "on_loss follows a later entry", LOST_TAP, {"told": told(3.5)}, "subscription lost tap"
     ),
