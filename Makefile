@@ -51,6 +51,13 @@ OLDEST_TESTS := $(patsubst %,tests/%.py, \
 	base/database/test_derived_pool base/redis/test_redis_py base/redis/test_redis_py_versions base/redis/test_redis_tls \
 	base/redis/test_redis_urls cli/test_usage consumers/test_consumers consumers/test_sharing hub/test_commands \
 	outbox/test_async_commits outbox/test_poller outbox/test_recording outbox/test_routed_sessions)
+# Claims, consumers, replays, cleanup and query plans depend most on the server's locks and its optimizer.
+MYSQL8_TESTS := $(patsubst %,tests/%.py, \
+	base/database/test_growth base/database/test_plans cleanup/test_cleanup cleanup/test_statements_and_locks \
+	consumers/test_consumers consumers/test_dead_letters consumers/test_lone_events consumers/test_replay_rules \
+	consumers/test_replays operations/test_dead_letters outbox/test_backlog outbox/test_poller)
+MYSQL := 8.4
+MYSQL8_ROOT = $(abspath build/mysql-$(MYSQL))
 # Old versions of one package may warn of new versions of another.
 OLDEST_OPTIONS = -W ignore::DeprecationWarning $(PYTEST_ARGS)
 # The major versions between the oldest and the one in constraints.txt.
@@ -135,6 +142,12 @@ quick-oldest: $(OLDEST_READY) ## Test the main paths with the oldest dependencie
 		$(OLDEST_UV) pip install --no-deps --target "$$target" redis==$$version; \
 		PYTHONPATH=$$target $(OLDEST_PY) -m pytest -q tests/base/redis/test_redis_py_versions.py $(OLDEST_OPTIONS); \
 	done
+
+.PHONY: test-mysql8
+test-mysql8: $(TEST_READY) ## Test claims, consumers, replays, cleanup and query plans on MySQL 8.4, or with MYSQL=8.0
+	@loadtest/harness/prepare.sh mysql8 $(MYSQL) '$(MYSQL8_ROOT)'
+	PATH='$(MYSQL8_ROOT)/bin':$$PATH $(PY) $(PYTEST) -q -m variant -k 'mysql and not maria and not mysqldb' \
+		$(MYSQL8_TESTS) $(PYTEST_OPTIONS)
 
 .PHONY: lint
 lint: $(DEV_READY)

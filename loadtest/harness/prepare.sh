@@ -7,6 +7,7 @@
 #   prepare.sh basic           for make test: MariaDB, Redis and libfaketime
 #   prepare.sh basic-servers   of these, only what needs no virtual environment
 #   prepare.sh trees           only MySQL 9 and MariaDB 11.8
+#   prepare.sh mysql8 V DIR    only MySQL of the version V, such as 8.4, from conda-forge into DIR
 #   prepare.sh clients         only Node and the client libraries
 #   prepare.sh demo            for the demo: Redis
 #   prepare.sh demo mysql      for the demo: Redis, and MariaDB unless there is a MySQL
@@ -275,6 +276,21 @@ trees() {
     wait
 }
 
+has_mysql8() { grep -qF "Ver $1." < <("$2/bin/mysqld" --no-defaults --version 2>/dev/null); }
+
+# need_mysql8 VERSION DIRECTORY. It needs no root.
+need_mysql8() {
+    local installer
+    if has_mysql8 "$@"; then return 0; fi
+    if ! installer=$(type -P micromamba || type -P mamba || type -P conda); then
+        lacks "micromamba, mamba or conda, which gets MySQL $1 from conda-forge"
+        return 0
+    fi
+    say "installing MySQL $1 from conda-forge into $2"
+    "$installer" create --yes --quiet --prefix "$2" --override-channels --channel conda-forge "mysql-server=$1" >&2 || true
+    has_mysql8 "$@" || lacks "MySQL $1 in $2 (conda-forge: mysql-server=$1)"
+}
+
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 if [ "${1:-}" = demo ]; then
     advice=" and try again"
@@ -304,6 +320,11 @@ elif [ "${1:-}" = servers ]; then
     trees
 elif [ "${1:-}" = trees ]; then
     trees
+elif [ "${1:-}" = mysql8 ]; then
+    advice=" and try again"
+    need_redis
+    need_mysql8 "${2:?name a version, such as 8.4}" "${3:?name a directory}"
+    [ -z "$missing" ]
 elif [ "${1:-}" = clients ]; then
     advice=" and try again"
     need_clients
