@@ -81,10 +81,24 @@ async def test_a_test_may_replace_only_the_session_and_mock_the_server(sio, sqli
     engine.dispose()
 
 
+def test_a_synchronous_task_may_commit_after_its_event_loop_has_ended(sio):
+    engine = create_engine("sqlite://")
+    emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
+    with mock.patch.object(sio, "emit") as emit, Session(engine) as session:
+        asyncio.run(emitter.emit(session, "moved", 4))
+        session.commit()
+    engine.dispose()
+    emit.assert_awaited_once_with("moved", 4)
+
+
 async def test_first_mistakes_are_named(sio, sqlite_engine, make_relay, caplog):
     relay = make_relay(sqlite_engine, start=False)
     with pytest.raises(ConfigurationError, match="AsyncServer"):
         AsyncEmitter(relay, socketio.Server(async_mode="threading"), "room")
+    with pytest.raises(ConfigurationError, match="AsyncServer"):
+        AsyncEmitter(relay, socketio.AsyncManager(), "room")
+    with mock.patch.object(sio, "manager", object()), pytest.raises(ConfigurationError, match=r"5\.10"):
+        AsyncEmitter(relay, sio, "room")
     emitter = AsyncEmitter(relay, sio, "room")
     with pytest.raises(RecordingError, match="first argument"):
         await emitter.emit("moved", {})

@@ -9,14 +9,15 @@ from flask import Flask
 from flask_socketio import SocketIO
 from flask_sqlalchemy import SQLAlchemy
 
+from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InvalidEventError, PayloadTooLargeError, Stream, UnknownStreamError
 from zzol_relay.flask import Emitter, FlaskRelay
 
 
 class Game:
-    def __init__(self, url, *, testing):
+    def __init__(self, url, *, testing, redis_url="unix:///nonexistent/redis.sock"):
         self.app = Flask(__name__)
-        self.app.config.update(SQLALCHEMY_DATABASE_URI=url, ZZOL_REDIS_URL="unix:///nonexistent/redis.sock")
+        self.app.config.update(SQLALCHEMY_DATABASE_URI=url, ZZOL_REDIS_URL=redis_url)
         self.db = SQLAlchemy(self.app)
         self.session = self.db.session
         socketio = SocketIO(self.app, async_mode="threading")
@@ -115,6 +116,7 @@ def test_a_missing_commit_sends_nothing_and_warns_once_for_each_name(game, caplo
         ({"include_self": False}, InvalidEventError, "no current client"),
         ({"to": ["A", None]}, InvalidEventError, "room"),
         ({"to": object()}, InvalidEventError, "room"),
+        ({"key": object()}, InvalidEventError, "key"),
         ({"key": "k" * 999}, InvalidEventError, "channel"),
         ({"data": "x" * 300_000}, PayloadTooLargeError, "bytes"),
         ({"data": datetime(2026, 1, 2)}, TypeError, "not JSON serializable"),
@@ -150,3 +152,17 @@ def test_sqlite_in_memory_still_has_no_outbox(game):
     for use in (relay.start, relay.status, lambda: relay.record(game.session, "room:A", "moved")):
         with game.app.app_context(), pytest.raises(ConfigurationError, match="must be a file"):
             use()
+
+
+def test_a_test_that_starts_the_relay_gets_its_events_through_redis(sqlite_engine, redis_server, redis_client):
+    game = Game(sqlite_engine.url, testing=True, redis_url=redis_server.url)
+    game.relay.start()
+    try:
+        game.handle(lambda: (game.emitter.emit("moved", b"4"), game.session.commit()))
+        wait_until(lambda: game.ann.queue)
+    finally:
+        game.relay.current.stop()
+        with game.app.app_context():
+            game.db.engine.dispose()
+    assert game.ann.get_received() == [{"name": "moved", "args": [b"4"], "namespace": "/"}]
+    assert redis_client.xlen("zzol:{io:0}") == 1

@@ -56,6 +56,6 @@ async def test_only_the_mailbox_of_a_socket_that_has_ended_expires(monkeypatch):
     await asyncio.sleep(0)
     for seconds, members in ((59, ["busy", "ended", "idle"]), (600, ["busy", "idle"]), (10**6, ["idle"])):
         now = seconds
-        broadcast(boxes, b"")
+        boxes.sweep()
         assert [name for name in ("busy", "ended", "idle") if boxes.membership("quiet", name)] == members
     receiving.cancel()

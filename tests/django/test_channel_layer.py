@@ -3,6 +3,7 @@
 import asyncio
 import re
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import datetime
 
@@ -10,8 +11,9 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from channels.db import database_sync_to_async
 from channels.layers import get_channel_layer
+from django.apps import apps
 from django.core import checks
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, make_dead
@@ -57,11 +59,23 @@ def socket(configure, default_database, relay_tables):
     return Socket()
 
 
+@pytest.fixture
+def other_transaction(socket):
+    """Another thread is inside ``atomic()``, so the layer has to ask each caller."""
+    block = transaction.atomic()
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(block.__enter__).result()
+        yield
+        thread.submit(block.__exit__, None, None, None).result()
+        thread.submit(connections.close_all).result()
+
+
 async def as_asgi_view(view):
     async with ThreadSensitiveContext():
         await database_sync_to_async(view)()
 
 
+@pytest.mark.usefixtures("other_transaction")
 @pytest.mark.parametrize("in_asgi", [False, True])
 @pytest.mark.parametrize("runner", ["async_to_sync", "asyncio.run"])
 def test_only_a_send_inside_atomic_is_recorded(runner, in_asgi, socket, engine):
@@ -82,15 +96,23 @@ def test_only_a_send_inside_atomic_is_recorded(runner, in_asgi, socket, engine):
     assert socket.received() == ["recorded"]
 
 
-def test_the_transaction_of_another_thread_does_not_count(socket):
-    with transaction.atomic():
-        thread = threading.Thread(target=asyncio.run, args=[socket.send("tick")])
-        thread.start()
-        thread.join()
-        transaction.set_rollback(True)
+def test_a_tick_waits_for_no_thread_while_no_transaction_is_open(socket, monkeypatch):
+    async def main():
+        is_sent = threading.Event()
+        slow = asyncio.ensure_future(sync_to_async(is_sent.wait)(60))
+        await asyncio.sleep(0)
+        try:
+            await socket.send("tick")
+        finally:
+            is_sent.set()
+            await slow
+
+    monkeypatch.setattr(callers, "_THREAD_TIMEOUT_SECONDS", 0.05)
+    asyncio.run(main())
     assert socket.received() == ["tick"]
 
 
+@pytest.mark.usefixtures("other_transaction")
 def test_a_task_may_outlive_the_synchronous_code_that_has_started_it(socket):
     async def main():
         has_returned = asyncio.Event()
@@ -110,6 +132,7 @@ def test_a_task_may_outlive_the_synchronous_code_that_has_started_it(socket):
     assert socket.received() == ["tick"]
 
 
+@pytest.mark.usefixtures("other_transaction")
 def test_a_caller_that_blocks_its_own_thread_gets_an_error(socket, monkeypatch):
     async def main():
         loop = asyncio.get_running_loop()
@@ -152,6 +175,12 @@ def test_what_cannot_work_is_refused(socket):
             socket.call("group_send", "g", message)
     assert socket.received() == []
     assert connection.connection is None
+
+
+def test_a_project_without_the_app_is_refused(socket, monkeypatch):
+    monkeypatch.delitem(apps.app_configs, "zzol_relay")
+    with pytest.raises(ConfigurationError, match="INSTALLED_APPS"):
+        async_to_sync(socket.send)("refused")
 
 
 def test_a_hub_is_refused_before_the_layer_is_used(configure, default_database):

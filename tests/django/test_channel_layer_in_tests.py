@@ -28,6 +28,7 @@ from django.contrib.auth.models import Group as Game, User
 from django.db import transaction
 from django.db.models.signals import post_delete
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
+from freezegun import freeze_time
 
 from layer_moves import finish
 from zzol_relay import ConfigurationError, PayloadTooLargeError
@@ -75,7 +76,8 @@ class Cases:
                 send("x" * 200_000)
             send("second")
             assert transaction.get_connection().run_on_commit == []
-        send("direct")
+        with freeze_time("2030-01-01"):
+            send("direct")
         received = [async_to_sync(asyncio.wait_for)(layer.receive("test"), 30)["id"] for _ in range(3)]
         assert received == ["first", "second", "direct"]
 
@@ -97,6 +99,7 @@ class TestWithoutDatabase(SimpleTestCase):
         name = await layer.new_channel()
         await layer.send(name, {"type": "tick", "bytes": b"1", "pair": (1, 2)})
         assert await layer.receive(name) == {"type": "tick", "bytes": b"1", "pair": [1, 2]}
+        await layer.group_discard("game-7", "never-added")
         with self.assertRaisesRegex(ConfigurationError, "runworker"):
             await layer.send("jobs", {})
 """

@@ -24,6 +24,8 @@ _THREAD_TIMEOUT_SECONDS = 60.0
 
 _by_thread: weakref.WeakValueDictionary[tuple[int, str], Any] = weakref.WeakValueDictionary()
 """Each thread's connections, by its id and their aliases."""
+_connected: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""All that have ever connected, by their ``id()``. No other can be in a transaction."""
 
 
 def track_connections() -> None:
@@ -34,7 +36,12 @@ def track_connections() -> None:
 
 
 async def ask_caller(alias: str, work: Callable[[], bool]) -> bool:
-    """Return ``work()``, called where ``connections[alias]`` is the caller's. Return False if there is no caller."""
+    """Return ``work()``, called where ``connections[alias]`` is the caller's.
+
+    Returns False without that call if the caller cannot be in a transaction.
+    """
+    if not _has_any_transaction(alias):
+        return False
     wrapper = _by_thread.get((threading.get_ident(), alias))
     if wrapper is not None and in_own_block(wrapper):
         return contextvars.copy_context().run(_with_connection, wrapper, work)
@@ -64,9 +71,17 @@ async def ask_caller(alias: str, work: Callable[[], bool]) -> bool:
 
 
 def _track(connection: Any, **signal: object) -> None:
+    _connected[id(connection)] = connection
     # A copy has the same alias.
     if connection in connections.all(initialized_only=True):
         _by_thread[threading.get_ident(), connection.alias] = connection
+
+
+def _has_any_transaction(alias: str) -> bool:
+    """Whether any thread is inside ``atomic()``. A caller that waits for us cannot enter or leave its block."""
+    # valuerefs() makes a copy, so other threads may connect meanwhile.
+    wrappers = (reference() for reference in _connected.valuerefs())
+    return any(each is not None and each.alias == alias and each.in_atomic_block for each in wrappers)
 
 
 def _with_connection(wrapper: Any, work: Callable[[], bool]) -> bool:

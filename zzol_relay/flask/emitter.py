@@ -15,8 +15,8 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.flask.extension import FlaskRelay, add_adapter, session_of
 from zzol_relay.socketio import commands
-from zzol_relay.socketio.forwarding import change_room, forward
-from zzol_relay.socketio.sessions import record_command
+from zzol_relay.socketio.forwarding import change_room, check_version, forward
+from zzol_relay.socketio.sessions import Key, record_command
 
 
 class Emitter:
@@ -46,9 +46,7 @@ class Emitter:
         add_adapter(relay, stream, self)
         add_listener(self._forward)
 
-    def emit(
-        self, event: str, data: Any = None, *, broadcast: bool = False, key: object = None, **options: Any
-    ) -> None:
+    def emit(self, event: str, data: Any = None, *, broadcast: bool = False, key: Key = None, **options: Any) -> None:
         """Like ``flask_socketio.emit()``. By default, it goes to the handler's client, in the handler's namespace.
 
         The options are ``to``, ``room``, ``include_self``, ``skip_sid`` and ``namespace``. Raises ``EventError`` for
@@ -62,7 +60,7 @@ class Emitter:
         self.server_emit(event, data, to=to, key=key, **options)
 
     def server_emit(
-        self, event: str, data: Any = None, *, include_self: bool = True, key: object = None, **options: Any
+        self, event: str, data: Any = None, *, include_self: bool = True, key: Key = None, **options: Any
     ) -> None:
         """Like ``socketio.emit()``. By default, it goes to all clients, in the namespace ``/``. See ``emit``."""
         if not include_self and not options.get("skip_sid"):
@@ -76,33 +74,29 @@ class Emitter:
             deliver = functools.partial(socketio.emit, event, copy.deepcopy(data), **copy.deepcopy(options))
         self._record(command, key, deliver, name=event)
 
-    def enter_room(
-        self, room: Any, *, sid: str | None = None, namespace: str | None = None, key: object = None
-    ) -> None:
+    def enter_room(self, room: Any, *, sid: str | None = None, namespace: str | None = None, key: Key = None) -> None:
         """Like ``flask_socketio.join_room()``, after the earlier emits of this ``key`` and before the later ones."""
         sid = sid or _sender("sid", "pass sid=")
         namespace = namespace or _of_handler("namespace")
         self._change_room(commands.member_command(commands.EnterRoom, sid, room, namespace), key)
 
-    def leave_room(
-        self, room: Any, *, sid: str | None = None, namespace: str | None = None, key: object = None
-    ) -> None:
+    def leave_room(self, room: Any, *, sid: str | None = None, namespace: str | None = None, key: Key = None) -> None:
         """Like ``flask_socketio.leave_room()``, after the earlier emits of this ``key``."""
         sid = sid or _sender("sid", "pass sid=")
         namespace = namespace or _of_handler("namespace")
         self._change_room(commands.member_command(commands.LeaveRoom, sid, room, namespace), key)
 
-    def close_room(self, room: Any, namespace: str | None = None, *, key: object = None) -> None:
+    def close_room(self, room: Any, namespace: str | None = None, *, key: Key = None) -> None:
         """Like ``flask_socketio.close_room()``, after the earlier emits of this ``key``."""
         namespace = namespace or _of_handler("namespace")
         self._change_room(commands.close_command(room, namespace), key)
 
-    def _change_room(self, change: commands.RoomChange, key: object) -> None:
+    def _change_room(self, change: commands.RoomChange, key: Key) -> None:
         deliver = functools.partial(change_room, _socketio().server.manager, change)
         self._record(change, key, deliver if self._is_local() else None)
 
     def _record(
-        self, command: commands.Command, key: object, deliver: Callable[[], object] | None, name: str | None = None
+        self, command: commands.Command, key: Key, deliver: Callable[[], object] | None, name: str | None = None
     ) -> None:
         session = session_of(self._relay)
         record_command(self._relay.current, session, command, stream=self._stream, key=key, name=name, deliver=deliver)
@@ -118,7 +112,9 @@ class Emitter:
 def _socketio() -> Any:
     if "socketio" not in current_app.extensions:
         raise ConfigurationError("the emitter needs Flask-SocketIO in this application; call socketio.init_app(app)")
-    return current_app.extensions["socketio"]
+    socketio = current_app.extensions["socketio"]
+    check_version(socketio.server)
+    return socketio
 
 
 def _of_handler(name: str) -> str | None:

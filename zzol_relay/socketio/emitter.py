@@ -23,8 +23,8 @@ from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError, RecordingError, UnknownStreamError
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.socketio import commands
-from zzol_relay.socketio.forwarding import change_room, forward_async
-from zzol_relay.socketio.sessions import record_command
+from zzol_relay.socketio.forwarding import change_room, check_version, forward_async
+from zzol_relay.socketio.sessions import Key, record_command
 
 AnySession = AsyncSession | async_scoped_session[Any] | Session | scoped_session[Any]
 _Delivery = Callable[[], Awaitable[object]]
@@ -49,11 +49,13 @@ class AsyncEmitter:
     """
 
     def __init__(self, relay: Relay, server: Any, stream: str, *, testing: bool = False) -> None:
-        if not isinstance(relay, Relay) or not inspect.iscoroutinefunction(getattr(server, "emit", None)):
+        is_async_server = hasattr(server, "packet_class") and inspect.iscoroutinefunction(server.emit)
+        if not isinstance(relay, Relay) or not is_async_server:
             raise ConfigurationError(
                 "write AsyncEmitter(relay, sio, stream) with a Relay and a socketio.AsyncServer;"
                 " with Flask-SocketIO, use zzol_relay.flask.Emitter"
             )
+        check_version(server)
         if stream not in relay.streams:
             raise UnknownStreamError(stream, tuple(relay.streams))
         self._relay = relay
@@ -67,7 +69,7 @@ class AsyncEmitter:
         process_of(relay).adapter_streams.add_adapter(stream, self)
 
     async def emit(
-        self, session: AnySession, event: str, data: Any = None, to: Any = None, *, key: object = None, **options: Any
+        self, session: AnySession, event: str, data: Any = None, to: Any = None, *, key: Key = None, **options: Any
     ) -> None:
         """Like ``AsyncServer.emit``, with its ``room``, ``skip_sid`` and ``namespace``. By default, to all clients.
 
@@ -83,19 +85,19 @@ class AsyncEmitter:
         await self._record(target, command, key, delivery, name=event)
 
     async def enter_room(
-        self, session: AnySession, sid: str, room: Any, namespace: str | None = None, *, key: object = None
+        self, session: AnySession, sid: str, room: Any, namespace: str | None = None, *, key: Key = None
     ) -> None:
         """Add a client to a room, after the earlier emits of this ``key`` and before the later ones."""
         await self._change_room(session, commands.member_command(commands.EnterRoom, sid, room, namespace), key)
 
     async def leave_room(
-        self, session: AnySession, sid: str, room: Any, namespace: str | None = None, *, key: object = None
+        self, session: AnySession, sid: str, room: Any, namespace: str | None = None, *, key: Key = None
     ) -> None:
         """Remove a client from a room, after the earlier emits of this ``key``."""
         await self._change_room(session, commands.member_command(commands.LeaveRoom, sid, room, namespace), key)
 
     async def close_room(
-        self, session: AnySession, room: Any, namespace: str | None = None, *, key: object = None
+        self, session: AnySession, room: Any, namespace: str | None = None, *, key: Key = None
     ) -> None:
         """Remove all clients from a room, after the earlier emits of this ``key``."""
         await self._change_room(session, commands.close_command(room, namespace), key)
@@ -130,7 +132,7 @@ class AsyncEmitter:
         bind = (session.sync_session if isinstance(session, AsyncSession) else session).bind
         return process_of(self._relay).database.is_in_memory if bind is None else is_in_memory(bind.engine.url)
 
-    async def _change_room(self, session: AnySession, change: commands.RoomChange, key: object) -> None:
+    async def _change_room(self, session: AnySession, change: commands.RoomChange, key: Key) -> None:
         async def delivery() -> None:
             change_room(self._server.manager, change)
 
@@ -141,7 +143,7 @@ class AsyncEmitter:
         self,
         session: AsyncSession | Session,
         command: commands.Command,
-        key: object,
+        key: Key,
         delivery: _Delivery | None,
         name: str | None = None,
     ) -> None:
@@ -167,7 +169,14 @@ class AsyncEmitter:
                 await started
 
         loop = asyncio.get_running_loop()
-        return lambda: asyncio.run_coroutine_threadsafe(in_order(delivery()), loop)
+
+        def deliver() -> None:
+            if loop.is_closed():
+                asyncio.run(in_order(delivery()))
+            else:
+                asyncio.run_coroutine_threadsafe(in_order(delivery()), loop)
+
+        return deliver
 
     def _warn_if_not_forwarding(self) -> None:
         if self._running is None and not self._has_warned and self._server.eio.sockets:

@@ -18,6 +18,7 @@ import msgspec
 
 from zzol_relay.app.adapters import forward_each, log
 from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.socketio.commands import CloseRoom, Command, Emit, LeaveRoom, RoomChange, native_room
 
@@ -26,11 +27,20 @@ Frames = list[str | bytes]
 _decoder: msgspec.json.Decoder[Command] = msgspec.json.Decoder(Command)
 
 
+def check_version(server: Any) -> None:
+    """An older server would accept a change of a room, and fail only at its delivery."""
+    if not hasattr(server.manager, "basic_enter_room"):
+        raise ConfigurationError("the emitter needs python-socketio 5.10 or later; upgrade it")
+
+
 def forward(server: Any, entries: Sequence[Entry]) -> None:
     """Forward to the clients of a ``socketio.Server``."""
     for eio_sid, frames in _frames_by_socket(server.manager, entries).items():
         socket = server.eio.sockets.get(eio_sid)
-        if socket is None or socket.closing:
+        if socket is None:
+            _send_to_test_client(server, eio_sid, frames)
+            continue
+        if socket.closing:
             continue
         last_ping = socket.last_ping
         if last_ping and time.time() - last_ping > server.eio.ping_timeout:
@@ -87,6 +97,16 @@ def _send(eio: Any, eio_sid: str, frames: Frames) -> None:
     with _logging_errors():
         for frame in frames:
             eio.send(eio_sid, frame)
+
+
+def _send_to_test_client(server: Any, eio_sid: str, frames: Frames) -> None:
+    """Flask-SocketIO's test client has no socket. It replaces a private method on its server."""
+    from engineio.packet import MESSAGE, Packet
+
+    send = vars(server).get("_send_eio_packet")
+    if send is not None:
+        for frame in frames:
+            send(eio_sid, Packet(MESSAGE, frame))
 
 
 async def _send_async(eio: Any, eio_sid: str, frames: Frames) -> None:

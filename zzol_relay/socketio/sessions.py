@@ -6,6 +6,7 @@ If the Session is closed without a commit or a rollback, it warns. In tests, the
 from __future__ import annotations
 
 import dataclasses
+import uuid
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -16,8 +17,11 @@ from sqlalchemy.orm import Session, SessionTransaction
 from zzol_relay.app import Relay
 from zzol_relay.app.adapters import DEFAULT_KEY, log
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.event import Event
 from zzol_relay.socketio.commands import Command
+
+Key = str | int | uuid.UUID | None
 
 _STATE = "_zzol_relay_emits"
 """An attribute of a Session. The application would see a key in ``Session.info``."""
@@ -45,11 +49,14 @@ def record_command(
     command: Command,
     *,
     stream: str,
-    key: object,
+    key: Key,
     name: str | None = None,
     deliver: Callable[[], object] | None,
 ) -> None:
     """Record the command. With ``deliver``, only check it, and call that function after the commit."""
+    if not isinstance(key, Key):
+        # The text of another object may differ each time, and each text would be a channel.
+        raise InvalidEventError("key", f"pass a str, an int or a UUID, such as game.id, not {type(key).__name__}")
     data = msgspec.to_builtins(command)
     channel = f"{stream}:{DEFAULT_KEY if key is None else key}"
     outgoing = Event(channel, data["type"], data)

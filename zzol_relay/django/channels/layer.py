@@ -14,6 +14,7 @@ from typing import Any
 import msgpack
 import msgspec
 from channels.layers import BaseChannelLayer
+from django.apps import apps
 from django.db import connections
 
 from zzol_relay.app.adapters import DEFAULT_KEY, forward_each, log_loss
@@ -55,6 +56,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         self._mailboxes = Mailboxes()
         self._subscribed_with: object = None
         self._may_have_deferred = False
+        self._has_checked_app = False
 
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
         """Send a message to the sockets that are in the group when it arrives, in all processes."""
@@ -68,19 +70,13 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     async def group_add(self, group: str, channel: str) -> None:
         """Add a socket of this process to a group, at once. A rollback does not undo that."""
-        self.require_valid_group_name(group)
-        self.require_valid_channel_name(channel)
-        # Tests often watch a group under a name of their own.
-        is_watching_test = "!" not in channel and self._is_local()
-        if not is_watching_test:
-            self._require_own_socket(channel)
+        self._require_member(group, channel)
         await self._detect_commit_in_test()
         self._mailboxes.join(group, channel)
 
     async def group_discard(self, group: str, channel: str) -> None:
         """Remove a socket of this process from a group. Inside ``atomic()``, that follows the earlier sends."""
-        self.require_valid_group_name(group)
-        self._require_own_socket(channel)
+        self._require_member(group, channel)
         discard = Discard(group, channel, self._mailboxes.membership(group, channel))
         if not await self._record(discard):
             self._apply(discard)
@@ -90,6 +86,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         if not self._is_local():
             # Background tasks must not inherit this socket's context.
             await _subscriber.run(contextvars.Context().run, self._subscribe)
+            self._mailboxes.sweep()
         name = f"{prefix.rstrip('.')}{self._process_part()}{uuid.uuid4().hex}"
         self._mailboxes.open(name)
         return name
@@ -119,6 +116,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     async def _record(self, command: Send | Discard) -> bool:
         """Record the command if the caller is inside ``atomic()``. Returns whether it is."""
+        if not self._has_checked_app:
+            _require_app()
+            self._has_checked_app = True
         alias = self._alias()
 
         def record() -> bool:
@@ -163,6 +163,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     def _forward(self, stream: str, entries: Sequence[Entry]) -> None:
         with self._mailboxes.batch():
             forward_each(entries, _decoder, self._mailboxes.apply, replayable=Send)
+        self._mailboxes.sweep()
 
     def _apply(self, command: Send | Discard) -> None:
         with self._mailboxes.batch():
@@ -184,6 +185,14 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     def _process_part(self) -> str:
         return f".{self._id}-{os.getpid()}!"
 
+    def _require_member(self, group: str, channel: str) -> None:
+        self.require_valid_group_name(group)
+        self.require_valid_channel_name(channel)
+        # Tests often watch a group under a name of their own.
+        is_watching_test = "!" not in channel and self._is_local()
+        if not is_watching_test:
+            self._require_own_socket(channel)
+
     def _require_socket(self, channel: str) -> None:
         self.require_valid_channel_name(channel)
         if "!" not in channel and channel not in self._mailboxes:
@@ -201,6 +210,12 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
                 f"the socket {channel!r} is in another process, and only that can change its groups or receive for it;"
                 " send() it a message, and let its consumer call group_add() or group_discard()"
             )
+
+
+def _require_app() -> None:
+    """Without it, nothing tracks the connections, and each send would seem to be outside a transaction."""
+    if not apps.is_installed("zzol_relay.django"):
+        raise ConfigurationError('the channel layer needs "zzol_relay.django" in INSTALLED_APPS; add it there')
 
 
 def _packed(message: dict[str, Any]) -> bytes:

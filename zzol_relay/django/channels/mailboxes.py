@@ -101,7 +101,6 @@ class Mailboxes:
         """Create a mailbox that belongs to the current task."""
         task = asyncio.current_task()
         with self._lock:
-            self._sweep()
             self._mailbox(name).task = None if task is None else weakref.ref(task)
 
     def join(self, group: str, name: str) -> None:
@@ -139,7 +138,6 @@ class Mailboxes:
         yield
         by_loop = defaultdict(list)
         with self._lock:
-            self._sweep()
             for waiter in self._to_wake:
                 by_loop[waiter.get_loop()].append(waiter)
             self._to_wake = set()
@@ -168,6 +166,19 @@ class Mailboxes:
                 mailbox.messages.clear()
                 mailbox.size = 0
 
+    def sweep(self) -> None:
+        """Remove the mailboxes of sockets that have ended, unless that was done a moment ago."""
+        now = time.monotonic()
+        if now - self._swept_at < _SWEEP_INTERVAL_SECONDS:
+            return
+        self._swept_at = now
+        with self._lock:
+            expired = [mailbox for mailbox in self._by_name.values() if mailbox.is_expired(now)]
+            for mailbox in expired:
+                del self._by_name[mailbox.name]
+                for group in tuple(mailbox.memberships):
+                    self._leave(group, mailbox)
+
     def _mailbox(self, name: str) -> _Mailbox:
         if name not in self._by_name:
             self._by_name[name] = _Mailbox(name=name, task=None, read_at=time.monotonic())
@@ -178,17 +189,6 @@ class Mailboxes:
         self._groups[group].remove(mailbox)
         if not self._groups[group]:
             del self._groups[group]
-
-    def _sweep(self) -> None:
-        now = time.monotonic()
-        if now - self._swept_at < _SWEEP_INTERVAL_SECONDS:
-            return
-        self._swept_at = now
-        expired = [mailbox for mailbox in self._by_name.values() if mailbox.is_expired(now)]
-        for mailbox in expired:
-            del self._by_name[mailbox.name]
-            for group in tuple(mailbox.memberships):
-                self._leave(group, mailbox)
 
 
 def _wake(waiters: list[asyncio.Future[None]]) -> None:
