@@ -98,7 +98,7 @@ import os, sys
 if sys.argv[1] == "preloaded":
     import asyncio
 from gevent import monkey; monkey.patch_all()
-import asyncio, queue, threading
+import asyncio, gevent, queue, threading
 from sqlalchemy import create_engine
 from zzol_relay import Relay, Stream
 
@@ -149,7 +149,8 @@ with relay:
     for way in sys.argv[2:]:
         begun = queue.Queue()
         view_has_ended.clear()
-        asyncio.run(view(way))
+        # A server runs each view in a greenlet of its own.
+        gevent.spawn(asyncio.run, view(way)).get()
         view_has_ended.set()
         print(way, results.get(timeout=20), results.get(timeout=20))
 """

@@ -168,3 +168,49 @@ def test_a_handler_runs_its_own_loop_or_leaves_the_work_to_the_relay(order, run_
     places |= dict.fromkeys(["run_if_idle", "run_tasks", "close"], "worker")
     expected = [f"{way} {place}" for way, place in places.items() for _ in range(2)]
     assert run_child(HANDLERS, order, *places).output() == [*expected, "main", "0 open"]
+
+
+LOOP_OF_THE_APPLICATION = """
+import sys
+if sys.argv[1] == "preloaded":
+    import asyncio
+from gevent import monkey; monkey.patch_all()
+import asyncio, gevent, threading
+from concurrent.futures import ThreadPoolExecutor
+from zzol_relay.base.background.event_loop import call_beside_loop, new_event_loop
+
+pool = ThreadPoolExecutor(1)
+
+def start_relay():
+    loop = new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    return lambda handler: pool.submit(call_beside_loop, loop, handler)
+
+async def where():
+    return asyncio.get_running_loop()
+
+def send():
+    return asyncio.run_coroutine_threadsafe(where(), asyncio.get_event_loop()).result(5)
+
+async def main(handle=None):
+    handle = handle or start_relay()
+    print(await asyncio.wrap_future(handle(send)) is await where())
+    return handle
+
+handle = gevent.spawn(asyncio.run, main()).get()
+asyncio.run(main(handle))
+print(handle(send).result().is_running())
+
+own = asyncio.new_event_loop()
+asyncio.set_event_loop(own)
+print(handle(lambda: asyncio.get_event_loop().run_until_complete(where())).result() is own)
+handle(lambda: asyncio.run(where())).result()
+print(asyncio.get_event_loop() is own)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("order", ["patched first", "preloaded"])
+def test_a_handler_gets_the_loop_that_the_application_shares_with_it(order, run_child):
+    shares_idle_loop = order == "preloaded"
+    assert run_child(LOOP_OF_THE_APPLICATION, order).output() == ["True", "True", "True", str(shares_idle_loop), "True"]

@@ -46,9 +46,13 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 def call_beside_loop(loop: asyncio.AbstractEventLoop, work: Callable[..., T], /, *args: Any) -> T:
     """Call the application's code on a worker thread of ``loop``.
 
-    If that is a greenlet, it has a ``_WorkerLoop``, and ``asyncio.run()`` works beside other greenlets.
+    If that is a greenlet, it gets the application's loop, or else a ``_WorkerLoop``. Unless the application's loop
+    runs, ``asyncio.run()`` works beside other greenlets.
     """
     if not isinstance(loop, _GreenletLoop):
+        return work(*args)
+    shared = loop.application_loop()
+    if shared is not None and shared is _loop_or_none(asyncio.get_running_loop):
         return work(*args)
     worker = greenlet.getcurrent()
     own = _worker_loops.get(worker)
@@ -57,10 +61,12 @@ def call_beside_loop(loop: asyncio.AbstractEventLoop, work: Callable[..., T], /,
     isolation = _WorkerIsolation()
     isolation.enter()
     try:
-        isolation.set_current_loop(own)
+        was_set_by_handler = not isinstance(own, _WorkerLoop)
+        isolation.set_current_loop(own if was_set_by_handler or shared is None else shared)
         return work(*args)
     finally:
-        _worker_loops[worker] = _loop_or_none(asyncio.get_event_loop) or own
+        current = _loop_or_none(asyncio.get_event_loop)
+        _worker_loops[worker] = own if current is None or current is shared else current
         isolation.leave()
         for used in (own, _worker_loops[worker]):
             if isinstance(used, _WorkerLoop):
@@ -96,6 +102,20 @@ def _loop_or_none(get_loop: Callable[[], asyncio.AbstractEventLoop]) -> asyncio.
         return get_loop()
     except RuntimeError:
         return None
+
+
+def _loop_of_all_greenlets() -> asyncio.AbstractEventLoop | None:
+    """The running loop, or the current one if greenlets share it. Unlike the main greenlet, a new one creates none."""
+    loop: asyncio.AbstractEventLoop | None = greenlet.greenlet(_loop_or_none).switch(asyncio.get_event_loop)
+    return loop
+
+
+def _runs_in_main_greenlet(loop: asyncio.AbstractEventLoop) -> bool:
+    main = greenlet.getcurrent()
+    while main.parent is not None:
+        main = main.parent
+    # The patched get_ident() returns the id of the greenlet.
+    return getattr(loop, "_thread_id", None) == id(main)
 
 
 def has_greenlets_for_threads() -> bool:
@@ -179,8 +199,7 @@ class _WorkerIsolation(_Isolation):
 
     def set_current_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         self._saved_current = _swap_current_loop(_CurrentLoop(loop))
-        seen_by_others = greenlet.greenlet(_loop_or_none).switch(asyncio.get_event_loop)
-        self._is_current_shared = seen_by_others is loop
+        self._is_current_shared = _loop_of_all_greenlets() is loop
 
     def _swap(self) -> None:
         if not self._is_current_shared:
@@ -271,6 +290,20 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
 
         super().__init__(Selector())
         self._isolation = isolation
+        self._application_loop = _loop_of_all_greenlets()
+
+    def application_loop(self) -> asyncio.AbstractEventLoop | None:
+        """The loop that the application shares with its greenlets. Its clients and locks may be bound to that one.
+
+        A new loop that runs outside the main greenlet does not count. It may be an async view's, which ends soon.
+        """
+        loop = _loop_of_all_greenlets()
+        if loop is None or not loop.is_running() or _runs_in_main_greenlet(loop):
+            self._application_loop = loop
+        known = self._application_loop
+        if known is None or known.is_closed() or isinstance(known, _GreenletLoop | _WorkerLoop):
+            return None
+        return known
 
     def run_forever(self) -> None:
         if self.is_running():
