@@ -52,6 +52,18 @@ def test_a_refused_column_does_not_choose_another_member_of_a_union():
     assert sent(create_model("Outer", to=members), row(to=AccountRow())) == {"to": MASKED}
 
 
+def test_a_refused_column_does_not_choose_another_member_beside_another_mask():
+    members = create_model("Shown", email=Masked, note=(str, "")) | create_model("Open", email=str)
+    model = create_model("Outer", email=Masked, to=list[members])
+    data = row(email=SECRET, to=[AccountRow(), AccountRow(note="fits")])
+    assert sent(model, data) == MASKED | {"to": [MASKED, MASKED]}
+
+
+def test_a_refused_column_may_choose_the_member_that_masks():
+    members = create_model("Open", email=str, note=(str, "")) | create_model("Shown", email=Masked)
+    assert sent(create_model("Outer", to=members), row(to=AccountRow())) == {"to": MASKED}
+
+
 @pytest.mark.parametrize(
     ("column", "declared", "value"),
     [

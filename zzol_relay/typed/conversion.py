@@ -95,10 +95,14 @@ class Conversion:
             except Exception:
                 return row.text
         else:
-            if text == row.text and self._data_type.shapes.has_choices and converter.has_unwritten:
+            if self._data_type.shapes.has_choices and converter.has_unwritten_null:
                 # In a union, a refused NULL need not raise: it can select another member, which lacks the masks.
                 with suppress(Exception):
-                    converter, model, text = self._convert(record, row, LeftOut.REFUSED_NULLS)
+                    other_converter, other_model, other_text = self._convert(record, row, LeftOut.REFUSED_NULLS)
+                    if _keeps_changes(row.text, text, other_text):
+                        converter = other_converter
+                        model = other_model
+                        text = other_text
         if row.value is self._data:
             self.model = model
         self._built.append((converter, model, text))
@@ -146,8 +150,8 @@ class _RowConverter:
         self.validated_twice: set[Key] = set()
 
     @property
-    def has_unwritten(self) -> bool:
-        return bool(self._input.unwritten)
+    def has_unwritten_null(self) -> bool:
+        return self._input.has_unwritten_null
 
     def read(self, text: Raw) -> Any:
         return _validated(self._adapter.validate_json, bytes(text))
@@ -418,6 +422,19 @@ def _is_default(holder: Any, name: str, text: Raw) -> bool:
         return name not in holder.model_fields_set and name in type(holder).model_fields
     field = holder.__dataclass_fields__.get(name) if is_object(holder) else None
     return field is not None and bool(field.default == decode_data(bytes(text)))
+
+
+def _keeps_changes(original: Raw | None, first: Raw | None, second: Raw | None) -> bool:
+    """Whether ``second`` has each change that ``first`` has made to the JSON. Any of them may be a mask."""
+    if first in (original, second):
+        return True
+    versions: list[Any] = [text and split(text) for text in (original, first, second)]
+    if all(isinstance(parts, list) for parts in versions):
+        versions = [dict(enumerate(parts)) for parts in versions]
+    if not all(isinstance(parts, dict) for parts in versions):
+        return False
+    keys = {key for parts in versions for key in parts}
+    return all(_keeps_changes(*(parts.get(key) for parts in versions)) for key in keys)
 
 
 def _is_same(one: Any, other: Any) -> bool:

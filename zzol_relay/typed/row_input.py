@@ -50,6 +50,7 @@ class RowInput:
         """By declared class and field name, the key in the row's JSON."""
         self.unwritten: set[tuple[type, str]] = set()
         """The declared fields that the row has, and leaves out of its JSON. Only validators get them."""
+        self.has_unwritten_null = False
         self._rewritten: dict[tuple[type, str], dict[object, Node]] = defaultdict(dict)
 
     def column_behind(self, cls: type, name: str, value: Any) -> Node | None:
@@ -99,6 +100,7 @@ class RowInput:
                 continue
             if slot:
                 self.unwritten.add((record.cls, slot.name))
+                self.has_unwritten_null |= value is None
                 values[name] = _copy_of(value)
                 if slot.name not in record.required_excluded and self._left_out.covers(value):
                     optional.append(name)
