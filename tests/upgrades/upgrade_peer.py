@@ -70,7 +70,7 @@ def store():
         """Redis refuses this event until the test deletes the list."""
         event = record(relay, f"order:{key}", key)
         with redis.Redis.from_url(relay.settings.redis_url) as client:
-            client.lpush(f"{stream_keys('zzol', 'order', 1)[0]}:seen:{event.event_id}", "of the wrong type")
+            _make_redis_refuse(client, event)
         relay.run_once()
 
     for key in ("applied", "rejected", "failed"):
@@ -178,6 +178,69 @@ async def work():
     relay = await running.enter_async_context(bill(make_relay(consumer_idle=0.5, recovery_interval=0.2), broken=False))
     for number in range(10):
         await asyncio.to_thread(record, relay, "order:shared", f"{NAME} {number}")
+
+
+async def deploy():
+    """Polls, consumes and serves clients from now on. Returns the hub's port."""
+    relay = make_relay(max_attempts=2, retry_delay=0.005, consumer_idle=0.5, recovery_interval=0.2)
+
+    @relay.consumer("audit", stream="order")
+    def handle(session, event):
+        if event.key.startswith("failed") and not event.replayed:
+            raise TimeoutError("the bank does not answer ☕")
+        seen = msgspec.json.encode([NAME, event.replayed, _values_of(event)]).decode()
+        session.execute(text("INSERT INTO audited (seen) VALUES (:seen)"), {"seen": seen})
+
+    await running.enter_async_context(relay)
+    return await hub()
+
+
+def backlog():
+    return _leave_to_poller(50 * ["room:A", *(f"order:{number}" for number in range(10))])
+
+
+def dead_letters():
+    """Events that fail in the consumer or in the outbox. Each key names the version that will replay it."""
+    keys = [f"{kind}-{replayer}" for kind in ("failed", "refused") for replayer in ("old", "new", "both")]
+    return _leave_to_poller(3 * [f"order:{key}" for key in keys])
+
+
+def replay(replayer=NAME):
+    """Returns how many dead letters of the outbox and of the consumer were replayed."""
+    with make_relay(worker=False) as relay:
+        return [
+            relay.dead_letters.replay(DeadLetterFilter(channel=f"order:refused-{replayer}")),
+            relay.consumer_dead_letters.replay(DeadLetterFilter(channel=f"order:failed-{replayer}")),
+        ]
+
+
+def replay_for_both():
+    return replay("both")
+
+
+def _leave_to_poller(channels):
+    """Records an event in each channel, and returns their values."""
+    events = [
+        Event(channel, "t", [NAME, number, 2**60 + 1, 0.1, None, {"text": "🎲"}], correlation_id="evening ☕")
+        for number, channel in enumerate(channels)
+    ]
+    relay = make_relay(mode="polling", worker=False)
+    with redis.Redis.from_url(relay.settings.redis_url) as client, relay.begin(engine) as connection:
+        recorded = relay.record_all(connection, events)
+        for event in recorded:
+            if event.key.startswith("refused"):
+                _make_redis_refuse(client, event)
+    relay.stop()
+    return [_values_of(event) for event in recorded]
+
+
+def _make_redis_refuse(client, event):
+    client.lpush(f"{stream_keys('zzol', 'order', 1)[0]}:seen:{event.event_id}", "of the wrong type")
+
+
+def _values_of(event):
+    names = ("channel", "sequence", "event_id", "type", "data", "correlation_id", "schema_version", "occurred_at")
+    return {name: getattr(event, name) for name in names}
 
 
 async def stop():
