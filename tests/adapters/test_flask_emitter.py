@@ -4,8 +4,8 @@ import uuid
 from contextlib import suppress
 from datetime import datetime
 
+import flask
 import pytest
-from flask import Flask
 from flask_socketio import SocketIO
 from flask_sqlalchemy import SQLAlchemy
 
@@ -16,7 +16,7 @@ from zzol_relay.flask import Emitter, FlaskRelay
 
 class Game:
     def __init__(self, url, *, testing, redis_url="unix:///nonexistent/redis.sock"):
-        self.app = Flask(__name__)
+        self.app = flask.Flask(__name__)
         self.app.config.update(SQLALCHEMY_DATABASE_URI=url, ZZOL_REDIS_URL=redis_url)
         self.db = SQLAlchemy(self.app)
         self.session = self.db.session
@@ -166,3 +166,10 @@ def test_a_test_that_starts_the_relay_gets_its_events_through_redis(sqlite_engin
             game.db.engine.dispose()
     assert game.ann.get_received() == [{"name": "moved", "args": [b"4"], "namespace": "/"}]
     assert redis_client.xlen("zzol:{io:0}") == 1
+
+
+@pytest.mark.parametrize("kind", [list, tuple, set])
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_any_collection_of_sids_is_skipped(game, kind):
+    game.handle(lambda: (game.emitter.server_emit("others", skip_sid=kind([flask.request.sid])), game.session.commit()))
+    assert (names(game.ann), names(game.bob)) == ([], ["others"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -71,7 +70,7 @@ class Emitter:
         command = commands.emit_command(socketio.server, event, data, **as_for_server)
         deliver = None
         if self._is_local():
-            deliver = functools.partial(socketio.emit, event, copy.deepcopy(data), **copy.deepcopy(options))
+            deliver = commands.native_emit(socketio.emit, event, data, options)
         self._record(command, key, deliver, name=event)
 
     def enter_room(self, room: Any, *, sid: str | None = None, namespace: str | None = None, key: Key = None) -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
-import functools
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
@@ -81,7 +79,7 @@ class AsyncEmitter:
         command = commands.emit_command(self._server, event, data, **options)
         delivery = None
         if self._is_local(target):
-            delivery = functools.partial(self._server.emit, event, copy.deepcopy(data), **copy.deepcopy(options))
+            delivery = commands.native_emit(self._server.emit, event, data, options)
         await self._record(target, command, key, delivery, name=event)
 
     async def enter_room(
