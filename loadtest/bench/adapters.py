@@ -27,7 +27,9 @@ __all__ = ["BENCHMARK"]
 
 _STEADY_PROCESSES = 2
 _PEAK_PROCESSES = 4
-_DATABASE_DELAY_SECONDS = 0.001
+_DELAYED_PROCESSES = 8
+"""Fewer senders seldom wait for the lock of a shared channel."""
+_DATABASE_DELAY_SECONDS = 0.002
 _WARMUP_SHARE = 0.3
 """A new relay opens its connections and compiles its statements during its first messages."""
 _RATIOS = {"per_s": "rate", "call_p50_ms": "call_p50", "p50_ms": "p50", "cpu_us.all": "cpu"}
@@ -103,10 +105,11 @@ class _RoundRunner:
 
     def _setup(self, case: _Case, backend: str) -> Setup:
         sockets = self._options.choose(max(1, case.load.sockets // 20), case.load.sockets)
+        at_peak = _DELAYED_PROCESSES if case.is_delayed else _PEAK_PROCESSES
         return Setup(
             backend=backend,
             load=dataclasses.replace(case.load, sockets=sockets),
-            processes=_STEADY_PROCESSES if case.load.per_s else len(self._processes.pids),
+            processes=_STEADY_PROCESSES if case.load.per_s else min(at_peak, len(self._processes.pids)),
             database_url=self._delayed_url if case.is_delayed else self._services.database_url,
             redis_url=self._services.redis_url,
             prefix=uuid.uuid4().hex[:8],
@@ -137,7 +140,7 @@ class _RoundRunner:
 
 def _run(services: Services, options: Options) -> Findings:
     rounds = options.rounds or options.choose(1, 3)
-    count = options.choose(_STEADY_PROCESSES, _PEAK_PROCESSES)
+    count = options.choose(_STEADY_PROCESSES, _DELAYED_PROCESSES)
     _create_games(services, count)
     url = make_url(services.database_url)
     assert url.port is not None
@@ -155,7 +158,8 @@ def _run(services: Services, options: Options) -> Findings:
             "rounds": rounds,
             "seconds": runner.seconds,
             "steady_processes": _STEADY_PROCESSES,
-            "peak_processes": count,
+            "peak_processes": min(_PEAK_PROCESSES, count),
+            "delayed_processes": count,
             "database_delay_ms": 1000 * _DATABASE_DELAY_SECONDS,
             **{package: version(package) for package in ("channels_redis", "Flask-SocketIO", "python-socketio")},
         },
