@@ -12,5 +12,5 @@ Each folder has its own design note, its SQL and its scripts:
 ``partners`` knows the other databases that feed the same Redis on purpose.
 
 Some checks must happen in the same atomic step that adds an entry. Those are in ``outbox/redis/publish.lua``.
-``docs/concepts/rare-limits.md`` has the cases in which two faults together break a guarantee.
+``docs/concepts/rare-limits.md`` has the rare cases that break a guarantee.
 """

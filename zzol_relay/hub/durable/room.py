@@ -386,17 +386,17 @@ class DurableRoom(Room):
                 self._stuck = False
                 predecessors: dict[Entry, int | None] = dict.fromkeys(entries)
                 predecessors |= {entry: future.result() for entry, future in asked.items()}
-                self._release(predecessors)
+                self._deliver_verified(predecessors)
 
     def _let_direct_events_pass(self) -> None:
         self._stuck = True
-        self._release(dict.fromkeys(entry for entry in self._unverified if not _sequence_of(entry)))
+        self._deliver_verified(dict.fromkeys(entry for entry in self._unverified if not _sequence_of(entry)))
 
-    def _release(self, predecessors: dict[Entry, int | None]) -> None:
-        released = [entry for entry in self._unverified if entry in predecessors]
+    def _deliver_verified(self, predecessors: dict[Entry, int | None]) -> None:
+        verified = [entry for entry in self._unverified if entry in predecessors]
         self._unverified = [entry for entry in self._unverified if entry not in predecessors]
-        self._unverified_bytes_left += sum([len(entry.data) + _ENTRY_OVERHEAD_BYTES for entry in released])
-        self._deliver([(entry, predecessors[entry]) for entry in released])
+        self._unverified_bytes_left += sum([len(entry.data) + _ENTRY_OVERHEAD_BYTES for entry in verified])
+        self._deliver([(entry, predecessors[entry]) for entry in verified])
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return self._context.reads.start(work, name="zzol-relay-hub-read")
