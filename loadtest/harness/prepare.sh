@@ -22,13 +22,13 @@
 #   VENV                  the directory for Python packages (default .venv)
 #   TEST_MYSQL_ROOT       the directory for MySQL 9 (default /var/cache/zzol-relay-tests/sid)
 #   TEST_MARIADB_ROOT     the directory for MariaDB 11.8 (default /var/cache/zzol-relay-tests/trixie)
-#   TEST_DEBIAN_MIRROR    the mirror for them (default: the default of debootstrap)
+#   TEST_DEBIAN_MIRROR    the mirror for them (default http://deb.debian.org/debian)
 
 set -euo pipefail
 
 mysql_root=${TEST_MYSQL_ROOT:-/var/cache/zzol-relay-tests/sid}
 mariadb_root=${TEST_MARIADB_ROOT:-/var/cache/zzol-relay-tests/trixie}
-mirror=${TEST_DEBIAN_MIRROR:-}
+mirror=${TEST_DEBIAN_MIRROR:-http://deb.debian.org/debian}
 venv=${VENV:-.venv}
 limit=300
 PATH=$PATH:/usr/sbin:/sbin
@@ -233,12 +233,23 @@ remove_partial() {
     rm -rf --one-file-system -- "$1"
 }
 
+# extract_packages SUITE PACKAGES ROOT. The servers need only the files, and installing them would take minutes.
+extract_packages() {
+    # mariadb-install-db is a shell script, and needs these tools and the user root. Redis needs the locale in libc-bin.
+    local base=base-files,base-passwd,bash,coreutils,dash,grep,hostname,libc-bin,sed
+    # A mirror may be a snapshot, whose lists have expired. Their signatures are still checked.
+    timeout -k 20 "$limit" mmdebstrap --variant=extract --aptopt='Acquire::Check-Valid-Until "false"' \
+        --include="$base,$2" "$1" "$3" "$mirror" &&
+        cp "$3/usr/share/base-passwd/passwd.master" "$3/etc/passwd" &&
+        cp "$3/usr/share/base-passwd/group.master" "$3/etc/group"
+}
+
 # tree NAME ROOT SUITE PACKAGES SERVER: a Debian tree in which the program SERVER runs.
 tree() {
     local name=$1 root=$2 partial=$2.partial log=$2.log
     if [ -e "$root/.zzol-complete" ]; then return 0; fi
-    if ! is_root || ! has debootstrap; then
-        say "$name is left out: its tree needs root and debootstrap"
+    if ! is_root || ! has mmdebstrap; then
+        say "$name is left out: its tree needs root and mmdebstrap"
         return 0
     fi
     if [ -e "$root" ]; then
@@ -254,8 +265,7 @@ tree() {
     if [ -e "$root/.zzol-complete" ]; then return 0; fi
     remove_partial "$partial" || return 0
     say "making a Debian tree with $name in $root (once; at most $limit s)"
-    if timeout -k 20 "$limit" debootstrap --variant=minbase --include="$4" "$3" "$partial" ${mirror:+"$mirror"} \
-        >"$log" 2>&1 </dev/null 9>&- &&
+    if extract_packages "$3" "$4" "$partial" >"$log" 2>&1 </dev/null 9>&- &&
         chroot "$partial" "$5" --no-defaults --version >>"$log" 2>&1; then
         rm -rf "$partial"/var/cache/apt/archives/*.deb "$partial"/var/lib/apt/lists/*
         touch "$partial/.zzol-complete"
@@ -269,7 +279,7 @@ tree() {
 
 # Both at once. They cannot share a tree, because the packages of MySQL and MariaDB conflict.
 trees() {
-    has debootstrap || install debootstrap debian-archive-keyring || true
+    has mmdebstrap || install mmdebstrap debian-archive-keyring || true
     restore
     tree "MariaDB 11.8" "$mariadb_root" trixie mariadb-server-core,mariadb-client-core /usr/sbin/mariadbd &
     has_mysql || tree "MySQL 9" "$mysql_root" sid mysql-server-core,redis-server,valkey-server /usr/sbin/mysqld || true
