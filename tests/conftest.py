@@ -32,7 +32,18 @@ sys.dont_write_bytecode = False
 
 from loadtest.harness.mysql9 import DEFAULT_ROOT
 from loadtest.harness.proxy import TcpProxy
-from tests.support import caches, disturbance, durations, evidence, leftovers, ports, selection, timeouts
+from tests.support import (
+    caches,
+    data_directories,
+    disturbance,
+    durations,
+    evidence,
+    idle_jobs,
+    leftovers,
+    ports,
+    selection,
+    timeouts,
+)
 from tests.support.consumers import FAST as FAST_CONSUMERS
 from tests.support.consumers import ORDERS, after_a_burst, effects, start_consumer  # noqa: F401 - fixtures
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
@@ -58,8 +69,8 @@ from zzol_relay.outbox.sql.poller.claims import ClaimStore
 _MYSQL_ROOT = Path(os.environ.get("TEST_MYSQL_ROOT", DEFAULT_ROOT))
 
 FAST: dict[str, Any] = {
-    "poll_interval": 0.05,
-    "recovery_interval": 0.2,
+    "poll_interval": idle_jobs.POLL_INTERVAL,
+    "recovery_interval": idle_jobs.RECOVERY_INTERVAL,
     "retry_delay": 0.05,
     "retry_delay_max": 0.4,
     "predecessor_wait": 0.05,
@@ -85,7 +96,7 @@ hypothesis.settings.register_profile("quick", hypothesis.settings(), max_example
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    for plugin in (selection, timeouts, disturbance, evidence, leftovers, durations):
+    for plugin in (selection, timeouts, idle_jobs, data_directories, disturbance, evidence, leftovers, durations):
         pluginmanager.register(plugin)
     parser.addoption("--durations-by-file", type=int, default=0, metavar="N", help="list the N slowest test files")
 

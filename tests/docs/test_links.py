@@ -84,7 +84,8 @@ def test_what_an_installed_release_names_still_exists(commit, tmp_path):
         pytest.skip("this clone does not have the release")
     shipped = [tmp_path / "docs/alerts.yml", *tmp_path.glob("docs/deploy/*"), *tmp_path.glob("zzol_relay/**/*.js")]
     texts = [file.read_text(encoding="utf-8") for file in shipped]
-    texts += [message for module in tmp_path.glob("zzol_relay/**/*.py") for message in messages(module)]
+    modules = [module for module in tmp_path.glob("zzol_relay/**/*.py") if b".md" in module.read_bytes()]
+    texts += [message for module in modules for message in messages(module)]
     named = {(each["path"], each["heading"]) for text in texts for each in ADDRESS.finditer(text)}
     runbooks = prose(tmp_path / "docs/operations.md")
     named |= {(f"docs/{link['path']}", link["heading"]) for link in LINK.finditer(runbooks) if link["path"]}

@@ -1,6 +1,8 @@
 """Tests make thousands of relays. What each of them would work out again, with the same result, is shared."""
 
 import functools
+import multiprocessing.forkserver
+import sys
 from typing import Any
 
 import jinja2
@@ -22,7 +24,17 @@ class _Templates(jinja2.BytecodeCache):
         self._code[bucket.key, bucket.checksum] = bucket.code
 
 
+_set_preload = multiprocessing.forkserver.set_forkserver_preload
+
+
+def _preload_all_commands(modules: list[str]) -> None:
+    """The fork server outlives a test, and preloads only at its start. Each later child would import its own code."""
+    commands = ["loadtest.cli"] if "loadtest.cli" in sys.modules else []
+    _set_preload([*modules, *commands])
+
+
 def install() -> None:
     """Make all relays of this process share them. Programs that tests start do not."""
     share_statements()
+    multiprocessing.forkserver.set_forkserver_preload = _preload_all_commands
     pages.Environment = functools.partial(jinja2.Environment, bytecode_cache=_Templates())

@@ -110,12 +110,10 @@ def start_consumer(engine: Engine, make_relay: Any, monkeypatch: pytest.MonkeyPa
 
     ``declare`` are arguments of ``Relay.consumer``. All pauses are short.
     """
-    for name in (
-        "runner._POLL_SECONDS",
-        "runner._REPLAY_POLL_SECONDS",
-        "failures.failure_policy._BLOCKED_RETRY_SECONDS",
-    ):
+    for name in ("runner._POLL_SECONDS", "failures.failure_policy._BLOCKED_RETRY_SECONDS"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
+    # Each of these polls is a transaction.
+    monkeypatch.setattr("zzol_relay.consumers.runner._REPLAY_POLL_SECONDS", 0.15)
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_POLL_SECONDS", 0.1)
 
     def start(

@@ -1,25 +1,27 @@
 """Long lists of consumer dead letters."""
 
-import uuid
 from collections.abc import Sequence
-from datetime import datetime, timedelta
 
-from sqlalchemy import Engine
+from sqlalchemy import Engine, text
 
-from tests.support.outbox import TABLES
+from tests.support.rows import numbers
+
+_INSERT = """
+    INSERT INTO zzol_inbox_dead_letter (id, consumer, stream_key, entry_id, event_id, event_type, channel, fields,
+        status, last_error, deliveries, replays, created_at, updated_at)
+    SELECT n, 'billing', :key, CONCAT(n, '-0'), UNHEX(LPAD(HEX(n), 32, '0')), 'paid', CONCAT('orders:o', n), x'80',
+        'DEAD_LETTER', ELT(SUBSTRING(CAST(:digits AS BINARY), n, 1), {errors}), 10, 0,
+        '2020-01-01' + INTERVAL n SECOND, '2020-01-01' + INTERVAL n SECOND
+    FROM {numbers} ORDER BY n
+"""
 
 
 def add_dead_letters(engine: Engine, errors: Sequence[str]) -> None:
     """Add one for each error. Number N has the channel ``orders:oN``, and failed N seconds after 2020 began."""
-    rows = []
-    for number, error in enumerate(errors, 1):
-        at = datetime.fromisoformat("2020-01-01") + timedelta(seconds=number)
-        row = {
-            "id": number, "consumer": "billing", "stream_key": "zzol:{orders:0}", "entry_id": f"{number}-0",
-            "event_id": uuid.UUID(int=number).bytes, "event_type": "paid", "channel": f"orders:o{number}",
-            "fields": b"\x80", "status": "DEAD_LETTER", "last_error": error,
-            "deliveries": 10, "replays": 0, "created_at": at, "updated_at": at,
-        }  # fmt: skip
-        rows.append(row)
+    distinct = list(dict.fromkeys(errors))
+    assert len(distinct) <= 9, "one digit names the error of each row"
+    digits = "".join(str(distinct.index(error) + 1) for error in errors)
+    values = {f"error{index}": error for index, error in enumerate(distinct)}
+    insert = _INSERT.format(errors=", ".join(f":{name}" for name in values), numbers=numbers(range(1, len(errors) + 1)))
     with engine.begin() as connection:
-        connection.execute(TABLES.inbox_dead_letter.insert(), rows)
+        connection.execute(text(insert), {"key": "zzol:{orders:0}", "digits": digits, **values})

@@ -1,7 +1,6 @@
 """Raises an exception in the middle of the code under test, as the handler of a signal does."""
 
 import sys
-import traceback
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
@@ -42,13 +41,22 @@ class Interrupter:
         if event == "c_return" and argument.__name__ == "__enter__":
             # Only Python 3.14 stops here, before the block has begun. No code can release the lock then.
             return
-        stack = [each for each, _ in traceback.walk_stack(frame)]
+        stack = _stack_of(frame)
         if _is_swallowed(stack) or not any(_module(each).startswith(self._only_below) for each in stack):
             return
         self.points += 1
         if self.points == self._at and self.error is not None:
             self.where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
             raise self.error
+
+
+def _stack_of(frame: FrameType | None) -> list[FrameType]:
+    """``traceback.walk_stack`` also computes line numbers, which takes longer than the code under test."""
+    stack = []
+    while frame is not None:
+        stack.append(frame)
+        frame = frame.f_back
+    return stack
 
 
 def _module(frame: FrameType) -> str:
