@@ -100,13 +100,12 @@ test: $(PY) ## Run the main tests of each feature on MariaDB and Redis, and play
 test-all: test ## Run make test, and then make test-rest
 	@$(MAKE) --no-print-directory test-rest
 
-# The checks use the time in which the tests wait.
+# The checks run while the servers are installed, which keeps only one core busy.
 .PHONY: test-rest
-test-rest: $(PY) ## Run make check, and all tests that make test leaves out; PYTEST_ARGS=… is passed on
-	@$(MAKE) --no-print-directory --jobs 2 lint servers
-	@loadtest/harness/prepare.sh
+test-rest: lint ## Run make check, and all tests that make test leaves out; PYTEST_ARGS=… is passed on
 	@mkdir -p build
 	@$(CHECK_WHEN_IDLE) >build/check.log 2>&1 & checks=$$!; failed=0; \
+		loadtest/harness/prepare.sh || { wait; exit 1; }; \
 		$(PY) $(PYTEST) --tier=extended $(PYTEST_OPTIONS) || failed=$$?; \
 		$(PY) $(PYTEST) $(FILE_TIERS:%=--tier=%) $(PYTEST_OPTIONS) || failed=$$?; \
 		wait $$checks || { cat build/check.log; failed=1; }; \
@@ -117,8 +116,8 @@ test-tier: $(DEV_READY) ## Run one tier of make test-rest: TIER=extended, browse
 	@loadtest/harness/prepare.sh
 	$(PY) $(PYTEST) --tier='$(TIER)' $(PYTEST_OPTIONS)
 
-.PHONY: basic-servers servers
-basic-servers servers:
+.PHONY: basic-servers
+basic-servers:
 	@loadtest/harness/prepare.sh $@
 
 .PHONY: coverage

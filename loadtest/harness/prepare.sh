@@ -3,7 +3,6 @@
 #
 #   prepare.sh                 for all tests: MariaDB, Redis, Chromium, Firefox, promtool, nginx, HAProxy, Node with
 #                              client libraries, and (best effort) mysqlclient, MySQL 9 and MariaDB 11.8
-#   prepare.sh servers         of these, only the servers and browsers of Debian, which need no virtual environment
 #   prepare.sh basic           for make test: MariaDB, Redis and libfaketime
 #   prepare.sh basic-servers   of these, only what needs no virtual environment
 #   prepare.sh trees           only MySQL 9 and MariaDB 11.8
@@ -217,7 +216,8 @@ need_clients() {
     # So does Datadog's tracer, whose plugin would otherwise load into every run of pytest.
     if npm install --prefix "$target" --ignore-scripts --no-package-lock --no-audit --no-fund --loglevel error >&2 &&
         "$venv/bin/python" -m pip install -qq --no-deps --target "$target/python-oldest" -r "$wanted/python-oldest.txt" &&
-        "$venv/bin/python" -m pip install -qq --no-deps --target "$target/python-datadog" -r "$wanted/python-datadog.txt"; then
+        "$venv/bin/python" -m pip install -qq --no-deps --no-compile --target "$target/python-datadog" \
+            -r "$wanted/python-datadog.txt"; then
         cat "$wanted"/* >"$target/installed"
     else
         lacks "a client library of $wanted"
@@ -322,12 +322,6 @@ elif [ "${1:-}" = basic-servers ]; then
     has_redis || install_redis || true
     need_mariadb
     need_faketime
-elif [ "${1:-}" = servers ]; then
-    # It runs beside pip. The full run that follows says what is still missing.
-    lacks() { :; }
-    has_redis || install_redis || true
-    need_packages
-    trees
 elif [ "${1:-}" = trees ]; then
     trees
 elif [ "${1:-}" = mysql8 ]; then
