@@ -4,6 +4,7 @@ Each run's evidence also tests the verdict: it must find the faults that are pla
 """
 
 import dataclasses
+import functools
 import json
 import uuid
 
@@ -24,23 +25,27 @@ from zzol_relay.base.reporting.error_report import ErrorReport
 
 pytestmark = pytest.mark.load
 
+ONE_PRODUCER_OF_EACH_KIND = 4
+"""With and without Django, each with and without a worker. On two cores, more only take time from the readers."""
+
 
 @pytest.fixture
 def chaos(monkeypatch, tmp_path):
     """Runs the command, which must succeed. Returns its JSON and its evidence."""
     outcomes = []
 
-    def run_and_keep(*arguments, **options):
-        outcomes.append(session.run(*arguments, **options))
+    def run_and_keep(producers, plan, *arguments, **options):
+        plan = dataclasses.replace(plan, producers=producers or plan.producers)
+        outcomes.append(session.run(plan, *arguments, **options))
         return outcomes[-1]
 
-    def run(options):
+    def run(options, producers=ONE_PRODUCER_OF_EACH_KIND):
+        monkeypatch.setattr(command, "run", functools.partial(run_and_keep, producers))
         report = tmp_path / "chaos.json"
         ran = CliRunner().invoke(app, ["chaos", *options.split(), "--json", str(report)], catch_exceptions=False)
         assert ran.exit_code == 0, ran.output
         return json.loads(report.read_text()), outcomes[-1].evidence
 
-    monkeypatch.setattr(command, "run", run_and_keep)
     return run
 
 
@@ -67,7 +72,7 @@ def test_retries_are_an_alert_unless_redis_has_lost_all_their_events(
 @pytest.mark.timeout(600)
 def test_a_short_chaos_run_finds_no_fault(chaos):
     """With this seed: Redis comes back empty, and twice with one copy. The retention is short."""
-    found, evidence = chaos("--seconds 10 --seed 131")
+    found, evidence = chaos("--seconds 10 --seed 131", producers=None)
     # How many depends on the machine.
     assert found["committed"] > 20
     assert found["did"]["deadlock caught, then committed"] > 0
