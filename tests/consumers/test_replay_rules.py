@@ -114,7 +114,9 @@ def test_three_processes_keep_the_order_of_each_channel(engine, start_consumer, 
         start_consumer()
     numbers = list(range(1, 11))
     add_replays(engine, [(str(channel), number) for channel in range(30) for number in numbers])
-    effects.wait_for(300)
+    # The three share one interpreter, so all 300 take long on a busy machine. Only a lack of progress is a fault.
+    for count in (100, 200, 300):
+        wait_until(lambda count=count: effects.count() >= count)
     assert [effects.of(str(channel)) for channel in range(30)] == 30 * [numbers]
 
 
