@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.compat.channels import channel_of
@@ -32,13 +32,16 @@ class OldEvents:
 
 def _streams(finder: EventFinder) -> Iterator[str]:
     """The streams in which the outbox has channels with a key. It jumps from one to the next in their index."""
-    channel, last = finder._t.c.channel, ""
-    while rows := finder._read(select(channel).where(channel > last).order_by(channel).limit(1)):
+    channel = finder._t.c.channel
+    is_later = channel > ""
+    while rows := finder._read(select(channel).where(is_later).order_by(channel).limit(1)):
         stream, colon, _ = rows[0].channel.partition(":")
+        is_later = channel > rows[0].channel
         if colon:
             yield stream
-        # The semicolon follows the colon.
-        last = f"{stream};" if colon else stream
+            # The semicolon follows the colon, unless the table's collation was changed.
+            is_later &= channel > f"{stream};"
+            is_later &= func.substr(channel, 1, len(stream) + 1) != f"{stream}:"
 
 
 class OldRecord:

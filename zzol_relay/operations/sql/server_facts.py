@@ -173,8 +173,11 @@ def _consumed_streams(database: Database) -> tuple[str, ...]:
                 stream = re.split("[:/]", lane, maxsplit=1)[0]
                 streams.add(stream)
                 behind = stream + chr(ord(lane[len(stream)]) + 1)
-                following = select(func.min(c.channel)).where(c.consumer == consumer, c.channel >= behind)
-                lane = connection.execute(following).scalar_one()
+                # If the table's collation was changed, 'room;' may sort before 'room:ABCD'.
+                has_other_prefix = func.substr(c.channel, 1, len(behind)) != lane[: len(behind)]
+                is_later = (c.channel >= behind, c.channel > lane, has_other_prefix)
+                following = select(c.channel).where(c.consumer == consumer, *is_later).order_by(c.channel).limit(1)
+                lane = connection.scalar(following)
     return tuple(sorted(streams))
 
 
