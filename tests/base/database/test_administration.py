@@ -27,6 +27,15 @@ def convert_all_tables(engine):
         execute(engine, f"ALTER TABLE {name} CONVERT TO CHARACTER SET utf8mb4")
 
 
+def repair_collation(engine, line):
+    """Follow this line of ``check``, and the manual."""
+    (alter,) = re.findall(r"'(ALTER .*?)'", line["fix"])
+    for name in re.findall(r"(zzol_\w+) \(", line["found"]):
+        execute(engine, alter.replace("<table>", name))
+    section = Page("running/migrations.md").text.split("\n## Repair the collation\n")[1]
+    execute(engine, re.findall(r"```sql\n(.*?)```", section, re.S)[0])
+
+
 def record_in_turns(producer, engine, rounds):
     for key in ("ann", "Ann", "bob") * rounds:
         record(producer, engine, key)
@@ -54,15 +63,30 @@ def test_channels_that_share_a_counter_are_published(env, engine, producer, work
 
 
 def test_channels_that_share_a_checkpoint_stop_no_other(env, engine, make_shop, caplog):
+    """One of the two waits for the repair. Judged by the other's checkpoint, its events would be skipped as stale."""
     convert_all_tables(engine)
-    relay = make_shop(Stream(name="room", groups=True))
+    stream = Stream(name="room", groups=True)
+    record_in_turns(make_shop(stream).start(), engine, 5)
+    relay = make_shop(stream)
     relay.consumer("mail", stream="room")(lambda session, event: None)
     relay.start()
-    record_in_turns(relay, engine, 5)
     of_bob = "SELECT outcome FROM zzol_inbox_event WHERE channel = 'room:bob'"
     wait_until(lambda: column(engine, of_bob) == ["applied"] * 5)
-    wait_until(lambda: column(engine, "SELECT COUNT(*) FROM zzol_inbox_event") == [15])
+    wait_until(lambda: "could not record the outcome" in caplog.text)
+    wait_until(lambda: any("zzol-relay check" in each.last_error for each in relay.retries.list()))
+
+    relay.stop()
+    repair_collation(engine, run_cli("check", "--json", **env).line("collation"))
+    relay.start()
+    wait_until(lambda: column(engine, "SELECT outcome FROM zzol_inbox_event") == ["applied"] * 15)
     assert "KeyError" not in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
+def test_the_search_for_an_aggregate_in_all_streams_ends(env, engine, producer):
+    convert_all_tables(engine)
+    record_in_turns(producer, engine, 2)
+    assert [each.channel for each in producer.events.of_aggregate("room:bob")] == ["room:bob"] * 2
 
 
 def test_check_names_the_columns_and_their_repair(env, engine, producer, worker, redis_client):
@@ -76,11 +100,7 @@ def test_check_names_the_columns_and_their_repair(env, engine, producer, worker,
     record_in_turns(producer, engine, 2)
     publish(worker, redis_client, 6)
 
-    (alter,) = re.findall(r"'(ALTER .*?)'", line["fix"])
-    for name in re.findall(r"(zzol_\w+) \(", line["found"]):
-        execute(engine, alter.replace("<table>", name))
-    section = Page("running/migrations.md").text.split("\n## Repair the collation\n")[1]
-    execute(engine, re.findall(r"```sql\n(.*?)```", section, re.S)[0])
+    repair_collation(engine, line)
     assert "collation" not in run_cli("check", **env).out
     record_in_turns(producer, engine, 1)
     assert run_cli("sql-api", "install", "--stream", "room", **env).code == 0
