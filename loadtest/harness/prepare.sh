@@ -21,13 +21,13 @@
 #   VENV                  the directory for Python packages (default .venv)
 #   TEST_MYSQL_ROOT       the directory for MySQL 9 (default /var/cache/zzol-relay-tests/sid)
 #   TEST_MARIADB_ROOT     the directory for MariaDB 11.8 (default /var/cache/zzol-relay-tests/trixie)
-#   TEST_DEBIAN_MIRROR    the mirror for them (default http://deb.debian.org/debian)
+#   TEST_DEBIAN_MIRROR    the mirror for them (default: the default of mmdebstrap)
 
 set -euo pipefail
 
 mysql_root=${TEST_MYSQL_ROOT:-/var/cache/zzol-relay-tests/sid}
 mariadb_root=${TEST_MARIADB_ROOT:-/var/cache/zzol-relay-tests/trixie}
-mirror=${TEST_DEBIAN_MIRROR:-http://deb.debian.org/debian}
+mirror=${TEST_DEBIAN_MIRROR:-}
 venv=${VENV:-.venv}
 limit=300
 PATH=$PATH:/usr/sbin:/sbin
@@ -239,7 +239,7 @@ extract_packages() {
     local base=base-files,base-passwd,bash,coreutils,dash,grep,hostname,libc-bin,sed
     # A mirror may be a snapshot, whose lists have expired. Their signatures are still checked.
     timeout -k 20 "$limit" mmdebstrap --variant=extract --aptopt='Acquire::Check-Valid-Until "false"' \
-        --include="$base,$2" "$1" "$3" "$mirror" &&
+        --include="$base,$2" "$1" "$3" ${mirror:+"$mirror"} &&
         cp "$3/usr/share/base-passwd/passwd.master" "$3/etc/passwd" &&
         cp "$3/usr/share/base-passwd/group.master" "$3/etc/group"
 }
