@@ -41,32 +41,32 @@ class Excuse(enum.Enum):
 
     LOST_BY_REDIS = (
         "lost by Redis",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "If Redis loses the event, it is gone, also for consumers",
     )
     OTHER_REDIS = (
         "on the other Redis",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "gets only the direct events of the server that it reads from",
     )
     REPEATED_BY_SENDER = (
         "repeated by its sender",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "repeat it with `once=True`, it can arrive twice",
     )
     OLDER_COPY = (
         "back with an older copy",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "After a loss in Redis, a direct event can arrive late",
     )
     HANDLING_LOST = (
         "handling lost",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "For a direct event, that works only if Redis still has it",
     )
     TRIMMED = (
         "trimmed",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "sends again only the events that are within the stream's retention",
     )
     LOST_IN_THE_SWITCH = (
@@ -80,7 +80,7 @@ class Excuse(enum.Enum):
         "concepts/guarantees.md",
         "and on a durable stream, direct events",
     )
-    UNDONE = ("undone", "concepts/guarantees.md", "Clients, subscriptions, projections and webhooks may have got it")
+    UNDONE = ("undone", "running/failovers.md", "Clients, subscriptions, projections and webhooks may have got it")
     SLIPPED_IN = (
         "slipped in",
         "running/failovers.md",
@@ -88,12 +88,12 @@ class Excuse(enum.Enum):
     )
     RECORDED_AGAIN = (
         "recorded again",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "A subscription gets the event again, and a projection applies it once",
     )
     SENT_AGAIN = (
         "trimmed and sent again",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "deleted for its age, can come again behind newer ones",
     )
     FORGOTTEN_SENDING = (
@@ -113,7 +113,7 @@ class Excuse(enum.Enum):
     )
     LEFT_BEHIND = (
         "left behind in a move",
-        "concepts/guarantees.md",
+        "running/failovers.md",
         "a projection has only the events that the stream still had to keep",
     )
 

@@ -83,7 +83,7 @@ class Order:
     def _excuse(self, ahead: str, ahead_entry_id: str, late: str, late_entry_id: str) -> Excuse | None:
         """The allowed anomaly by which ``ahead`` overtook ``late``, if any.
 
-        Both limits of order in docs/concepts/guarantees.md need that the stream itself had the two events in this
+        Both limits of order in docs/running/failovers.md need that the stream itself had the two events in this
         order.
         """
         if self._has_slipped_in(ahead, late):

@@ -31,13 +31,13 @@ class Excuse(Enum):
         "the events within its retention, and those that a consumer has not handled",
     )
     REFUSED = ("concepts/guarantees.md", "After `max_attempts`, the event becomes a")
-    CLEANED_UP = ("concepts/guarantees.md", "The cleanup has deleted the events from the database")
+    CLEANED_UP = ("running/failovers.md", "The cleanup has deleted the events from the database")
     CANNOT_TELL = (
         "concepts/rare-limits.md",
         "the worker cannot always tell whether the cleanup has deleted lost events",
     )
     FORGOTTEN = ("concepts/rare-limits.md", "is added a second time if that Redis has forgotten it")
-    MARKING_LOST = ("concepts/guarantees.md", "and the worker sends it before it has noticed the restore")
+    MARKING_LOST = ("running/failovers.md", "and the worker sends it before it has noticed the restore")
     TRIMMED_UNREAD = ("api/relay.md", "if they were trimmed first")
     GONE_BEFORE_SCAN = ("running/failovers.md", "Redis has trimmed or lost it before the worker looked")
     SENT_LATE = ("concepts/rare-limits.md", "a frozen process sends it over a minute after the failover")
@@ -47,8 +47,8 @@ class Excuse(Enum):
         "concepts/rare-limits.md",
         "a cleanup runs before the worker looks, and the event is older than",
     )
-    RECORDED_AGAIN = ("concepts/guarantees.md", "An undone event that is recorded again with its id")
-    TRIMMED_AND_SENT_AGAIN = ("concepts/guarantees.md", "deleted for its age, can come again behind newer ones")
+    RECORDED_AGAIN = ("running/failovers.md", "An undone event that is recorded again with its id")
+    TRIMMED_AND_SENT_AGAIN = ("running/failovers.md", "deleted for its age, can come again behind newer ones")
     GIVEN_UP = ("concepts/rare-limits.md", "If 3 was past its retention, the relay has not waited for it")
     SLIPPED_IN = ("running/failovers.md", "Rarely, a new 6 follows the old 5")
     REPLACED_AGAIN = ("concepts/rare-limits.md", "the worker repairs the order once more")

@@ -130,8 +130,14 @@ def test_flask_development_server(embedding, run_program, redis_client):
     assert [entry.type for entry in entries(redis_client, shards=4)] == ["created", "tap"]
 
 
-def test_several_relays(embedding, run_program, engine, redis_client, own_redis, own_client):
-    run_program(embedding, "two_relays.py", BILLING_REDIS_URL=own_redis.url).output()
+@pytest.fixture
+def process_page(page, engine, relay_tables):
+    execute(engine, "CREATE TABLE room (code VARCHAR(20) PRIMARY KEY)")
+    return page("reference/processes.md")
+
+
+def test_several_relays(process_page, run_program, engine, redis_client, own_redis, own_client):
+    run_program(process_page, "two_relays.py", BILLING_REDIS_URL=own_redis.url).output()
     assert [entry.type for entry in entries(redis_client)] == ["bought"]
     assert [entry.type for entry in entries(own_client, "invoice", prefix="billing")] == ["sold"]
     assert list(own_client.scan_iter("zzol*")) == []
@@ -140,18 +146,18 @@ def test_several_relays(embedding, run_program, engine, redis_client, own_redis,
         assert column(engine, f"SELECT status FROM {prefix}outbox_event") == ["PUBLISHED"]
 
 
-def test_changing_passwords(embedding, run_program, tmp_path, engine):
+def test_changing_passwords(process_page, run_program, tmp_path, engine):
     token = tmp_path / "token"
     token.write_text(f"{engine.url.password}\n")
     without = engine.url.set(password="").render_as_string(hide_password=False)
-    (line,) = run_program(embedding, "tokens.py", DATABASE_URL=without, TOKEN_FILE=str(token)).output()
+    (line,) = run_program(process_page, "tokens.py", DATABASE_URL=without, TOKEN_FILE=str(token)).output()
     assert line.startswith("Backlog(")
 
 
-def test_settings(embedding, run_program, tmp_path, engine):
+def test_settings(process_page, run_program, tmp_path, engine):
     secret = tmp_path / "database-url"
     secret.write_text(f"{engine.url.render_as_string(hide_password=False)}\n")
-    (line,) = run_program(embedding, "settings.py", ZZOL_DATABASE_URL_FILE=str(secret)).output()
+    (line,) = run_program(process_page, "settings.py", ZZOL_DATABASE_URL_FILE=str(secret)).output()
     assert "cleanup_timezone='Asia/Seoul'" in line
     assert ":***@" in line
     assert str(engine.url.password) not in line

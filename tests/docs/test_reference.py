@@ -56,7 +56,20 @@ def test_the_largest_value_is_allowed_and_one_more_is_not(field):
 
 
 @pytest.mark.parametrize(
-    "name", ["architecture", "consumers", "direct", "embedding", "guarantees", "rare-limits", "sql", "webhooks"]
+    "name",
+    [
+        "architecture",
+        "consumers",
+        "direct",
+        "embedding",
+        "failovers",
+        "guarantees",
+        "processes",
+        "rare-limits",
+        "sessions",
+        "sql",
+        "webhooks",
+    ],
 )
 def test_settings_on_the_pages_exist(name):
     (page,) = (ROOT / "docs").glob(f"*/{name}.md")

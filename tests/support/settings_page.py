@@ -35,7 +35,7 @@ out of range are refused when the relay is created. Variables that Kubernetes se
 (`ZZOL_RELAY_SERVICE_HOST`) are ignored.
 
 Most settings belong to one process. The retentions and a few others are
-[deployment-wide](../running/retention.md#deployment-wide-settings), so you set them only in your application.
+[deployment-wide](deployment-settings.md), so you set them only in your application.
 
 ## How to write a value
 
@@ -82,7 +82,7 @@ Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the f
 | `durable` | off | Clients get the recorded events that they have missed [from the database](../clients/recovery.md). |
 | `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
 
-All but `shards` are [deployment-wide](../running/retention.md#deployment-wide-settings). A process that leaves them out
+All but `shards` are [deployment-wide](deployment-settings.md). A process that leaves them out
 does not change them.
 
 ## Limits of the hub

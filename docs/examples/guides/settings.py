@@ -1,4 +1,4 @@
-"""docs/guides/embedding.md explains this file."""
+"""docs/reference/processes.md explains this file."""
 
 from sqlalchemy import create_engine
 

@@ -15,8 +15,8 @@ sets another value. Processes that follow each other without a gap add up their 
 
 Nothing here does I/O. ``sync.py`` keeps a process up to date.
 
-``operations/compared_settings.py`` lists the settings that are only compared. ``docs/running/retention.md`` has the
-rules for short-lived processes and restores.
+``operations/compared_settings.py`` lists the settings that are only compared. ``docs/reference/deployment-settings.md``
+has the rules for short-lived processes and restores.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ reason: the rows become pending, and wait. ``reshard`` also runs the check itsel
 To add a reason, return it from ``_refusal``, worded to follow "because". Rule 5 then holds by itself. ``take`` asks
 for each page of a shard's lost rows, and has their ``MissingEvent``. A reason holds from that page on, and earlier
 pages are still sent. If it needs another store, ``recovery/recovery.py`` passes that in. Add a row to "Losses that
-need an operator" in ``docs/concepts/guarantees.md``, and a case to ``tests/recovery/losses/test_repair.py``.
+need an operator" in ``docs/running/failovers.md``, and a case to ``tests/recovery/losses/test_repair.py``.
 
 **The cause of a loss** is something else: it says why a shard's epoch began. ``base/redis/epochs.lua`` detects it, and
 ``base/redis/epochs.py`` has its word and its text, which appears in the log and in ``DataLossDetected.reason``.
