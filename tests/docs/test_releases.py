@@ -18,7 +18,12 @@ COMMITS = sorted(path.stem for path in LISTS.rglob("*.txt"))
 
 
 def test_the_table_of_releases_begins_with_this_one_and_has_all_that_are_pinned():
-    rows = re.findall(r"(?m)^\| \d+ \| (.*?) \| (.*?) \| (\d+)", UPGRADING)
+    rows = re.findall(r"(?m)^\| ([^|]+) \| (\d[\w.]+) \| (\d{4})", UPGRADING)
     assert rows[0][1:] == (__version__, head_revision())
     named = " ".join(release for release, version, schema in rows)
+    assert [commit for commit in COMMITS if commit not in named] == []
+
+
+def test_each_pinned_release_has_a_stored_format():
+    named = " ".join(re.findall(r"(?m)^\| \d+ \| (.*?) \|", (LISTS / "README.md").read_text(encoding="utf-8")))
     assert [commit for commit in COMMITS if commit not in named] == []
