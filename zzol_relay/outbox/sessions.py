@@ -56,8 +56,9 @@ def _check_late(session: Session) -> None:
 
 
 # These listen to all Sessions, because it costs 150 µs to add listeners to a Session of its own. Sessions without
-# events pay less than 1 µs. ``import zzol_relay`` adds them, because a Session that is committing allows no new
-# listeners, and the first ``Relay()`` may be made in the middle of a commit.
+# events pay less than 1 µs for this file's listeners. Those of ``missing_commit.py`` cost them about 130 µs in each
+# transaction after their first commit. ``import zzol_relay`` adds the listeners, because a Session that is committing
+# allows no new ones, and the first ``Relay()`` may be made in the middle of a commit.
 # SQLAlchemy also calls the first two when a savepoint ends.
 
 
