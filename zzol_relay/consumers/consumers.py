@@ -185,23 +185,29 @@ class Consumers(Part):
             full={runner.name: count for runner in list(self._running.values()) if (count := runner.filled_by())},
         )
 
+    def _create_handler_engine(self, given_url: str) -> Engine:
+        """The engine for the handlers of a relay that was given only a URL."""
+        url = self._database.url
+        timeout = self._settings.database_timeout
+        if self._database.is_sqlite:
+            return create_engine(url, connect_args={"timeout": timeout})
+        engine = create_engine(
+            url,
+            creator=connector(create_engine(url), timeout),
+            pool_size=len(self.declared) * self._settings.consumer_concurrency,
+            pool_pre_ping=True,
+        )
+        limit_handlers(engine, timeout)
+        if backend_of(given_url) == "mariadb":
+            # The dialect "mysql" serves both servers. The handlers' models choose their variants by this name.
+            engine.dialect.name = "mariadb"
+        return engine
+
     async def start(self) -> None:
         self._started = True
         engine = self._engine
         if isinstance(engine, str) and self.declared:
-            url = self._database.url
-            is_written_for_mariadb = backend_of(engine) == "mariadb"
-            engine = create_engine(
-                url,
-                creator=connector(create_engine(url), self._settings.database_timeout),
-                pool_size=len(self.declared) * self._settings.consumer_concurrency,
-                pool_pre_ping=True,
-            )
-            limit_handlers(engine, self._settings.database_timeout)
-            self._own_engine = engine
-            if is_written_for_mariadb:
-                # The dialect "mysql" serves both servers. The handlers' models choose their variants by this name.
-                engine.dialect.name = "mariadb"
+            engine = self._own_engine = self._create_handler_engine(engine)
         for consumer in self.declared.values():
             assert not isinstance(engine, str)
             # Not at the declaration: the application may set up its logging after that.
