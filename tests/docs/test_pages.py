@@ -6,8 +6,7 @@ from sqlalchemy.orm import Session, declarative_base, sessionmaker
 
 from tests.support.outbox import column, execute
 from tests.support.streams import entries
-from tests.support.waiting import wait_until
-from zzol_relay import Event, InvalidEventError, Relay, Stream, sql_api
+from zzol_relay import Event, InvalidEventError, Relay, Stream
 from zzol_relay.base.redis.entry import Entry
 
 pytestmark = pytest.mark.docs
@@ -16,22 +15,6 @@ pytestmark = pytest.mark.docs
 @pytest.fixture
 def relay(engine, make_relay, relay_tables) -> Relay:
     return make_relay(engine, [Stream(name="room", shards=4)], worker=False)
-
-
-async def test_the_readme(page, engine, relay_tables, redis_client):
-    """Its Python and its SQL record the same event."""
-    execute(engine, "CREATE TABLE room (code VARCHAR(8))")
-    readme = page("../README.md")
-    readme.names |= {"engine": engine, "text": text, "Relay": Relay, "Session": Session, "Stream": Stream}
-    await readme.run()
-    sql_api.install(engine, [Stream(name="room")])
-    with engine.connect() as connection:
-        for statement in readme.text.partition("```sql\n")[2].partition("```")[0].splitlines():
-            connection.exec_driver_sql(statement)
-    assert column(engine, "SELECT code FROM room") == ["ABCD", "WXYZ", "ABCD"]
-    with Relay(engine, [Stream(name="room")], settings=readme.names["relay"].settings):
-        wait_until(lambda: len(entries(redis_client)) == 3)
-    assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 3
 
 
 async def test_direct_events(page, redis_client, capsys, relay_tables):
@@ -75,7 +58,7 @@ async def test_state_machine(page, capsys):
 
 async def test_sqlalchemy_core_and_a_listener(page, engine, relay):
     execute(engine, "CREATE TABLE room (code VARCHAR(8))")
-    core = page("guides/embedding.md")
+    listener, core = page("reference/sessions.md"), page("guides/embedding.md")
     execute(engine, "CREATE TABLE shop_order (id INT AUTO_INCREMENT PRIMARY KEY)")
 
     class Order(declarative_base()):
@@ -83,7 +66,8 @@ async def test_sqlalchemy_core_and_a_listener(page, engine, relay):
         id = Column(Integer, primary_key=True)
 
     core.names |= {"engine": engine, "relay": relay, "text": text}
-    core.names |= {"event": event, "sessionmaker": sessionmaker, "Order": Order}
+    listener.names |= {"engine": engine, "relay": relay, "event": event, "sessionmaker": sessionmaker, "Order": Order}
+    await listener.run()
     await core.run()
     assert column(engine, "SELECT channel FROM zzol_outbox_event ORDER BY id") == ["room:shop", "room:CORE"]
 

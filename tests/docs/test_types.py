@@ -27,11 +27,11 @@ ignore_missing_imports = True
 [mypy-pages.*]
 disable_error_code = no-untyped-def, no-untyped-call, var-annotated, type-arg, name-defined, no-redef
 
-# Their base classes have no types: db.Model is made at run time, and ddtrace is not installed.
+# Their base classes have no types: db.Model is made at run time, ddtrace is not installed, and centrifuge has none.
 [mypy-pages.docs_tutorials_existing_app_flask_game,pages.docs_reference_frameworks_flask_scores]
 disallow_subclassing_any = False
 
-[mypy-pages.docs_running_monitoring_datadog_filter]
+[mypy-pages.docs_running_monitoring_datadog_filter,pages.README_player]
 disallow_subclassing_any = False
 """
 KNOWN_TO_SNIPPETS = """

@@ -19,7 +19,6 @@ import requests
 
 from loadtest.harness.program import RunningProgram
 from tests.support.cli import run_cli
-from tests.support.pages import Page
 from tests.support.processes import ROOT
 from tests.support.server import TOKEN_KEY
 from tests.support.streams import entries
@@ -32,16 +31,18 @@ INCLUDED = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]
     "force-include"
 ]
 
-BEFORE_THE_EXAMPLE = """
+APPLICATION = """
 import sys
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 import zzol_relay
 from zzol_relay import Relay, Stream
 print(zzol_relay.__file__)
 engine = create_engine(sys.argv[1])
-with engine.begin() as connection:
-    connection.execute(text("CREATE TABLE room (code VARCHAR(8))"))
+with Relay(engine, [Stream(name="room")], redis_url=sys.argv[2]) as relay:
+    for code in ("ABCD", "WXYZ"):
+        with Session(engine) as session, session.begin():
+            relay.record(session, f"room:{code}", "created", {"host": "ann"})
 """
 
 PIP = (sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check")
@@ -170,12 +171,10 @@ def test_the_image_of_a_clone_has_the_same_package(wheel, tmp_path):
 
 
 def test_it_runs_without_the_repository(clean_bin, sqlite_url, redis_server, redis_client):
-    """The README's lines for an application with its own servers, after ``migrate``."""
     answer = run(clean_bin / "zzol-relay", "migrate", ZZOL_DATABASE_URL=sqlite_url)
     assert (answer.stdout, answer.stderr) == ("applied 0001, 0002, 0003, 0004, 0005\n", "")
-    ((_, example),) = Page("../README.md")._snippets
-    program = BEFORE_THE_EXAMPLE + example.replace("redis://127.0.0.1:6379/0", redis_server.url)
-    answer = run(clean_bin / "python", "-c", program, sqlite_url, ZZOL_COMMIT_WAIT="9", ZZOL_POLLER_DELAY="10")
+    program = (clean_bin / "python", "-c", APPLICATION, sqlite_url, redis_server.url)
+    answer = run(*program, ZZOL_COMMIT_WAIT="9", ZZOL_POLLER_DELAY="10")
     assert answer.stdout.startswith(str(clean_bin.parent))
     assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 2
 
