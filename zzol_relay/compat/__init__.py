@@ -3,7 +3,8 @@
 The rest of the package reaches this one only through ``zzol_relay.old_names`` and in lines with the comment
 ``# compat``, and only when an old spelling is used. ``deprecation`` has the warning that each of them gives.
 
-676a3a6 is the commit of the version before release 0.1. An adapter's ``today`` is the current function that it wraps.
+The pre-release is commit 676a3a6, the version before release 0.1; messages name that commit. An adapter's ``today``
+is the current function that it wraps.
 
 1. Events: ``channels``, ``events``, ``tails``, ``telemetry`` and ``fake_broker``.
 2. The tools of operators: ``filters``, ``dead_letters`` and ``finding``.

@@ -1,4 +1,6 @@
-"""The channel of what 676a3a6 called an aggregate, and back. Never change this: stored events would lose their channel.
+"""The channel of what the pre-release called an aggregate, and back.
+
+Never change this: stored events would lose their channel.
 
 ======== ============== ============ ======================
 stream   aggregate_type aggregate_id channel
@@ -10,8 +12,8 @@ stream   aggregate_type aggregate_id channel
 ======== ============== ============ ======================
 
 A type and an id together can be longer than a key may be. Then pairs of ASCII characters at the end become one
-character each, of a part of Unicode that is not assigned and that 676a3a6 refused in an id. If that is not enough (a
-long id with little ASCII), the key ends with a hash, and the id cannot be read back in full.
+character each, of a part of Unicode that is not assigned and that the pre-release refused in an id. If that is not
+enough (a long id with little ASCII), the key ends with a hash, and the id cannot be read back in full.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _BEFORE_HASH = "\U00044000"
 
 
 def channel_of(stream: str, aggregate_type: str | None, aggregate_id: str | None) -> str:
-    """The channel of an aggregate. No two aggregates have the same. The arguments are valid by the rules of 676a3a6."""
+    """The channel of an aggregate. No two aggregates have the same. The arguments obey the pre-release's rules."""
     if aggregate_id is None:
         return stream
     if aggregate_type == stream and not _TYPED.fullmatch(aggregate_id):
@@ -38,7 +40,7 @@ def channel_of(stream: str, aggregate_type: str | None, aggregate_id: str | None
 
 
 def aggregate_of(channel: str) -> tuple[str, str] | tuple[None, None]:
-    """``aggregate_type`` and ``aggregate_id`` of any channel. A room of the hub of 676a3a6 is the id, of any type."""
+    """``aggregate_type`` and ``aggregate_id`` of any channel. A room of the pre-release is the id, of any type."""
     stream, _, key = channel.partition(":")
     if not key:
         return None, None

@@ -1,4 +1,4 @@
-"""The commands and options of 676a3a6. ``zzol-relay`` runs this ``app`` if its command line has one of them."""
+"""The commands and options of the pre-release. ``zzol-relay`` runs this ``app`` if its command line has one of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys of the JSON that the commands of 676a3a6 printed. Today's commands print them too."""
+"""Keys of the JSON that the commands of the pre-release printed. Today's commands print them too."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The metrics of 676a3a6 and 0.1, which ``ZZOL_OLD_METRICS=true`` adds to a scrape, and ``Watched``."""
+"""The metrics of the pre-release and 0.1, which ``ZZOL_OLD_METRICS=true`` adds to a scrape, and ``Watched``."""
 
 from __future__ import annotations
 

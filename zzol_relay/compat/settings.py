@@ -1,4 +1,4 @@
-"""The settings of 676a3a6, as arguments, variables and attributes."""
+"""The settings of the pre-release, as arguments, variables and attributes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recognises the tables of commit 676a3a6, which ``zzol_relay.compat.conversion`` converts.
+"""Recognises the tables of the pre-release, which ``zzol_relay.compat.conversion`` converts.
 
 Their revisions have the same numbers as the current ones, so only their columns tell them apart.
 """
@@ -22,7 +22,7 @@ _COLUMNS_IN_SQLITE = text("SELECT name FROM pragma_table_info(:table, COALESCE(:
 
 
 def has_early_tables(connection: Connection, prefix: str, schema: str | None) -> bool:
-    """Whether the tables are those of 676a3a6, or are half converted."""
+    """Whether the tables are those of the pre-release, or are half converted."""
     query = _COLUMNS_IN_SQLITE if connection.dialect.name == "sqlite" else _COLUMNS
     for table in (f"{prefix}outbox_event", f"{prefix}outbox_event_{EARLY}"):
         columns = set(connection.execute(query, {"table": table, "schema": schema}).scalars())

@@ -52,7 +52,7 @@ def upgrade(
     to date or of a newer release. If you pass a ``Connection``, you commit. Raises ``SchemaError`` if another process
     migrates for more than 60 seconds.
 
-    ``progress`` and ``empty_redis`` are for the conversion of the tables of 676a3a6.
+    ``progress`` and ``empty_redis`` are for the conversion of the tables of the pre-release.
     """
     if isinstance(database, Connection):
         with schema_lock(database, settings):

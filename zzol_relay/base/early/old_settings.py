@@ -1,4 +1,4 @@
-"""The names of settings that 676a3a6 had. Only if one is used is ``compat.settings`` imported."""
+"""The names of settings that the pre-release had. Only if one is used is ``compat.settings`` imported."""
 
 RENAMED = {
     "backoff_base": "retry_delay",
@@ -29,4 +29,4 @@ OLD_SETTINGS |= dict.fromkeys(IGNORED, "It has no effect; remove it.")
 OLD_METRICS = "ZZOL_OLD_METRICS"
 """The variable that adds the old names of metrics to a scrape."""
 OLD_ROOMS = "ZZOL_OLD_ROOMS"
-"""The variable that names the aggregate type of the rooms of a stream, for hubs of 676a3a6."""
+"""The variable that names the aggregate type of the rooms of a stream, for hubs of the pre-release."""

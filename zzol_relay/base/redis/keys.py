@@ -76,7 +76,7 @@ def logical_stream(key: str) -> str:
 
 
 def is_early_shard(key: str) -> bool:
-    """Whether only 676a3a6 has used this key for a shard. It had no number after a dot."""
+    """Whether only the pre-release has used this key for a shard. It had no number after a dot."""
     return re.fullmatch(r"[^{}]+:\{[A-Za-z0-9._-]+:[1-9]\d{0,3}\}", key) is not None
 
 

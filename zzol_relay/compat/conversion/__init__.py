@@ -1,4 +1,4 @@
-"""Converts the data of commit 676a3a6, the version before release 0.1, once, as a part of ``migrate``.
+"""Converts the data of the pre-release (commit 676a3a6, before 0.1), once, as a part of ``migrate``.
 
 Any step can be interrupted and run again.
 

@@ -1,4 +1,4 @@
-"""Converts the keys, entries and entry ids of 676a3a6. Pure functions."""
+"""Converts the keys, entries and entry ids of the pre-release. Pure functions."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ class Name(NamedTuple):
         return stream_key(self.prefix, self.stream, number)
 
     def old_key(self, number: int) -> str:
-        """The key that 676a3a6 used. For shard 0 it is today's."""
+        """The key that the pre-release used. For shard 0 it is today's."""
         return f"{self.prefix}:{{{self.stream}:{number}}}"
 
 
 class Shard(NamedTuple):
-    """One shard of a stream. ``is_old``: 676a3a6 has used this key."""
+    """One shard of a stream. ``is_old``: the pre-release has used this key."""
 
     name: Name
     number: int

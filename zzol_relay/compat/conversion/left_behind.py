@@ -1,4 +1,4 @@
-"""Shards of 676a3a6 that nothing reads any more, because their tables were dropped instead of converted.
+"""Shards of the pre-release that nothing reads any more, because their tables were dropped instead of converted.
 
 What a consumer group has not finished there becomes its dead letters. It is not added to today's shards: clients would
 take it for new events, and the other groups would handle it twice, because their inbox is gone.

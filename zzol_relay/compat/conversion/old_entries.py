@@ -1,4 +1,4 @@
-"""Entries of 676a3a6 that were not converted, because their tables were dropped. Consumers can still read them."""
+"""Entries of the pre-release that stayed unconverted, because their tables were dropped. Consumers can read them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Converts each row of 676a3a6. Each method returns the values that are new or differ. No I/O."""
+"""Converts each row of the pre-release. Each method returns the values that are new or differ. No I/O."""
 
 from __future__ import annotations
 

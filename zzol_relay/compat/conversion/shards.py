@@ -1,8 +1,8 @@
 """Sorts the entries of one stream into today's shards, with the positions of its consumer groups.
 
-676a3a6 chose the shard by the aggregate's id, and today the channel chooses it. The old shards are renamed, merged into
-staging streams ("drafts"), and deleted when the drafts have replaced them. A key in Redis says which of these steps is
-next.
+The pre-release chose the shard by the aggregate's id, and today the channel chooses it. The old shards are renamed,
+merged into staging streams ("drafts"), and deleted when the drafts have replaced them. A key in Redis says which of
+these steps is next.
 """
 
 from __future__ import annotations

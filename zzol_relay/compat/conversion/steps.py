@@ -35,7 +35,8 @@ def convert(
 ) -> None:
     """Run the conversion. The caller holds the lock of the migration, and runs all migrations afterwards.
 
-    With ``empty_redis`` it is no error that Redis has nothing of 676a3a6. Without ``progress``, the steps are logged.
+    With ``empty_redis`` it is no error that Redis has nothing of the pre-release. Without ``progress``, the steps
+    are logged.
     """
     tell = progress or (lambda step: _log.warning("converting the data of 676a3a6", extra={"step": step}))
     tables = TableConversion(connection, settings)

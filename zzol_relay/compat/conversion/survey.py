@@ -20,9 +20,9 @@ _PAGE = 100
 class Found:
     """What Redis has of one stream.
 
-    ``needs_work``: it has entries or shards of 676a3a6, or its conversion was interrupted. ``was_old``: 676a3a6 has
-    used it. ``entries_before`` is an id below which entries may have been trimmed, or ''. ``types`` are the aggregate
-    types of the first and the last event of each shard.
+    ``needs_work``: it has entries or shards of the pre-release, or its conversion was interrupted. ``was_old``: the
+    pre-release has used it. ``entries_before`` is an id below which entries may have been trimmed, or ''. ``types`` are
+    the aggregate types of the first and the last event of each shard.
     """
 
     shards: int = 1

@@ -1,4 +1,4 @@
-"""Copies the tables of 676a3a6 into today's, a batch at a time.
+"""Copies the tables of the pre-release into today's, a batch at a time.
 
 The old tables get other names, so that no old process can write to them. The copies get their real names last, all at
 once, so that no new process works with half of the rows. A checkpoint table ("notes") has each copy's progress.
@@ -240,7 +240,7 @@ class TableConversion:
         return [row._asdict() for row in self._read(chosen.limit(count))]
 
     def _reflect(self) -> dict[str, Table]:
-        """Reflect the old tables. A database that was at revision 0001 of 676a3a6 has no inbox."""
+        """Reflect the old tables. A database that was at revision 0001 of the pre-release has no inbox."""
         names = {name: self._prefix + name + (f"_{EARLY}" if self._is_aside else "") for name in self._targets}
         there = {name: full for name, full in names.items() if self._has(full)}
         metadata = MetaData(schema=self._schema)

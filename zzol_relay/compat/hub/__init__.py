@@ -1,4 +1,4 @@
-"""The hub of 676a3a6 and 0.1, as an adapter over today's rooms.
+"""The hub of the pre-release and 0.1, as an adapter over today's rooms.
 
 A client of the ``attach`` protocol is an ordinary member of an ordinary room, with another codec.
 

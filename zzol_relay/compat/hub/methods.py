@@ -45,7 +45,7 @@ def relay_hub(
 
 
 def plain_rooms(today: object, self: Any, max_buffered: int = MAX_BUFFERED, on_drop: OnDrop | None = None) -> None:
-    """In 676a3a6, ``Hub`` was the name of ``Rooms``."""
+    """In the pre-release, ``Hub`` was the name of ``Rooms``."""
     deprecated("Hub()", "Use relay.hub(), and hub.send(channel, data).")
     self.__class__ = _as_rooms(self.__class__)
     Rooms.__init__(self, max_buffered, on_drop)

@@ -1,7 +1,7 @@
 """Which channel a room of an early hub is.
 
-In 0.1, the room ``A`` is ``STREAM:A``. In 676a3a6 it was the aggregate id ``A``, of any type. The programs of both make
-their hub with the same call, and ``game:org/123`` may be a room of either. So the operator has to name the type.
+In 0.1, the room ``A`` is ``STREAM:A``. In the pre-release it was the aggregate id ``A``, of any type. The programs of
+both make their hub with the same call, and ``game:org/123`` may be a room of either. So the operator names the type.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class RoomNames:
         return channel.partition(":")[2] if self.type is None else aggregate_of(channel)[1] or ""
 
     def report_missed(self, entries: Sequence[Entry], has_clients: Callable[[str], bool]) -> None:
-        """Log an error, once for each type, if 676a3a6 would have sent an entry to clients that do not get it."""
+        """Log an error, once for each type, if clients miss an entry that the pre-release would have sent them."""
         for entry in entries if len(self._reported) < _MAX_REPORTED else ():
             kind, room = aggregate_of(entry.channel)
             if kind is None or room is None or kind in self._reported:

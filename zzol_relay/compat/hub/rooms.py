@@ -18,7 +18,7 @@ OnDrop = Callable[[OldConnection, Literal["slow", "failed"]], None]
 
 
 class Rooms:
-    """``Rooms`` of 0.1, and ``Hub`` of 676a3a6. A connection with more than ``max_buffered`` unsent bytes is closed."""
+    """``Rooms`` of 0.1, and ``Hub`` of the pre-release. It closes a connection above ``max_buffered`` unsent bytes."""
 
     def __init__(self, max_buffered: int = MAX_BUFFERED, on_drop: OnDrop | None = None) -> None:
         self.dropped = 0
