@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib.metadata
+import inspect
 import re
 import shutil
 import subprocess
@@ -16,7 +17,9 @@ from tests.support.dashboard import Visitor
 from tests.support.processes import ROOT
 from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
+from zzol_relay.cli.dashboard import dashboard as dashboard_command
 from zzol_relay.embedded import free_port
+from zzol_relay.server.config import load_config
 
 pytestmark = [pytest.mark.docs, pytest.mark.timeout(600)]
 
@@ -134,11 +137,20 @@ class Reader:
             self.running[terminal] = command
 
 
+def test_what_the_run_replaces_or_skips_is_right():
+    """The run takes free ports, and has a Redis already."""
+    assert f"<http://127.0.0.1:{inspect.signature(dashboard_command).parameters['port'].default}/>" in README
+    # The README offers serve --dev while its game runs.
+    assert f"127.0.0.1:{load_config({}, {}).port}" not in README
+    (package,) = re.findall(r"\|\| pip install (\S+)", README)
+    assert f"\n{package}==" in (ROOT / "constraints.txt").read_text()
+
+
 def test_each_use_works_right_after_the_installation(wheel, environment, database, tmp_path):
     dashboard = Visitor(free_port())
     addresses = {
         "pip install '.[": f"pip install '{wheel}[",
-        "8000": str(free_port()),
+        "8765": str(free_port()),
         "zzol-relay dashboard": f"zzol-relay dashboard --port {dashboard.port}",
     }
     text = README
