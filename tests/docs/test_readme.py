@@ -141,7 +141,8 @@ def test_what_the_run_replaces_or_skips_is_right():
     """The run takes free ports, and has a Redis already."""
     assert f"<http://127.0.0.1:{inspect.signature(dashboard_command).parameters['port'].default}/>" in README
     # The README offers serve --dev while its game runs.
-    assert f"127.0.0.1:{load_config({}, {}).port}" not in README
+    serve = load_config({"streams": {"room": {}}}, {})
+    assert f"127.0.0.1:{serve.port}" not in README
     (package,) = re.findall(r"\|\| pip install (\S+)", README)
     assert f"\n{package}==" in (ROOT / "constraints.txt").read_text()
 
