@@ -143,7 +143,7 @@ def _draw(
         return Markup('<p class="quiet">Nothing was measured.</p>')
     # The colours are variables of the page, so that they follow its light and dark mode.
     colors = [*(f"var(--c{1 + index % 6})" for index in range(len(measured))), "var(--cm)"]
-    marks = ("a fault begins or ends", [x for fault in faults for x in (fault.began, fault.ended)])
+    marks = ("fault", [x for fault in faults for x in (fault.began, fault.ended)])
     svg = line_chart(
         measured, y_range=y_range, marks=marks, labels=[(fault.name, fault.began) for fault in faults],
         text="var(--quiet)", grid="var(--line)", colors=colors, height=320, y_labels=y_labels,
