@@ -107,6 +107,20 @@ def test_no_process_overtakes_a_replay_that_another_has_locked(engine, start_con
     wait_until(lambda: effects.of("A") == [1, 2])
 
 
+@ON_ONE_DATABASE
+def test_with_block_no_live_event_overtakes_a_replay_that_waits(engine, start_consumer, effects, redis_client):
+    add_replays(engine, [("A", 1)])
+    add_numbers(redis_client, "A", [2])
+    with engine.connect() as other_process:
+        other_process.execute(LOCK_FIRST)
+        start_consumer(declare={"on_dead_letter": "block"})
+        add_numbers(redis_client, "B", [1])
+        wait_until(lambda: effects.of("B"))
+        assert effects.of("A") == []
+    effects.wait_for(3)
+    assert effects.of("A") == [1, 2]
+
+
 @pytest.mark.extended
 @ON_MARIADB_11_TOO
 def test_three_processes_keep_the_order_of_each_channel(engine, start_consumer, effects):

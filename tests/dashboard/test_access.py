@@ -21,7 +21,6 @@ def test_the_login_page_does_not_depend_on_the_passwords(visit):
     assert one.get("/login").text == other.get("/login").text
 
 
-@pytest.mark.extended
 def test_all_processes_accept_a_session_until_a_password_changes(admin, visit, sqlite_engine, make_relay):
     """It also depends on a random secret in the database. Otherwise an attacker with a cookie could check guesses."""
     elsewhere = make_relay(sqlite_engine, STREAMS, worker=False, start=False)
@@ -32,7 +31,6 @@ def test_all_processes_accept_a_session_until_a_password_changes(admin, visit, s
     assert other.log_in().status == 303
 
 
-@pytest.mark.extended
 def test_forms_are_accepted_from_the_dashboard_and_from_scripts_only(producer, engine, admin):
     """A proxy with a login adds its header to requests of other sites too."""
     (event,) = record(producer, engine)
@@ -65,7 +63,6 @@ def slow_limiter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "LoginLimiter", lambda: LoginLimiter(burst=3, interval=100.0, max_wait=0.0))
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("slow_limiter")
 def test_guessing_is_stopped_and_known_browsers_can_still_log_in(visit):
     known = visit()
@@ -86,7 +83,6 @@ def test_a_readonly_viewer_cannot_guess_the_admin_password_faster(visit):
     assert tried == [303, 401, 303, 401, 429]
 
 
-@pytest.mark.extended
 def test_wrong_tokens_are_refused_and_short_ones_not_allowed(visit):
     visitor = visit()
     for token in ("wrong", "", PASSWORD):

@@ -101,7 +101,6 @@ def test_reports_of_lost_data_are_not_called_losses(producer, engine, make_relay
     assert "each process reports each shard" in admin.get("/").text
 
 
-@pytest.mark.extended
 def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, visit):
     (event,) = record(producer, engine)
     make_dead(engine)

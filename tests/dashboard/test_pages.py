@@ -26,7 +26,6 @@ def test_it_needs_a_login(producer):
         producer.dashboard(password=PASSWORD, no_auth=True)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("password", [PASSWORD, READONLY])
 def test_login_and_logout(visit, password):
     visitor = visit()
@@ -62,7 +61,6 @@ def test_every_response_has_security_headers(visit):
     assert visitor.get("/login").headers["Cache-Control"] == "no-store"
 
 
-@pytest.mark.extended
 def test_forged_sessions_are_refused(admin):
     name = "zzol_relay_session"
     good = admin.cookies[name]
@@ -75,7 +73,6 @@ def test_forged_sessions_are_refused(admin):
     assert admin.get("/").status == 200
 
 
-@pytest.mark.extended
 def test_behind_a_proxy_with_tls_and_a_path(producer):
     """Links, redirects and cookies stay below the path, whether or not the proxy removes it."""
     app = under_prefix("/ops/outbox", producer.dashboard(password=PASSWORD))

@@ -31,7 +31,6 @@ def test_the_applications_own_login_may_be_async_and_must_return_a_viewer(visit)
     assert "bob" in visitor.get("/", X_User="bob").text
 
 
-@pytest.mark.extended
 def test_without_a_login_only_known_host_names_are_answered(visit):
     """Otherwise a foreign site could point its own name to loopback and use the visitor's browser."""
     visitor = visit(no_auth=True, hosts=("localhost", "127.0.0.1", "::1"), **NO_SECRETS)

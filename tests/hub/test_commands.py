@@ -57,7 +57,6 @@ async def test_an_anonymous_client_becomes_the_user_of_its_subscription(serve):
     assert (await peer.ask("sub_refresh", channel="room:A", token=TOKENS.issue("bob", channel="room:A")))["code"] == 103
 
 
-@pytest.mark.extended
 async def test_a_new_token_may_allow_less_but_cannot_change_the_user(serve):
     server = await serve()
     peer = await server.peer("A", "B")

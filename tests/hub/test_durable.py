@@ -416,7 +416,6 @@ async def test_rooms_follow_a_change_of_shards(backend, no_checks):
 # Epochs
 
 
-@pytest.mark.extended
 async def test_a_new_epoch_and_each_switch_give_false(backend):
     # This process does not say whether the stream is durable.
     server = await backend.serve([Stream(name="room", shards=2)])

@@ -49,7 +49,6 @@ async def test_rules_and_callbacks_must_both_agree(serve):
     assert ([answer.get("code") for answer in answers], got) == ([103, 103, None], [2])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("who", ["anyone", "user", None])
 async def test_a_key_with_the_private_prefix_needs_a_token_that_allows_it(serve, who):
     rules = {"room": Rules(subscribe=who, private_prefix="$", without_subscription=["history"])}

@@ -33,6 +33,13 @@ def test_a_token_lets_a_player_into_a_room_for_a_time():
         tokens.check(tokens.issue("ann", allow=["room:A"], lifetime=-90))
 
 
+def test_allow_names_whole_channels_and_whole_streams():
+    grant = Grant("ann", allow=("room:AB", "chat"))
+    assert all(map(grant.allows, ("room:AB", "chat:A", "chat:A:B")))
+    others = ("room:A", "room:ABC", "room:AB:C", "room:ab", "room:chat", "chats:A", "cha:A", "other:AB")
+    assert list(filter(grant.allows, others)) == []
+
+
 def test_keys_can_be_rotated_without_failing_tokens():
     before = Tokens({"a": OLD})
     both = Tokens({"b": NEW, "a": OLD})

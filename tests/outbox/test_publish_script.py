@@ -121,6 +121,24 @@ def test_a_second_refusal_needs_a_second_proof(origin, make_publisher):
     assert second(5, Mode.NEXT).kind is OutcomeKind.DEFERRED
 
 
+def test_a_shard_that_is_closed_after_a_failover_holds_the_events_of_that_origin(make_publisher, redis_client):
+    """Otherwise new events would get in among the undone entries that the worker is listing."""
+    closed, other = sender_of("a", make_publisher()), sender_of("b", make_publisher())
+    redis_client.hset(f"{KEY}:shard", "closed", "a")
+    assert kinds([closed(1, Mode.HEAD), other(2, Mode.HEAD, channel="room:B")]) == ["HELD", "PUBLISHED"]
+    redis_client.hdel(f"{KEY}:shard", "closed")
+    assert closed(1, Mode.HEAD).kind is OutcomeKind.PUBLISHED
+    assert values(redis_client) == [2, 1]
+
+
+def test_an_undone_event_that_is_recorded_again_with_another_sequence_is_no_duplicate(make_publisher, redis_client):
+    send = sender_of("a", make_publisher())
+    send(1, Mode.HEAD)
+    send.ids[2] = send.ids[1]
+    assert kinds([send(2, Mode.HEAD), send(2, Mode.HEAD)]) == ["PUBLISHED", "DUPLICATE"]
+    assert values(redis_client) == [1, 2]
+
+
 def test_a_failing_xadd_leaves_nothing_behind(send, redis_client):
     """If the id were remembered before XADD, the lost event would count as a duplicate later."""
     redis_client.set(KEY, "not a stream")

@@ -137,7 +137,6 @@ async def test_a_script_that_follows_a_link_gets_no_events(serve_http, http, ada
                 assert answer.status == status, (path, headers)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("site", "status"), [(b"same-origin", 200), (b"cross-site", 403)])
 async def test_identify_is_not_asked_about_cookies_that_do_not_count(serve_http, site, status):
     server = await serve_http("asgi")

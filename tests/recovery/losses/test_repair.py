@@ -361,7 +361,6 @@ def test_a_paused_stream_is_repaired_when_it_is_resumed(deploy):
     assert here.sequences() == [1, 2, 3]
 
 
-@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_check_that_was_overtaken_saves_nothing(deploy):
     here = deploy()
