@@ -1,6 +1,7 @@
 """``AsyncEmitter`` in one process: an application's own tests, the stored format, and what operators send again."""
 
 import asyncio
+import json
 import uuid
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -41,8 +42,7 @@ async def client_of(sio):
         async with connect(f"ws://127.0.0.1:{runner.addresses[0][1]}/socket.io/?EIO=4&transport=websocket") as client:
             await client.recv()
             await client.send("40")
-            await client.recv()
-            ((sid, _),) = sio.manager.get_participants("/", None)
+            sid = json.loads((await client.recv()).removeprefix("40"))["sid"]
             await sio.enter_room(sid, "A")
             yield client, sid
     finally:
@@ -124,6 +124,28 @@ async def test_the_stored_format(sio, engine, relay_tables, make_relay, redis_cl
         ("room:all", {"type": "leave_room", "namespace": "/", "room": "A", "sid": "s"}),
         ("room:all", {"type": "close_room", "namespace": "/", "room": "A"}),
     ]
+
+
+@ON_ONE_DATABASE
+async def test_an_emit_reaches_no_skipped_client_and_nobody_in_no_rooms(sio, engine, relay_tables, make_relay, caplog):
+    async def events_before_the_end(client):
+        names = []
+        while (frame := await client.recv()) != '42["end"]':
+            names.append(json.loads(frame.removeprefix("42"))[0])
+        return names
+
+    relay = make_relay(engine, mode="polling", worker=False)
+    emitter = AsyncEmitter(relay, sio, "room")
+    async with emitter, client_of(sio) as (ann, of_ann), client_of(sio) as (bob, of_bob):
+        await commit(engine, emitter.emit, "not for ann", room="A", skip_sid=of_ann)
+        await commit(engine, emitter.emit, "not for bob", skip_sid=[of_bob])
+        await commit(engine, emitter.emit, "for neither", skip_sid=[of_ann, of_bob])
+        await commit(engine, emitter.emit, "for no room", room=[])
+        await commit(engine, emitter.emit, "end")
+        assert relay.run_once() == 5
+        assert await events_before_the_end(ann) == ["not for bob"]
+        assert await events_before_the_end(bob) == ["not for ann"]
+    assert "could not forward" not in caplog.text
 
 
 @ON_ONE_DATABASE

@@ -1,6 +1,7 @@
 """The groups and queues of the channel layer."""
 
 import asyncio
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -27,6 +28,28 @@ async def test_a_full_queue_drops_only_its_own_messages_and_logs_each_overflow(c
             assert await boxes.receive("stuck") is message
     logged = [(each.levelname, each.channel_name, getattr(each, "dropped", None)) for each in caplog.records]
     assert logged == [("ERROR", "stuck", None), ("WARNING", "stuck", 11)] * 2
+
+
+async def test_a_drained_queue_has_its_whole_capacity_again(monkeypatch):
+    """The messages are small, so that most of their cost is not their content."""
+    monkeypatch.setattr(mailboxes, "MAX_QUEUE_BYTES", 10_000)
+    boxes = Mailboxes()
+    boxes.join("g", "a")
+
+    async def overfill_and_drain():
+        for _ in range(1000):
+            broadcast(boxes, b"0123456789")
+        received = 0
+        # The timeout ends the first receive that has to wait.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                while await boxes.receive("a"):
+                    received += 1
+        return received
+
+    capacity = await overfill_and_drain()
+    assert 0 < capacity < 1000
+    assert await overfill_and_drain() == capacity
 
 
 async def test_a_cancelled_receive_loses_nothing():

@@ -213,7 +213,6 @@ def test_the_inbox_remembers_what_can_still_be_republished(engine, make_worker):
     assert relay.cleanup() == 1
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
 def test_cleanup_deletes_old_inbox_rows(engine, facts, make_worker):
     """Inbox rows, checkpoints and settled dead letters are deleted in batches, each after its own time."""

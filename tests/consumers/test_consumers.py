@@ -66,7 +66,6 @@ def test_each_event_once_and_in_order(engine, start_consumer, redis_client, effe
     assert {"orders:A 20", "orders:B 20"} <= set(checkpoints)
 
 
-@pytest.mark.extended
 @ON_ONE_DATABASE
 def test_each_consumer_gets_every_event(engine, redis_client, effects, make_shop):
     """And a slow consumer does not delay the others."""

@@ -126,7 +126,6 @@ def test_a_held_channel_blocks_no_worker(channel, other, start, send, effects):
     assert effects.all() == [("A", 1), ("B", 3), (channel, 2)]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["A", "new"])
 def test_a_discarded_event_reaches_no_handler(channel, other, start, send, calls):
     start()

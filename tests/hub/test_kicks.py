@@ -123,7 +123,6 @@ async def test_a_kick_looks_at_no_anonymous_client_but_those_of_its_user(backend
     assert (await peers[0].closed(), looked_at) == (3503, ids[:1])
 
 
-@pytest.mark.extended
 async def test_a_block_stops_a_client_that_is_entering(backend):
     asked, decided = asyncio.Event(), asyncio.Event()
 

@@ -1,7 +1,9 @@
 """The poller claims events, proves their order, publishes them and marks them."""
 
 import itertools
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -208,6 +210,31 @@ def test_large_payloads_go_through_in_bounded_batches(producer, engine, redis_cl
     assert worker.run_once() == 6
     assert [e.data[0] for e in entries(redis_client)] == list("012345")
     assert max(len(fact.event_ids) for fact in facts.of(Claimed)) == 2
+
+
+def test_a_poller_renews_an_old_claim_before_it_sends(producer, worker, engine, redis_client, claims, monkeypatch):
+    """It leaves out what another poller has taken meanwhile, and no other poller can take the rest."""
+    # Otherwise the poller would release its first claim, to learn the shard's epoch.
+    record(producer, engine, "first")
+    assert worker.run_once() == 1
+    record(producer, engine, "taken")
+    record(producer, engine, "kept")
+    stalled = 0.0
+    monkeypatch.setattr("zzol_relay.outbox.poller.time", SimpleNamespace(monotonic=lambda: time.monotonic() + stalled))
+
+    def stall() -> None:
+        nonlocal stalled
+        stalled += worker.settings.claim_lease
+        make_due(engine)
+        taken = "claim_token = :other, due_at = UTC_TIMESTAMP(6) + INTERVAL 1 HOUR"
+        execute(engine, f"UPDATE zzol_outbox_event SET {taken} WHERE channel = 'room:taken'", other=b"o" * 16)
+
+    when(worker, Claimed, stall)
+    expired = []
+    with before_sending(lambda events: expired.extend(claims.recover())):
+        worker.run_once()
+    assert [each.subject for each in entries(redis_client)] == ["room:first", "room:kept"]
+    assert expired == []
 
 
 @pytest.mark.extended

@@ -104,7 +104,6 @@ def test_a_rolled_back_savepoint_takes_only_its_own_events(api, relay, record, e
     assert [(e.data, e.sequence) for e in entries(redis_client)] == [(1, 1), (2, 2)]
 
 
-@pytest.mark.extended
 def test_events_of_a_savepoint_on_the_connection_are_rolled_back_with_it(record, redis_client, facts, session):
     connection = session.connection()
     savepoint = connection.begin_nested()
