@@ -1,5 +1,6 @@
 """The benchmarks run, and print their result in the documented form. Their figures are not tested."""
 
+import importlib.util
 import json
 import timeit
 from typing import Any
@@ -16,6 +17,8 @@ from loadtest.harness.servers import Services
 pytestmark = pytest.mark.load
 
 CHECK_A_PROMISE = ("adapters", "repair", "taps", "whole_way")
+OPTIONAL = {"mysqldb": "MySQLdb", "django": "django", "asyncmy": "asyncmy", "aiomysql": "aiomysql"}
+"""A variant with one of these words in its name is left out if that module is not installed."""
 RATIOS = {
     "adapters": [
         (f"{case}_{ours}.to_baseline.{ratio}", f"{case}_{ours}.{figure}", f"{case}_{baseline}.{figure}")
@@ -61,6 +64,11 @@ def at(report: dict[str, Any], key: str) -> Any:
     return report
 
 
+def installed_variants(name: str) -> set[str]:
+    missing = {word for word, module in OPTIONAL.items() if importlib.util.find_spec(module) is None}
+    return {variant for variant in BENCHMARKS[name].variants if missing.isdisjoint(variant.split("_"))}
+
+
 def test_list_names_every_benchmark():
     assert [line.split()[0] for line in bench("--list")] == list(BENCHMARKS)
 
@@ -80,7 +88,7 @@ def test_benchmark_reports_in_json(name):
         assert at(report, key) >= 0
         # Such as lost events. Other aims mean nothing in a quick run.
         assert aim["met"] or aim["bound"] > 0, key
-    assert set(report["variants"]) == set(BENCHMARKS[name].variants)
+    assert set(report["variants"]) == installed_variants(name)
     for keys in RATIOS.get(name, ()):
         ratio, figure, floor = (at(report["variants"], key) for key in keys)
         assert ratio == pytest.approx(figure / floor, rel=0.01, abs=0.001), keys
