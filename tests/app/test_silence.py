@@ -16,7 +16,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import failure_of
 from tests.support.outbox import record
 from tests.support.streams import entries_in_order, statuses
-from tests.support.timeouts import relaxed_settings
+from tests.support.timeouts import IDLE_TRANSACTION, relaxed_settings
 from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import BrokerUnavailableError, Settings
@@ -141,8 +141,9 @@ def test_a_silent_redis_is_given_up(url, silent, sqlite_engine, make_relay):
 @pytest.mark.parametrize("silence", ["forget_connections", "go_silent"])
 @pytest.mark.parametrize("server", ["database", "redis"])
 def test_a_worker_leaves_connections_that_stay_silent(
-    server, silence, engine, producer, make_relay, redis_proxy, proxied_url, redis_client
+    server, silence, engine, producer, make_relay, redis_proxy, proxied_url, redis_client, monkeypatch
 ):
+    monkeypatch.setattr(IDLE_TRANSACTION, 10)
     with TcpProxy(HOST, engine.url.port or 0) as database_proxy:
         url = engine.url.set(port=database_proxy.port).render_as_string(hide_password=False)
         worker = make_relay(url, [], redis_url=proxied_url, database_timeout=2.0, redis_timeout=1.0, claim_lease=5.0)

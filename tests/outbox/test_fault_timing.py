@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, execute, record, when
 from tests.support.streams import entries, statuses
-from tests.support.timeouts import SHORT
+from tests.support.timeouts import IDLE_TRANSACTION, SHORT
 from tests.support.waiting import wait_until
 from zzol_relay.core.telemetry import CircuitChanged, Claimed, Published, Recorded
 
@@ -145,6 +145,7 @@ def test_a_poller_that_stops_leaves_its_events_in_front(engine, make_relay):
 
 def test_the_server_frees_the_rows_of_a_process_that_froze_in_a_transaction(engine, make_relay, monkeypatch):
     monkeypatch.setattr("zzol_relay.base.database.connections.limits._IDLE_TIMEOUT_SECONDS", 1)
+    monkeypatch.setattr(IDLE_TRANSACTION, 1)
     relay = make_relay(engine, mode="polling", start=False)
     record(relay, engine)
     with relay._process.database.engine.connect() as frozen:

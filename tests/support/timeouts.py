@@ -13,7 +13,7 @@ import pytest
 
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings
 
-__all__ = ["LIMITS", "SETTINGS", "SHORT", "relaxed_settings", "settings_with"]
+__all__ = ["IDLE_TRANSACTION", "LIMITS", "SETTINGS", "SHORT", "relaxed_settings", "settings_with"]
 
 SETTINGS = {
     "redis_timeout": 30.0,
@@ -27,6 +27,8 @@ SETTINGS = {
 """The others are longer than a test waits for a fact. So a test that needs one of those fails until it sets it."""
 LIMITS = {"max_delay": 30.0, "handshake_timeout": 60.0, "command_timeout": 60.0, "ping_timeout": 60.0}
 """The same for the ``Limits`` of a hub."""
+IDLE_TRANSACTION = "zzol_relay.base.database.connections.limits._IDLE_TRANSACTION_SECONDS"
+"""The same for MariaDB's limit on a relay's silent transaction. It is no setting, so programs keep the product's."""
 SHORT = 6.0
 """A limit that a test lets fire. It is longer than the machine stands still, so it fires only for the test's fault."""
 
@@ -58,5 +60,5 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     if keeps_defaults or item.nodeid.removeprefix("tests/").startswith(_AS_USERS_RUN_THEM):
         return (yield)
     variables = {ENV_PREFIX + name.upper(): str(value) for name, value in SETTINGS.items()}
-    with mock.patch.dict(os.environ, variables):
+    with mock.patch.dict(os.environ, variables), mock.patch(IDLE_TRANSACTION, 60):
         return (yield)

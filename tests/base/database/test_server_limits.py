@@ -53,6 +53,7 @@ def test_the_server_stops_waiting_for_a_lock_before_we_do(timeout, engine):
     database.dispose()
 
 
+@pytest.mark.product_defaults
 def test_the_server_ends_a_frozen_transaction_as_soon_as_the_manual_says(engine, database_server):
     limits = {"mariadb": ("idle_transaction_timeout", 10), "mysql": ("wait_timeout", 70)}
     variable, seconds = limits[database_server.kind]

@@ -16,6 +16,8 @@ _LOCK_WAITS = ("innodb_lock_wait_timeout", "lock_wait_timeout")
 """The variables for the lock wait timeouts of rows and of tables."""
 _IDLE_TIMEOUT_SECONDS = 70
 """Seconds until the server ends a silent session. The pool does not use connections that are this old."""
+_IDLE_TRANSACTION_SECONDS = 10
+"""Seconds until MariaDB ends a session that is silent inside a transaction."""
 _MAX_TIMEOUT_SECONDS = 30 * 24 * 3600
 """MySQL counts the time of a statement in 32 bits of milliseconds."""
 
@@ -30,7 +32,8 @@ def limits_of_relay(timeout: float) -> str:
         f"innodb_lock_wait_timeout = {lock_wait}, lock_wait_timeout = {lock_wait},"
         # A process that freezes in a transaction, or loses its network, would keep its rows locked for hours.
         # Only MariaDB has a separate limit for transactions.
-        f" wait_timeout = {_IDLE_TIMEOUT_SECONDS} /*M! , idle_transaction_timeout = 10 */ {_statement_limit(timeout)}"
+        f" wait_timeout = {_IDLE_TIMEOUT_SECONDS} /*M! , idle_transaction_timeout = {_IDLE_TRANSACTION_SECONDS} */"
+        f" {_statement_limit(timeout)}"
     )
 
 
