@@ -32,6 +32,11 @@ def send(relay, engine, room, *numbers):
     record(relay, engine, [Event(f"room:{room}", "t", number) for number in numbers])
 
 
+def wait_until_listed(relay):
+    """Call it before the second deployment starts, whose writes could otherwise replace this entry for a moment."""
+    wait_until(lambda: read_deployments(relay._process.redis, "zzol")[1])
+
+
 def wait_for_both(relay):
     """Until Redis lists both deployments, and has a counter of each."""
     servers = relay._process.redis
@@ -155,13 +160,16 @@ def test_a_partner_behind_the_same_address_is_no_former_primary(engine, database
 
 @pytest.mark.extended
 def test_status_names_other_shards_and_a_consumer_in_both(engine, west_engine, make_relay, redis_server, redis_client):
+    """A database sees the consumer in both while the other one reads the shard. So west must keep its lease."""
+
     def start(on, source, news):
-        relay = make_relay(on, [*WITH_GROUPS, Stream(name="news", shards=news)], source=source, start=False)
+        streams = [*WITH_GROUPS, Stream(name="news", shards=news)]
+        relay = make_relay(on, streams, source=source, start=False, consumer_lease=60.0)
         for name in ("billing", f"only-{source}"):
             relay.consumer(name, stream="room")(write)
         return relay.start()
 
-    start(west_engine, "west", news=2)
+    wait_until_listed(start(west_engine, "west", news=2))
     for name in ("billing", "only-west"):
         wait_until_reading(redis_client, name, KEY)
     wait_for_both(start(engine, "east", news=1))
@@ -174,7 +182,7 @@ def test_status_names_other_shards_and_a_consumer_in_both(engine, west_engine, m
 
 @pytest.mark.extended
 def test_reshard_goes_on_if_the_other_database_only_reads(engine, west_engine, make_relay):
-    make_relay(west_engine, source="west")
+    wait_until_listed(make_relay(west_engine, source="west"))
     east = make_relay(engine, [Stream(name="room")], source="east")
     record(east, engine, [Event("room:A", "moved", 1)])
     wait_for_both(east)
@@ -186,6 +194,7 @@ def test_reshard_refuses_only_a_stream_that_the_other_database_uses(engine, west
     west = make_relay(west_engine, source="west")
     record(west, west_engine, [Event("room:A", "moved", 1)])
     wait_until(lambda: statuses(west_engine) == {"PUBLISHED": 1})
+    wait_until_listed(west)
     east = make_relay(engine, [Stream(name="room"), Stream(name="news")], source="east")
     wait_for_both(east)
     with pytest.raises(ReshardError, match="sends to the stream room too"):
