@@ -99,6 +99,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     for plugin in (selection, timeouts, idle_jobs, data_directories, disturbance, evidence, leftovers, durations):
         pluginmanager.register(plugin)
     parser.addoption("--durations-by-file", type=int, default=0, metavar="N", help="list the N slowest test files")
+    parser.addoption("--save-durations", metavar="FILE", help="append the times of each test to FILE, as lines of JSON")
 
 
 def pytest_configure(config: pytest.Config) -> None:

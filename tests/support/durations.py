@@ -2,13 +2,19 @@
 
 On a busy machine a test mostly waits for others, so the list also has the processor time of the test's process and of
 the programs that ended during the test. The shared servers are not included.
+
+``--save-durations=FILE`` appends one line of JSON for each test. Its processor time includes the shared servers.
 """
 
 import dataclasses
+import json
 import os
+import time
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 
+import psutil
 import pytest
 
 
@@ -21,16 +27,33 @@ class _Cost:
 
 _costs: defaultdict[str, _Cost] = defaultdict(_Cost)
 _processor_before = pytest.StashKey[float]()
+_started = pytest.StashKey[float]()
 
 
-def _processor_seconds() -> float:
-    times = os.times()
-    return times.user + times.system + times.children_user + times.children_system
+def _processor_seconds(config: pytest.Config) -> float:
+    times = [os.times()]
+    if config.getoption("save_durations"):
+        for program in psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):
+                times.append(program.cpu_times())
+    return sum(each.user + each.system + each.children_user + each.children_system for each in times)
+
+
+def _save(item: pytest.Item, processor: float) -> None:
+    line = {
+        "test": item.nodeid,
+        "seconds": round(time.monotonic() - item.stash[_started], 2),
+        "processor": round(processor, 2),
+        "markers": sorted({marker.name for marker in item.iter_markers()}),
+    }
+    with open(item.config.getoption("save_durations"), "a", encoding="utf-8") as file:
+        file.write(json.dumps(line) + "\n")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    item.stash[_processor_before] = _processor_seconds()
+    item.stash[_processor_before] = _processor_seconds(item.config)
+    item.stash[_started] = time.monotonic()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -38,8 +61,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     report = yield
     if report.when == "teardown":
         # pytest-xdist sends a report to the main process with all its attributes.
-        now = _processor_seconds()
+        now = _processor_seconds(item.config)
         report.processor = now - item.stash.get(_processor_before, now)
+        if item.config.getoption("save_durations"):
+            _save(item, report.processor)
     return report
 
 
