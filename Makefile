@@ -100,16 +100,31 @@ test: $(PY) ## Run the main tests of each feature on MariaDB and Redis, and play
 test-all: test ## Run make test, and then make test-rest
 	@$(MAKE) --no-print-directory test-rest
 
-# The checks run while the servers are installed, which keeps only one core busy.
+# $(call with_checks,ARGUMENT OF prepare.sh,OPTION OF pytest). The checks run while the programs are installed, which
+# keeps only one core busy.
+define with_checks
+mkdir -p build; \
+$(CHECK_WHEN_IDLE) >build/check.log 2>&1 & checks=$$!; failed=0; \
+loadtest/harness/prepare.sh $(1) || { wait; exit 1; }; \
+$(PY) $(PYTEST) $(2) --tier=extended $(PYTEST_OPTIONS) || failed=$$?; \
+$(PY) $(PYTEST) $(2) $(FILE_TIERS:%=--tier=%) $(PYTEST_OPTIONS) || failed=$$?; \
+wait $$checks || failed=1; \
+cat build/check.log; \
+exit $$failed
+endef
+
 .PHONY: test-rest
 test-rest: lint ## Run make check, and all tests that make test leaves out; PYTEST_ARGS=… is passed on
-	@mkdir -p build
-	@$(CHECK_WHEN_IDLE) >build/check.log 2>&1 & checks=$$!; failed=0; \
-		loadtest/harness/prepare.sh || { wait; exit 1; }; \
-		$(PY) $(PYTEST) --tier=extended $(PYTEST_OPTIONS) || failed=$$?; \
-		$(PY) $(PYTEST) $(FILE_TIERS:%=--tier=%) $(PYTEST_OPTIONS) || failed=$$?; \
-		wait $$checks || { cat build/check.log; failed=1; }; \
-		exit $$failed
+	@$(call with_checks)
+
+.PHONY: test-regular
+test-regular: lint ## Run make check, and the tests that .ci/run adds to make test on MariaDB and Redis
+	@$(call with_checks,regular,--job=regular)
+
+.PHONY: test-job
+test-job: $(DEV_READY) ## Run a part of the tier extended that only releases run: JOB=heavy, mysql9 or variants
+	@loadtest/harness/prepare.sh
+	$(PY) $(PYTEST) --job='$(JOB)' $(PYTEST_OPTIONS)
 
 .PHONY: test-tier
 test-tier: $(DEV_READY) ## Run one tier of make test-rest: TIER=extended, browsers, docs, integration, load or upgrades

@@ -3,6 +3,8 @@
 #
 #   prepare.sh                 for all tests: MariaDB, Redis, Chromium, Firefox, promtool, nginx, HAProxy, Node with
 #                              client libraries, and (best effort) mysqlclient, MySQL 9 and MariaDB 11.8
+#   prepare.sh regular         for .ci/run: MariaDB with its tools, Redis, libfaketime, iproute2, Chromium, and Node
+#                              with client libraries
 #   prepare.sh basic           for make test: MariaDB, Redis and libfaketime
 #   prepare.sh basic-servers   of these, only what needs no virtual environment
 #   prepare.sh trees           only MySQL 9 and MariaDB 11.8
@@ -192,16 +194,28 @@ need_faketime() {
     compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null || install libfaketime || lacks "libfaketime"
 }
 
-need_packages() {
+need_iproute() {
+    [ "$(uname)" != Linux ] || has tc || install iproute2 || lacks "ip and tc (Debian: iproute2)"
+}
+
+need_regular() {
+    need_redis
     need_mariadb
     need_chromium
-    need_firefox
     need_dump
+    need_faketime
+    need_iproute
+    need_clients
+}
+
+need_for_releases() {
+    need_firefox
     need_promtool
     need_languages
     need_frameworks
     need_load_balancers
-    need_faketime
+    need_mysqlclient
+    trees
 }
 
 need_clients() {
@@ -335,10 +349,7 @@ elif [ "${1:-}" = clients ]; then
     [ -z "$missing" ]
 else
     advice=", or its tests are skipped"
-    need_redis
-    need_packages
-    need_clients
-    need_mysqlclient
-    trees
+    need_regular
+    [ "${1:-}" = regular ] || need_for_releases
     [ -z "$missing" ] || [ "${CI:-}" != true ]
 fi

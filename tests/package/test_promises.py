@@ -10,8 +10,9 @@ import re
 
 import pytest
 
+from tests.support.jobs import FILE_TIERS
 from tests.support.processes import ROOT
-from tests.support.selection import EXTENDED_MARKERS, FILE_TIERS, TESTS
+from tests.support.selection import EXTENDED_MARKERS, TESTS
 
 PROMISES = {
     "Atomicity": ["outbox/test_recording::a_rollback_publishes_nothing_and_leaves_no_row"],

@@ -1,6 +1,7 @@
 """A pytest plugin: the tiers of the suite, the markers that are set for you, and the order of the files.
 
-A test's markers decide its tier. A test without one is in ``core``, which ``make test`` runs.
+A test's markers decide its tier. A test without one is in ``core``, which ``make test`` runs. They also
+decide its jobs: see ``jobs.py``.
 """
 
 import functools
@@ -14,20 +15,12 @@ from typing import Any
 import pytest
 
 from tests.support.databases import FILES_ON_MARIADB_11
+from tests.support.jobs import FILE_TIERS, JOBS, TIERS, Traits
 
 TESTS = Path(__file__).resolve().parents[1]
 
-FILE_TIERS = {
-    "browsers": "browsers and the official client libraries",
-    "docs": "the manual's examples, and the alerts with their runbooks",
-    "integration": "the example game, the wheel, process managers and other languages",
-    "load": "load tests, benchmarks and the chaos run",
-    "upgrades": "this version beside earlier releases",
-}
-"""Markers for the ``pytestmark`` of a file. Other tiers do not import it, so they need not install what it imports."""
-EXTENDED_MARKERS = ("extended", "timed", "variant")
+EXTENDED_MARKERS = ("extended", "release", "timed", "variant")
 """In any other file, a test with one of these is in the tier ``extended``."""
-TIERS = ("core", "extended", *FILE_TIERS)
 
 SLOW = (
     "alerts/", "dashboard/test_browser", "docs/test_chat", "docs/test_load_balancers", "game_server/e2e/",
@@ -45,6 +38,8 @@ _MARKERS = (
     "third_server: runs on MariaDB 11.8 too",
     "timed: its subject is time, so a machine that stands still for seconds makes it fail",
     "extended: costs too much time for make test, or needs something that it does not install",
+    "release: runs only for a release, because it takes much CPU time or needs a further program",
+    "regular: runs in every .ci/run, although its file runs only for a release",
     *(f"{name}: the tier of a whole file, for {what}" for name, what in FILE_TIERS.items()),
 )
 _FILE_TIER = re.compile(rf"^pytestmark = \[?\s*pytest\.mark\.({'|'.join(FILE_TIERS)})\b", re.MULTILINE)
@@ -64,6 +59,7 @@ def file_tier(path: Path) -> str | None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", action="append", choices=TIERS, help="run only this tier; you can repeat it")
+    parser.addoption("--job", choices=JOBS, help="run only the tests of this job of .ci/run")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -78,7 +74,10 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 def _tiers(config: pytest.Config) -> set[str]:
-    return set(config.getoption("tier") or TIERS)
+    tiers = set(config.getoption("tier") or TIERS)
+    if job := config.getoption("job"):
+        tiers.intersection_update(JOBS[job].tiers)
+    return tiers
 
 
 def _cores() -> int:
@@ -88,7 +87,7 @@ def _cores() -> int:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if not config.getoption("tier"):
+    if _tiers(config) == set(TIERS):
         return None
     wanted = {tier if tier in FILE_TIERS else None for tier in _tiers(config)}
     files = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
@@ -100,7 +99,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 # A wrapper, so that the markers are there before ``-m`` selects, and the order is set after pytest has set its own.
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    items[:] = filter(_is_wanted, items)
+    items[:] = _one_variation_at_a_time(list(filter(_is_wanted, items)))
     for item in items:
         if _is_variant(item):
             item.add_marker("variant")
@@ -108,13 +107,29 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("slow")
             if item.get_closest_marker("timeout") is None:
                 item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT))
-    tiers = _tiers(config)
-    is_selected = {item: _tier_of(item) in tiers for item in items}
+    is_selected = {item: _is_selected(_traits(item), config) for item in items}
     config.hook.pytest_deselected(items=[item for item in items if not is_selected[item]])
     items[:] = [item for item in items if is_selected[item]]
     yield
     if hasattr(config, "workerinput"):
         _spread(items)
+
+
+def _is_selected(test: Traits, config: pytest.Config) -> bool:
+    job = config.getoption("job")
+    return test.tier in _tiers(config) and (job is None or JOBS[job].runs(test))
+
+
+def _traits(item: pytest.Item) -> Traits:
+    tier = _tier_of(item)
+    # The closest marker comes first: that of the parameter or the function, and then that of the file.
+    chosen = [marker.name for marker in item.iter_markers() if marker.name in ("release", "regular")]
+    return Traits(
+        tier=tier,
+        is_variant=item.get_closest_marker("variant") is not None,
+        is_on_mysql=_parameters(item).get("_database_kind") == "mysql",
+        is_for_releases=chosen[0] == "release" if chosen else tier == "browsers",
+    )
 
 
 def _tier_of(item: pytest.Item) -> str:
@@ -142,9 +157,28 @@ def _is_wanted(item: pytest.Item) -> bool:
 
 
 def _is_variant(item: pytest.Item) -> bool:
+    return bool(_variations(item))
+
+
+def _variations(item: pytest.Item) -> frozenset[str]:
+    """The servers and drivers that it has in place of the usual ones."""
     given = _parameters(item)
+    others = {str(given[name]) for name, usual in USUAL.items() if given.get(name, usual) != usual}
     needs_mysqlclient = any(isinstance(value, str) and value == "mysqldb" for value in given.values())
-    return needs_mysqlclient or any(given.get(name, usual) != usual for name, usual in USUAL.items())
+    return frozenset(others | {"mysqldb"} if needs_mysqlclient else others)
+
+
+def _one_variation_at_a_time(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Leave out a test with several variations, if its function also runs with each of them alone."""
+    alone = defaultdict(set)
+    for item in items:
+        if len(variations := _variations(item)) == 1:
+            alone[_function(item)] |= variations
+    return [item for item in items if len(_variations(item)) < 2 or not _variations(item) <= alone[_function(item)]]
+
+
+def _function(item: pytest.Item) -> str:
+    return item.nodeid.partition("[")[0]
 
 
 def _is_slow(item: pytest.Item, usual_timeout: float) -> bool:
