@@ -58,7 +58,6 @@ def read(client: redis.Redis, group: str, count: int, *, but: str = "") -> None:
     client.xack(KEY, group, *[id_ for id_, _ in found[0][1] if id_ != but])
 
 
-@pytest.mark.extended
 @ON_EACH
 async def test_trimming_stops_at_the_bookmark_of_a_group_that_exists(exact, group):
     all_ = add(exact, 10)
