@@ -354,13 +354,13 @@ os.wait()
 """
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_forked_child_starts_a_stopped_relay_under_its_own_name(relay, run_child, child_env):
     run_child(FORKING, **child_env)
     wait_until(lambda: [each.json() for each in stream_entries(relay, "orders")] == [True, True])
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_nothing_piles_up_over_100_starts(relay, engine):
     handled = consume(relay)
 

@@ -102,7 +102,7 @@ def test_a_relay_starts_and_stops_beside_a_silent_database(silent, make_relay, f
         relay.stop()
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_worker_beside_a_silent_database_ends_at_the_first_signal(silent, redis_server, run_child):
     url = silent_url(silent, timeout=60)
     child = run_child(WORKER, "worker", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=redis_server.url)

@@ -221,7 +221,7 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_only_the_application_is_traced(name, run_child, engine, database_url, redis_server):
@@ -230,7 +230,7 @@ def test_only_the_application_is_traced(name, run_child, engine, database_url, r
     assert child.wait(60) == 0, child.errors
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_the_datadog_filter_of_the_manual(run_child, engine, database_url, redis_server, tmp_path):
     migrate(engine)

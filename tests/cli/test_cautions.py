@@ -30,7 +30,7 @@ def cautions(url, redis_server, **env):
     return {name: found(answer, name) for name in bad(answer) if name in NEW_LINES}
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.usefixtures("_database_kind")
 @ON_MARIADB_11_TOO
 def test_a_server_that_can_lose_or_refuse_commits(request, redis_server):

@@ -11,7 +11,7 @@ from tests.support.dashboard import PASSWORD, READONLY, Visitor
 from tests.support.waiting import MAX_WAIT
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_password_prefix_and_port(sqlite_engine, cli_env, run_child, tmp_path):
     file = tmp_path / "password"
     file.write_text(f"{PASSWORD}\n")

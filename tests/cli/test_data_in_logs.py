@@ -98,7 +98,7 @@ def sent_to_sentry(folder, kind=None):
     return [payload for its_kind, payload in items if kind in (None, its_kind)]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_worker_prints_errors_as_the_dead_letters_have_them(fail_in_a_worker, engine, tmp_path):
     log = fail_in_a_worker(f"{TRANSPORT}sentry_sdk.init()\n")
     assert not SECRETS.search(log), log
@@ -112,7 +112,7 @@ def test_a_worker_prints_errors_as_the_dead_letters_have_them(fail_in_a_worker, 
     assert sent_to_sentry(tmp_path, "event") == [], "the manual says that Sentry needs its lines"
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_the_manual_sends_each_dead_letter_to_sentry_without_its_data(fail_in_a_worker, tmp_path):
     log = fail_in_a_worker(TRANSPORT + Page("running/monitoring.md").programs["tracking.py"], "--log-json")

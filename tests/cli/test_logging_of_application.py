@@ -63,7 +63,7 @@ def test_wrong_settings_of_the_application_are_named_but_not_shown(start):
     assert "hunter2" not in "".join(child.lines)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize("configure", [DEFAULTS, TO_CONSOLE, NO_HANDLER], ids=["defaults", "console", "no handler"])
 def test_a_running_worker_goes_on_logging(configure, start):
     child = start(f"from zzol_relay import Relay\nrelay = Relay(os.environ['ZZOL_DATABASE_URL'])\n{configure}")

@@ -35,7 +35,7 @@ def test_it_publishes_until_a_signal(number, event, cli_env, redis_client, run_c
     assert all({"time", "level", "logger", "message"} <= line.keys() for line in lines)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_it_waits_for_the_database_and_for_redis(run_child):
     database_url = f"mysql+pymysql://u:s3cret@127.0.0.1:{free_port()}/game"
     redis_url = f"redis://:s3cret@127.0.0.1:{free_port()}/0"
@@ -47,7 +47,7 @@ def test_it_waits_for_the_database_and_for_redis(run_child):
     assert "s3cret" not in "\n".join(child.lines)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_missing_tables_end_it(cli_env):
     answer = run_cli_process("worker", **cli_env)
     assert answer.code == 4
@@ -56,7 +56,7 @@ def test_missing_tables_end_it(cli_env):
     )
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize(("signals", "code"), [(2, -signal.SIGTERM), (1, 1)], ids=["second signal", "too late"])
 @pytest.mark.usefixtures("event")
 def test_it_ends_even_if_the_database_hangs(signals, code, sqlite_engine, cli_env, run_child):

@@ -98,7 +98,7 @@ def test_it_polls_consumes_and_lets_a_handler_finish(kind, start, engine, tmp_pa
     assert not any("is not served" in line or "Traceback" in line for line in child.lines)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("kind", ["def", "async"])
 def test_a_handler_that_hangs_cannot_keep_it_alive(kind, start, engine):
@@ -108,7 +108,7 @@ def test_a_handler_that_hangs_cannot_keep_it_alive(kind, start, engine):
     assert column(engine, "SELECT type FROM seen") == []
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_a_signal_ends_the_children_of_a_handler(start):
     assert "children -15 -15" in start("def", "children").lines

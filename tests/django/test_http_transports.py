@@ -96,7 +96,7 @@ async def test_the_paths_are_below_that_of_the_websocket(turned_on, serve, http)
     assert statuses == [204, 404]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "stop"), [("uvicorn", signal.SIGINT), ("daphne", signal.SIGTERM)])
 async def test_a_real_server_drops_a_deaf_client_and_stops(run_child, sqlite_url, redis_server, http, name, stop):
     port = free_port()

@@ -419,7 +419,7 @@ CommandLineInterface().run(["--port", sys.argv[1], "served:app"])
 """
 
 
-@pytest.mark.extended
+@pytest.mark.release
 async def test_daphne_has_no_lifespan_and_drops_the_reason(site, run_child, sqlite_url, redis_server):
     port = free_port()
     env = {"DATABASE_URL": sqlite_url, "REDIS_URL": redis_server.url}
@@ -456,7 +456,7 @@ execute_from_command_line(["manage.py", "runserver", "--noreload", sys.argv[1]])
 """
 
 
-@pytest.mark.extended
+@pytest.mark.release
 async def test_runserver_with_daphne_sends_a_message_to_one_user(site, run_child, sqlite_url, redis_server):
     port = free_port()
     env = {"DATABASE_URL": sqlite_url, "REDIS_URL": redis_server.url}

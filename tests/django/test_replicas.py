@@ -121,7 +121,7 @@ def count(event=None):
     counter.save()
 
 
-@pytest.mark.extended
+@pytest.mark.release
 async def test_a_client_connects_right_after_its_login(route, serve):  # noqa: F811
     await orm(route, Splitting())
     peer = await serve().open(await orm(logins.log_in, "ann"))

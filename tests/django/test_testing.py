@@ -148,7 +148,7 @@ class WithCommits(TransactionTestCase):
 """
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.slow
 @ON_ONE_DATABASE
 @pytest.mark.timeout(300)

@@ -47,7 +47,7 @@ def test_no_event_is_lost_duplicated_or_out_of_order(redis_server):
     assert verdict["instances"] == 2
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_the_output_is_readable_in_a_pipe_and_says_if_sqlite_is_used(redis_server):
     done = run("--db", "sqlite")
     assert done.returncode == 0, done.stderr + done.stdout

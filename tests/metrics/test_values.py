@@ -201,7 +201,7 @@ def test_all_metrics_are_exposed():
         assert families[metric.name].documentation == metric.help
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @given(batches=st.lists(st.lists(st.floats(0, 1000), min_size=1, max_size=50), max_size=5))
 def test_histograms_count_like_those_of_prometheus_client(batches):
     registry = CollectorRegistry()

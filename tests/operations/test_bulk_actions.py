@@ -42,7 +42,7 @@ def test_no_dead_letter_is_pending_before_an_older_one(producer, engine, which):
     assert newest == [500, 600]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize("consumer", [None, "billing"])
 def test_an_action_reads_a_few_rows_for_each_dead_letter(make_relay, engine, consumer):
     relay = make_relay(engine, [], worker=False, start=False, database_pool=1)

@@ -109,7 +109,7 @@ def test_reports_use_the_values_of_the_deployment():
     assert [each.name for each in blocked] == ["blocked"]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_status_and_check_name_both_values_and_both_processes(make_relay, engine, database_url):
     run_cli("migrate", ZZOL_DATABASE_URL=database_url)
@@ -123,7 +123,7 @@ def test_status_and_check_name_both_values_and_both_processes(make_relay, engine
     assert (line["verdict"], line["found"]) == ("warn", expected)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 async def test_the_deployment_remembers_per_user(relay_tables, make_relay, engine, database, caplog):
     def start(name):

@@ -275,7 +275,7 @@ def test_probes_answer_while_the_database_hangs(engine, relay_tables, make_relay
         wait_until(lambda: request(server.port, "/status", "GET")[1]["database"]["answers"])
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_worker_serves_its_probes(sqlite_url, cli_env, run_child):
     migrate(sqlite_url)
     env = cli_env | {"ZZOL_HEARTBEAT_INTERVAL": "0.2"}

@@ -23,7 +23,7 @@ def shares(relay):
     return [finding for finding in relay.diagnose() if finding.name == "shared-streams"]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_two_deployments_are_told(engine, sqlite_engine, make_relay, database_url, redis_server, redis_client, caplog):
     one, other = started(make_relay(engine)), started(make_relay(sqlite_engine))
     (finding,) = shares(other)
@@ -50,7 +50,7 @@ def test_a_copy_of_the_database_is_another_deployment(engine, sqlite_engine, mak
     assert shares(one)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize("options", [{"source": "billing"}, {"key_prefix": "b"}, {"streams": [Stream(name="b")]}])
 def test_other_services_prefixes_and_streams_are_fine(options, engine, sqlite_engine, make_relay):
     relays = [started(make_relay(engine)), started(make_relay(sqlite_engine, **options))]
@@ -78,7 +78,7 @@ def install(engine, stream="room", **options):
     sql_api.install(engine, [Stream(name=stream)], settings=Settings(**options))
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_plain_workers_are_told_of_the_streams_of_their_procedures(
     engine, staging, make_relay, database_url, redis_server, caplog
 ):

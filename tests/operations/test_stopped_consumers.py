@@ -44,7 +44,7 @@ def levels(relay):
     return {each.name: each.level for each in relay.diagnose() if each.name.endswith((":billing", ":search"))}
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_status_check_and_the_dashboard_say_it_until_the_consumer_runs(
     stopped, worker, start_consumer, redis_client, redis_server, database_url, admin
 ):

@@ -35,7 +35,7 @@ def test_what_is_not_used_is_not_loaded(program, unwanted, run_child):
     assert run_child(script).output() == ["[]"]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_relay_that_was_made_loads_nothing_more_while_it_works(run_child, sqlite_engine, cli_env):
     """An import would hold up a commit or the event loop. In a thread, it could leave a forked child a held lock."""
     script = """
@@ -89,7 +89,7 @@ FIRST_USES = """
 """
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_each_first_use_finds_the_names_and_their_types(run_child):
     script = """
     def attributes():
@@ -126,7 +126,7 @@ def test_each_first_use_finds_the_names_and_their_types(run_child):
     run_child(FIRST_USES + script).output()
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_threads_that_load_the_hub_at_once_get_classes_with_their_old_names(run_child):
     script = """
     OLD_MEMBERS = [

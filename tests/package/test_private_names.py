@@ -49,6 +49,7 @@ def run(redis_server, redis_client):
     return run
 
 
+@pytest.mark.release
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")
 def test_events_are_applied_at_their_first_attempt_without_the_optional_names(run, database_url):
@@ -68,6 +69,7 @@ def test_a_required_name_is_missed_at_the_start(library, name, run, database_url
     assert f"REFUSED {library} {version(library)} lacks {name}" in output
 
 
+@pytest.mark.release
 def test_django_needs_its_names_only_in_tests(run, sqlite_engine):
     output = run("django", sqlite_engine.url, "django:_from_testcase", "django:_TestState")
     assert f"RECORDED\nREFUSED Django {version('Django')} lacks _from_testcase" in output

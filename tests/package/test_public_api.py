@@ -84,7 +84,7 @@ def test_the_package_needs_nothing_but_its_dependencies(run_child):
     run_child(script, *needed).output()
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize(("extra", "module"), [("game", "game_server.demo.__main__"), ("loadtest", "loadtest.cli")])
 def test_a_program_starts_with_its_extra_alone(extra, module, run_child):
     installed = {name for name, _ in _required_by("zzol-relay", extra, set())}

@@ -34,7 +34,7 @@ AS_ON_WINDOWS = """
 """
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 @ON_MYSQLDB_TOO
 def test_an_event_reaches_its_consumer(run_child, child_env, relay_tables):
@@ -57,7 +57,7 @@ def test_an_event_reaches_its_consumer(run_child, child_env, relay_tables):
     assert run_child(AS_ON_WINDOWS + script, **child_env).output() == ["created True"]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_the_server_names_wsl(run_child):
     script = """
     from zzol_relay.cli import main

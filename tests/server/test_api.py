@@ -211,7 +211,7 @@ def test_bad_requests(server, method, body, status, code):
     assert (response.status_code, response.json()["error"]["code"]) == (status, code)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_slow_requests_are_limited_and_closed(server):
     half = f"POST /api/publish HTTP/1.1\r\nHost: x\r\nX-API-Key: {API_KEY}\r\nContent-Length: 9\r\n\r\n{{".encode()
     with server.client(token(), "chat:slow") as client, contextlib.ExitStack() as stack:

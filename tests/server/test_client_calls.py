@@ -80,7 +80,7 @@ def test_subscribe_look_and_unsubscribe(server, api):
         assert push(ann, "unsubscribe")["unsubscribe"]["code"] == 2000
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_whitelist_and_refresh(server, api):
     with server.client(token("eve")) as old, server.client(token("eve")) as new:
         keep = new.ask("refresh", token=token("eve"))["refresh"]["client"]

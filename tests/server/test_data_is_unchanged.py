@@ -165,7 +165,7 @@ def shown(page):
     return html.unescape(re.search(r'<pre class="payload"[^>]*>(.*?)</pre>', page.text, re.DOTALL)[1])
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 async def test_a_backend_may_send_huge_numbers_and_deep_data(serve, engine, make_relay):
     server = serve(CONFIG)

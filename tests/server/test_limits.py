@@ -17,7 +17,7 @@ def errors(response):
     return [each["error"] for each in response.json()["result"]["responses"] if "error" in each]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_the_largest_event_reaches_clients_and_history_and_a_broadcast_waits_for_the_queue(serve):
     """The queue has room for 4 such events, and for 256 small ones: the defaults, scaled down like the calls."""
     server = serve("direct_queue = 256\ndirect_queue_bytes = 1100000\nredis_timeout = 20\n[streams.room]")
@@ -31,7 +31,7 @@ def test_the_largest_event_reaches_clients_and_history_and_a_broadcast_waits_for
         assert list(pool.map(lambda _: errors(server.post("broadcast", widest)), range(3))) == [[]] * 3
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_client_comes_back_with_all_its_channels_and_their_tokens_in_one_message(serve):
     stream = "s" * 64
     channels = [f"{stream}:{number:0128}" for number in range(128)]

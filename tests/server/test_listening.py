@@ -44,7 +44,7 @@ def fail_ipv6_once(monkeypatch, code):
     monkeypatch.setattr(socket, "create_server", create)
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.slow
 def test_serve_and_its_probes_answer_on_both(ipv6, cli_env, tmp_path):
     env = cli_env | KEYS | {"ZZOL_DATABASE_URL": f"sqlite:///{tmp_path}/served.db", "ZZOL_PROBE_PORT": "0"}
@@ -53,7 +53,7 @@ def test_serve_and_its_probes_answer_on_both(ipv6, cli_env, tmp_path):
         assert {status(host, port, "/live") for host in LOOPBACK for port in (server.port, probe_port)} == {200}
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_the_dashboard_answers_on_both(ipv6, sqlite_engine, cli_env, run_child):
     child = run_child(WORKER, "dashboard", "--host", "*", "--port", "0", ZZOL_DASHBOARD_PASSWORD=PASSWORD, **cli_env)
     port = int(child.wait_for_line("http://").rpartition(":")[2].strip("/"))

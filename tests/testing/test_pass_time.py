@@ -43,7 +43,7 @@ def renewing(relay, seconds):
     return handled
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize("started", [False, True], ids=["not started", "started"])
 def test_two_calls_of_20_fire_a_timer_of_30_once_although_it_renews_itself(relay, schedule, started):
     handled = renewing(relay, 30 * 60)
@@ -66,7 +66,7 @@ async def test_timers_fire_in_the_order_of_their_times_up_to_the_last_moment(rel
     assert handled == ["tick", "tick", "between", "tick"]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize("started", [False, True], ids=["not started", "started"])
 def test_time_stands_still_while_a_handler_works(relay, schedule, started):
     """The timers are shorter than their handlers take."""

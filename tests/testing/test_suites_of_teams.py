@@ -247,38 +247,45 @@ def run_pytest(tmp_path, database_url, redis_server):
     return run
 
 
+@pytest.mark.release
 def test_players_in_two_processes_of_xdist_with_private_servers(run_pytest):
     output = run_pytest(CONFTEST + GAME, WITH_PLAYERS, "-n", "2")
     assert re.search(r"^5 passed", output, re.MULTILINE), output
 
 
+@pytest.mark.release
 def test_an_application_that_does_not_start_shows_its_error(run_pytest):
     game = GAME.replace("async with relay, hub:", "async with relay, hub, no_such_thing:")
     output = run_pytest(CONFTEST + ON_OUR_SERVERS + game, WITH_PLAYERS, "-k", "refusals")
     assert ("has not started" in output, "NameError" in output) == (True, True), output
 
 
+@pytest.mark.release
 def test_an_error_of_what_a_player_watches_is_raised_after_the_test(run_pytest):
     output = run_pytest(CONFTEST + ON_OUR_SERVERS + GAME, WITH_PLAYERS + WATCHING, "-k", "watching")
     assert re.search(r"^1 passed, .*1 error", output, re.MULTILINE), output
     assert "KeyError: 'no such field'" in output
 
 
+@pytest.mark.release
 def test_consumers_run_under_freezegun_and_see_its_date(run_pytest):
     output = run_pytest(CONFTEST + ON_OUR_SERVERS, FROZEN)
     assert re.search(r"^3 passed", output, re.MULTILINE), output
 
 
+@pytest.mark.release
 def test_a_test_that_fails_in_a_transaction_harms_no_other(run_pytest):
     output = run_pytest(CONFTEST + ON_OUR_SERVERS, FAILING)
     assert re.search(r"^2 failed, 2 passed(, \d+ warnings?)? in", output, re.MULTILINE), output
 
 
+@pytest.mark.release
 def test_a_test_inherits_no_stored_or_running_values(run_pytest):
     output = run_pytest(CONFTEST + ON_OUR_SERVERS, NAMING)
     assert re.search(r"^2 passed", output, re.MULTILINE), output
 
 
+@pytest.mark.release
 def test_only_players_need_a_recent_pytest_asyncio(run_pytest):
     output = run_pytest(BEFORE_LOOP_SCOPE + CONFTEST, WITH_AND_WITHOUT_PLAYERS)
     assert re.search(r"^1 passed, .*1 error", output, re.MULTILINE), output

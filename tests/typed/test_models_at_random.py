@@ -234,7 +234,7 @@ class Sent:
     warnings: list
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.parametrize("is_ordinary", [True, False])
 def test_what_is_declared_is_what_is_sent(plain, sqlite_engine, caplog, is_ordinary):
     generated = {

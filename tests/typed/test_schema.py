@@ -87,7 +87,7 @@ def schema_of(tmp_path):
     return lambda name: run_cli_process("schema", f"cards:{name}", PYTHONPATH=str(tmp_path))
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.slow
 def test_the_schema_has_the_events_and_inputs_of_each_stream(schema_of):
     schema = schema_of("relay").json
@@ -108,7 +108,7 @@ def test_the_schema_has_the_events_and_inputs_of_each_stream(schema_of):
     ]
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_relay_without_declarations_is_an_error(schema_of):
     answer = schema_of("empty")
@@ -117,7 +117,7 @@ def test_a_relay_without_declarations_is_an_error(schema_of):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
+@pytest.mark.release
 def test_typescript_gets_the_types_of_the_wire(schema_of, tmp_path):
     (tmp_path / "schema.json").write_text(json.dumps(schema_of("relay").json))
     (tmp_path / "page.ts").write_text(PAGE)

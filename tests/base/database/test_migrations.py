@@ -111,7 +111,7 @@ def test_several_processes_may_migrate_at_once(database_url, engine):
     assert differences(engine, "zzol_") == []
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_several_processes_may_migrate_sqlite_at_once(sqlite_url):
     migrate_twice_at_once(sqlite_url)
 

@@ -98,7 +98,7 @@ def complaints(relay: Relay) -> list[str]:
     return said
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_errors_say_what_to_do_and_hide_the_password(url, tmp_path, authority, sqlite_engine, make_relay, caplog):
     """For the outbox this is an outage: the relay starts, records events and leaves them to the poller."""
     caplog.set_level(logging.DEBUG)
