@@ -13,6 +13,7 @@ from tests.support.jobs import JOBS, REGULAR_JOBS, RELEASE_JOBS, TIERS, Traits
 from tests.support.processes import ROOT
 
 SAMPLES = {
+    "pytest.ini": "[pytest]\ntimeout = 120\naddopts = -p pytest_timeout -p no:unraisableexception\n",
     "test_plain.py": """
 import pytest
 def test_core(): ...
@@ -66,7 +67,6 @@ def test_pytest_collects_every_file_that_defines_tests():
 def test_markers_and_parameters_choose_the_jobs(tmp_path):
     for name, code in SAMPLES.items():
         (tmp_path / name).write_text(code)
-    (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 120\naddopts = -p pytest_timeout -p no:unraisableexception\n")
     env = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     output = subprocess.check_output([sys.executable, "-c", COLLECT], cwd=tmp_path, env=env, text=True, timeout=100)
     assert {job: tests.split() for job, tests in re.findall(r"(?m)^job (\w+)(.*)", output) if tests} == {
