@@ -43,9 +43,10 @@ WAYS = {
     "one record": (1, 5, lambda relay, session: relay.record(session, "room:A", "t")),
     "100 in one channel": (100, 10, lambda relay, session: relay.record_all(session, in_rooms("A" * 100))),
     "100 in 100 channels": (100, 10, lambda relay, session: relay.record_all(session, in_rooms(range(100)))),
+    "one at the commit": (1, 7, lambda relay, session: relay.record_at_commit(session, "room:A", "t")),
     "ten at the commit": (
         10,
-        30,
+        20,
         lambda relay, session: [relay.record_at_commit(session, e) for e in in_rooms(range(10))],
     ),
 }

@@ -20,6 +20,7 @@ from zzol_relay.base.database.connections.interrupted import discarding_if_inter
 from zzol_relay.base.database.connections.last_command import last_command
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.interruptions import is_interruption
+from zzol_relay.outbox.loop_locks import LoopLocks
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_id
 from zzol_relay.outbox.scheduled.sql.store import ScheduledStore
@@ -51,6 +52,7 @@ class OpenTransaction:
     writer: OutboxWriter
     scheduled: ScheduledStore
     waiting: WaitingEvents
+    loop_locks: LoopLocks
     will_publish: Callable[[], bool]
     on_commit: Callable[[list[OutgoingEvent], bool], None]
     discard: Callable[[], object]
@@ -64,6 +66,8 @@ class OpenTransaction:
     """Groups of events that were written by one INSERT. Until ``check``, only the first of each has its row's id."""
     _last_command: object | None = None
     """While this is the connection's last command, all of ``events`` still have their rows."""
+    _last_staging: object | None = None
+    """While this is the connection's last command, all of ``_at_commit`` still have their rows."""
     _last_write: object | None = None
     """While this is the connection's last command, the transaction still holds the locks of ``_locked_channels``."""
     _locked_channels: Collection[str] = ()
@@ -85,6 +89,7 @@ class OpenTransaction:
         # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order. The sort
         # keeps the order of events within a channel.
         in_order = sorted(events, key=lambda row: row.event.channel)
+        self.loop_locks.before_lock({row.event.channel for row in events if row.event.ordered})
         self._shared_inserts += self.writer.insert(self.connection, in_order, leased=leased)
 
     def add(self, events: list[OutgoingEvent], write: Callable[[], None]) -> None:
@@ -101,6 +106,7 @@ class OpenTransaction:
         """Write a scheduled event. Its channel stays locked until the commit, like that of any other event."""
         undisturbed = self._nothing_happened()
         if row.event.ordered and not self._holds_lock(row.event.channel):
+            self.loop_locks.before_lock([row.event.channel])
             self.scheduled.lock_channel(self.connection, row.event.channel)
         self.scheduled.add(self.connection, row, at)
         self._remember_locks([row])
@@ -117,7 +123,12 @@ class OpenTransaction:
 
     def add_at_commit(self, row: OutgoingEvent) -> None:
         """Leave it to ``finish`` to write this event to the outbox."""
+        is_first = not self._at_commit
+        # As in ``add``, another task may send a ROLLBACK between two of our statements.
+        may_be_interleaved = self.connection.dialect.is_async and not is_first
+        undisturbed = is_first or self._is_last(self._last_staging)
         row_id = self.waiting.add(self.connection, row)
+        self._last_staging = last_command(self.connection) if undisturbed and not may_be_interleaved else None
         # If we know this id, its earlier event was rolled back. The new one must not take that position in the order.
         self._at_commit.pop(row.event_id, None)
         self._at_commit[row.event_id] = (row_id, row)
@@ -139,6 +150,10 @@ class OpenTransaction:
         at_commit = self._at_commit
         self._at_commit = {}
         row_ids = {event_id: row_id for event_id, (row_id, _) in at_commit.items()}
+        if not self._is_last(self._last_staging):
+            # Read first, without locks. Deleting a row that was rolled back would lock its gap, and stop other inserts.
+            present = self.waiting.present(self.connection, list(row_ids.values()))
+            row_ids = {event_id: row_id for event_id, row_id in row_ids.items() if event_id in present}
         taken = self.waiting.take(self.connection, row_ids)
         rows = [row for _, row in at_commit.values() if row.event_id in taken]
         self.add(rows, functools.partial(self.insert, rows))
@@ -153,6 +168,8 @@ class OpenTransaction:
                 self.events = self._still_written(row_ids)
             self._last_command = last_command(self.connection)
         self._shared_inserts = []
+        if not self._at_commit:
+            self.loop_locks.release()
 
     def _still_written(self, row_ids: dict[uuid.UUID, int]) -> list[OutgoingEvent]:
         """The events whose rows have not been rolled back.
@@ -181,6 +198,7 @@ class OpenTransaction:
             self._leave_outer_transaction(committed, own)
             return
         vars(self.connection).pop(_RECORDED, None)
+        self.loop_locks.release()
         events = self.events
         self.events = []
         if committed and events:

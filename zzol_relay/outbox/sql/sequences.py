@@ -14,14 +14,18 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Table, bindparam, case, func, select, update
 from sqlalchemy.dialects import mysql
+from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched_by_size
+from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
 from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.connections.interrupted import OutOfStepError
 from zzol_relay.base.errors import SequenceError
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.sql.prepared import PreparedSql
 
+_LOCKED_ON_MYSQL = 3572
+"""MySQL's error for NOWAIT. MariaDB reports a lock timeout."""
 _CHANNEL_OVERHEAD_BYTES = 100
 """An upper bound on a statement's bytes per channel, without its name. This also limits the number of channels."""
 
@@ -76,6 +80,18 @@ class Sequences:
         if len(events) == 1:
             return [self._of_one(connection, events[0])]
         return self._of_several(connection, events)
+
+    def try_lock(self, connection: Connection, channel: str) -> bool:
+        """Lock the channel, unless another transaction holds it. Not for SQLite."""
+        table = connection.dialect.identifier_preparer.format_table(self._counters)
+        statement = f"{on_latest(connection)}SELECT last_sequence FROM {table} WHERE channel = %s FOR UPDATE NOWAIT"
+        try:
+            connection.exec_driver_sql(statement, (channel,)).close()
+        except DBAPIError as error:
+            if is_lock_timeout(error) or error_code(error) == _LOCKED_ON_MYSQL:
+                return False
+            raise
+        return True
 
     def _of_one_on_sqlite(self, connection: Connection, event: Event) -> Numbers:
         last = int(connection.execute(self._lock_on_sqlite, {"channel": event.channel}).scalar_one())

@@ -3,7 +3,8 @@
 A list in memory would not do. It would survive a savepoint that is rolled back in SQL, and a deadlock that the
 application catches. So each event waits as a row of ``outbox_scheduled``, which locks no channel, and the server undoes
 that row together with the application's own. Right before the commit, the rows that are left are taken out again.
-That costs two more statements for each event, and one for each transaction.
+That costs one more statement for each event, and one for each transaction. If the application has sent anything since
+the first of these events, one read finds out which rows are left.
 
 The row is a complete scheduled event that is due. If a statement such as ``COMMIT`` or ``CREATE TABLE`` commits without
 us, the poller records the event, and nothing is lost.
@@ -14,15 +15,18 @@ from __future__ import annotations
 import uuid
 from collections.abc import Mapping, Sequence
 
-from sqlalchemy import Connection, bindparam, delete, select
+from sqlalchemy import Connection, Select, bindparam, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.errors import RecordingError
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
 from zzol_relay.outbox.scheduled.sql.store import scheduled_values
+from zzol_relay.outbox.sql.prepared import PreparedSql
 
 _MAX_IDS = 1000
 """Row ids in one ``IN (...)``. With very many, MySQL would read the whole table."""
@@ -33,13 +37,13 @@ class WaitingEvents:
 
     def __init__(self, tables: Tables) -> None:
         table = tables.scheduled
-        still_waits = table.c.ended_at.is_(None)
-        self._insert = table.insert().values(created_at=utc_now(), due_at=utc_now())
+        self._table = table
+        self._insert = PreparedSql(table.insert().values(created_at=utc_now(), due_at=utc_now()))
         # At SERIALIZABLE each read locks. So a scan would wait for the events of other transactions.
-        self._find = select(table.c.event_id).where(table.c.id.in_(bindparam("ids", expanding=True)), still_waits)
+        self._find = select(table.c.event_id).where(table.c.id.in_(bindparam("ids", expanding=True)))
         for dialect in ("mysql", "mariadb"):
             self._find = self._find.with_hint(table, "FORCE INDEX (PRIMARY)", dialect)
-        self._delete = delete(table).where(table.c.id == bindparam("row_id"), still_waits)
+        self._find_waiting = self._find.where(table.c.ended_at.is_(None))
         self._in_outbox = select(tables.outbox.c.id).where(tables.outbox.c.event_id == bindparam("given"))
 
     def refuse_known(self, connection: Connection, event_id: uuid.UUID) -> None:
@@ -50,7 +54,7 @@ class WaitingEvents:
     def add(self, connection: Connection, row: OutgoingEvent) -> int:
         """Stage a completed event. Returns the id of its row."""
         try:
-            return int(connection.execute(self._insert, scheduled_values(row)).lastrowid)
+            return int(self._insert.execute(connection, scheduled_values(row)).lastrowid)
         except StatementError as error:
             # The application will log this error, and the payload is among the parameters.
             error.hide_parameters = True
@@ -60,19 +64,38 @@ class WaitingEvents:
 
     def present(self, connection: Connection, row_ids: Sequence[int]) -> set[uuid.UUID]:
         """The event ids of those of these rows that still wait."""
-        present: set[uuid.UUID] = set()
-        for some in batched(row_ids, _MAX_IDS):
-            found = connection.scalars(self._find, {"ids": some})
-            present.update(uuid.UUID(bytes=bytes(event_id)) for event_id in found)
-        return present
+        return _event_ids(connection, self._find_waiting, row_ids)
 
     def take(self, connection: Connection, row_ids: Mapping[uuid.UUID, int]) -> set[uuid.UUID]:
-        """Delete the rows of these events. Returns the events that still had one."""
-        # Read first, without locks. To delete a row that was rolled back would lock its gap, and stop other inserts.
-        present = self.present(connection, list(row_ids.values()))
-        taken = set()
-        # One at a time. For a list of ids, MySQL may scan a small table, and wait for the rows of other transactions.
-        for event_id, row_id in row_ids.items():
-            if event_id in present and connection.execute(self._delete, {"row_id": row_id}).rowcount == 1:
-                taken.add(event_id)
+        """Delete the rows of these events, none of which was rolled back. Returns the events that still waited."""
+        ids = list(row_ids.values())
+        deleted = 0
+        for some in batched(ids, _MAX_IDS):
+            deleted += connection.exec_driver_sql(self._delete(connection, some)).rowcount
+        if deleted == len(ids):
+            return set(row_ids)
+        # After a COMMIT in SQL, the poller has recorded some of them. It leaves their rows, and we have deleted ours.
+        taken = row_ids.keys() - _event_ids(connection, self._find, ids)
+        if len(taken) != deleted:
+            raise RecordingError(
+                "rows of record_at_commit() have vanished during the commit; does another task use this connection?"
+                " Nothing was committed"
+            )
         return taken
+
+    def _delete(self, connection: Connection, row_ids: Sequence[int]) -> str:
+        table = connection.dialect.identifier_preparer.format_table(self._table)
+        where = f"WHERE id IN ({','.join(map(str, row_ids))}) AND ended_at IS NULL"
+        if connection.dialect.name == "sqlite":
+            return f"DELETE FROM {table} {where}"  # noqa: S608
+        # Through the index of ``ended_at``, or by a scan, the server would lock the gaps where other transactions
+        # insert. Only the syntax for several tables takes a hint.
+        return f"{on_latest(connection)}DELETE {table} FROM {table} FORCE INDEX (PRIMARY) {where}"
+
+
+def _event_ids(connection: Connection, find: Select[bytes], row_ids: Sequence[int]) -> set[uuid.UUID]:
+    event_ids: set[uuid.UUID] = set()
+    for some in batched(row_ids, _MAX_IDS):
+        found = connection.scalars(find, {"ids": some})
+        event_ids.update(uuid.UUID(bytes=bytes(event_id)) for event_id in found)
+    return event_ids

@@ -1,0 +1,106 @@
+"""A ``Session`` that blocks an event loop must not wait for the channel of an ``AsyncSession`` on that loop."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+from sqlalchemy import event, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
+from tests.support.outbox import column, execute
+from zzol_relay import RecordingError
+
+pytestmark = pytest.mark.usefixtures("relay_tables")
+
+WAYS = {
+    "record": lambda relay, session, channel: relay.record(session, channel, "sync"),
+    "at the commit": lambda relay, session, channel: relay.record_at_commit(session, channel, "sync"),
+    "scheduled": lambda relay, session, channel: relay.record(session, channel, "sync", at=timedelta(hours=1)),
+}
+
+
+@pytest.fixture
+async def async_engine(engine):
+    made = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
+    yield made
+    await made.dispose()
+
+
+def commit(relay, engine, channel="room:A", way="at the commit"):
+    with Session(engine) as session, session.begin():
+        session.execute(text("SET SESSION innodb_lock_wait_timeout = 10"))
+        WAYS[way](relay, session, channel)
+
+
+def types(engine):
+    return column(engine, "SELECT event_type FROM zzol_outbox_event ORDER BY id")
+
+
+@ON_MARIADB_11_TOO
+@pytest.mark.parametrize("way", WAYS)
+async def test_it_fails_at_once_and_the_other_commits(way, producer, engine, async_engine):
+    # The channel is new in the first round.
+    for _ in range(2):
+        async with AsyncSession(async_engine) as holder, holder.begin():
+            await producer.arecord(holder, "room:A", "async")
+            with pytest.raises(RecordingError, match=r"AsyncSession on this event loop.*asyncio\.to_thread"):
+                commit(producer, engine, way=way)
+    assert types(engine) == ["async", "async"]
+    assert column(engine, "SELECT id FROM zzol_outbox_scheduled") == []
+
+
+@ON_ONE_DATABASE
+async def test_commits_of_both_kinds_race_for_one_channel(producer, engine, async_engine):
+    """The channel of ``record_at_commit()`` is locked only inside the commit, between two of its awaits."""
+
+    async def commit_async():
+        async with AsyncSession(async_engine) as session, session.begin():
+            await session.run_sync(producer.record_at_commit, "room:A", "async")
+
+    other = asyncio.create_task(commit_async())
+    locked = asyncio.Event()
+
+    @event.listens_for(async_engine.sync_engine, "before_cursor_execute")
+    def notice(connection, cursor, statement, *rest):
+        if "zzol_outbox_event" in statement:
+            locked.set()
+
+    await locked.wait()
+    with pytest.raises(RecordingError, match="AsyncSession on this event loop"):
+        commit(producer, engine)
+    await other
+    commit(producer, engine)
+    assert types(engine) == ["async", "sync"]
+
+
+@ON_ONE_DATABASE
+async def test_what_need_not_wait_for_the_loop_is_not_refused(producer, engine, async_engine):
+    async with AsyncSession(async_engine) as holder:
+        await producer.arecord(holder, "room:A", "async")
+        commit(producer, engine, "room:other")
+        on_a_thread = asyncio.create_task(asyncio.to_thread(commit, producer, engine))
+        await holder.commit()
+        await on_a_thread
+
+        # The server has ended this transaction, and the session does not know that.
+        await producer.arecord(holder, "room:A", "killed")
+        execute(engine, f"KILL {await holder.scalar(text('SELECT CONNECTION_ID()'))}")
+        commit(producer, engine)
+        await holder.invalidate()
+    assert types(engine) == ["async", "sync", "sync", "sync"]
+
+
+@ON_ONE_DATABASE
+async def test_the_first_mixed_use_warns(producer, engine, async_engine, caplog):
+    def warnings():
+        return [each for each in caplog.messages if "Session and an AsyncSession" in each]
+
+    async with AsyncSession(async_engine) as session, session.begin():
+        await producer.arecord(session, "room:A", "async")
+    await asyncio.to_thread(commit, producer, engine)
+    assert warnings() == []
+    commit(producer, engine)
+    commit(producer, engine)
+    assert len(warnings()) == 1
