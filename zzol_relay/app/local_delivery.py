@@ -1,0 +1,31 @@
+"""The adapters' delivery in an application's tests, which have neither Redis nor the relay's tables."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+
+from sqlalchemy.orm import Session
+
+from zzol_relay.app.internals import process_of
+from zzol_relay.app.relay import Relay
+from zzol_relay.base.events.event import Event
+from zzol_relay.base.redis.entry import Entry
+
+T = TypeVar("T")
+
+
+class LocalDelivery(Generic[T]):
+    """Gives an event to the function that gets it from Redis in production, encoded in the same way."""
+
+    def __init__(self, forward: Callable[[str, Sequence[Entry]], T]) -> None:
+        self._forward = forward
+
+    def prepare(self, relay: Relay, event: Event, session: Session | None = None) -> Callable[[], T]:
+        """Check and encode the event now, as recording does. Call the result when its transaction has committed."""
+        row = process_of(relay).outbox.recorder.dry_run(event, session)
+        fields = {"id": str(row.event_id), "type": event.type, "subject": event.channel}
+        encoded = [text.encode() for field in fields.items() for text in field]
+        entry = Entry("0-0", [*encoded, b"data", row.data])
+        return functools.partial(self._forward, event.stream, [entry])
