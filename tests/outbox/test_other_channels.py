@@ -25,7 +25,10 @@ def everything(relay, session, channel):
     """Each way to record, one after the other."""
     relay.record_at_commit(session, channel, "t")
     relay.record(session, channel, "t")
-    relay.record_all(session, [Event(channel, "t"), Event(f"{channel}-2", "t", event_id=uuid.uuid4())])
+    # The manual names the limit for ids of your own at SERIALIZABLE.
+    is_serializable = session.connection().get_isolation_level() == "SERIALIZABLE"
+    own_id = None if is_serializable else uuid.uuid4()
+    relay.record_all(session, [Event(channel, "t"), Event(f"{channel}-2", "t", event_id=own_id)])
     relay.record(session, Event(f"{channel}-3", "t", sequence=5))
     relay.cancel(session, relay.record(session, channel, "t", at=LATER).event_id)
     relay.record(session, channel, "t", at=LATER)
