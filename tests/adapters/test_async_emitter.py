@@ -1,21 +1,28 @@
 """``AsyncEmitter`` in one process: an application's own tests, the stored format, and what operators send again."""
 
 import asyncio
+import functools
+import inspect
 import json
+import threading
 import uuid
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import socketio
 from aiohttp import web
+from socketio.async_pubsub_manager import AsyncPubSubManager
+from socketio.packet import Packet
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from websockets.asyncio.client import connect
 
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.notes import Note, warned_names
 from tests.support.outbox import make_dead
 from tests.support.streams import entries
 from tests.support.waiting import until
@@ -180,3 +187,146 @@ async def test_republished_and_foreign_entries_are_skipped(sio, engine, relay_ta
     assert "may have missed events" in caplog.text
     assert "could not forward an event" in caplog.text
     assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "warns"),
+    [
+        ([None], {}, True),
+        ([], {"to": None}, True),
+        ([], {"room": None}, True),
+        (["user:None"], {}, True),
+        ([], {}, False),
+        ([None], {"room": "A"}, False),
+    ],
+)
+async def test_a_recipient_that_may_be_an_unflushed_key_warns_once(sio, arguments, options, warns, caplog, request):
+    engine = create_async_engine("sqlite+aiosqlite://")
+    emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
+    async with AsyncSession(engine) as session:
+        await session.run_sync(lambda target: Note.metadata.create_all(target.connection()))
+        await emitter.emit(session, "after a flush", 1, *arguments, **options)
+        for _ in range(2):
+            session.add(Note())
+            await emitter.emit(session, request.node.name, 1, *arguments, **options)
+        await session.commit()
+    await engine.dispose()
+    assert warned_names(caplog) == [request.node.name] * warns
+
+
+async def test_an_unflushed_recipient_also_warns_in_production(sio, sqlite_engine, make_relay, caplog):
+    emitter = AsyncEmitter(make_relay(sqlite_engine, start=False), sio, "room")
+    Note.metadata.create_all(sqlite_engine)
+    with Session(sqlite_engine) as session:
+        session.add(note := Note())
+        await emitter.emit(session, "private note", to=note.id)
+        session.add(note := Note())
+        await emitter.enter_room(session, "sid", f"note:{note.id}")
+        session.commit()
+    assert warned_names(caplog) == ["private note", "enter_room"]
+
+
+def test_the_signature_of_emit_has_no_sentinel():
+    assert inspect.signature(AsyncEmitter.emit).parameters["to"].default is None
+    assert inspect.iscoroutinefunction(AsyncEmitter.emit)
+
+
+async def test_an_awaited_commit_has_sent_the_encoded_frames(sio, monkeypatch):
+    dumps = functools.partial(json.dumps, default=list)
+    monkeypatch.setattr(Packet, "json", SimpleNamespace(dumps=dumps, loads=json.loads))
+    engine = create_async_engine("sqlite+aiosqlite://")
+    emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
+    scores = {"ann": 3}
+    async with client_of(sio), AsyncSession(engine) as session:
+        await emitter.emit(session, "scores", scores.values(), to="A")
+        scores.clear()
+        with mock.patch.object(sio.eio, "send_packet") as send:
+            await session.commit()
+            assert [call.args[1].data for call in send.await_args_list] == ['2["scores",[3]]']
+    await engine.dispose()
+
+
+@pytest.mark.parametrize("autospec", [None, True])
+async def test_a_mock_of_the_class_gets_the_call(sio, autospec):
+    engine = create_async_engine("sqlite+aiosqlite://")
+    emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
+    with mock.patch.object(socketio.AsyncServer, "emit", autospec=autospec) as emit:
+        async with AsyncSession(engine) as session:
+            await emitter.emit(session, "moved", 4, None)
+            await session.commit()
+    await engine.dispose()
+    emit.assert_awaited_once_with(*([sio] if autospec else []), "moved", 4)
+
+
+@ON_ONE_DATABASE
+async def test_a_session_that_would_block_its_own_loop_fails_at_once(sio, engine, relay_tables, make_relay, caplog):
+    relay = make_relay(engine)
+    emitter = AsyncEmitter(relay, sio, "room")
+    async_engine = create_async_engine(engine.url.set(drivername="mysql+aiomysql"))
+    async with AsyncSession(async_engine) as holder:
+        # An emit locks its channel only during the commit. This holds the lock for as long as the test needs.
+        await relay.arecord(holder, "room:all", "held")
+        with pytest.raises(RecordingError, match="AsyncSession on this event loop"):
+            await commit(engine, emitter.emit, "blocked")
+        await holder.commit()
+    assert "record on one event loop" in caplog.text
+    await async_engine.dispose()
+
+
+@ON_ONE_DATABASE
+async def test_a_client_gets_nothing_that_was_committed_before_the_start(sio, engine, relay_tables, make_relay):
+    relay = make_relay(engine, mode="polling", worker=False, start=False)
+    emitter = AsyncEmitter(relay, sio, "room")
+    await commit(engine, emitter.emit, "stale")
+    await commit(engine, emitter.close_room, "A")
+    async with emitter, client_of(sio) as (client, sid):
+        await commit(engine, emitter.emit, "new")
+        assert relay.run_once() == 3
+        assert await client.recv() == '42["new"]'
+        assert "A" in sio.rooms(sid)
+
+
+@ON_ONE_DATABASE
+async def test_a_client_that_is_connected_at_the_start_gets_the_backlog(sio, engine, relay_tables, make_relay):
+    relay = make_relay(engine, mode="polling", worker=False)
+    emitter = AsyncEmitter(relay, sio, "room")
+    async with client_of(sio) as (client, _):
+        await commit(engine, emitter.emit, "waiting")
+        async with emitter:
+            relay.run_once()
+            assert await client.recv() == '42["waiting"]'
+
+
+@pytest.mark.parametrize("fault", ["hangs", "fails"])
+async def test_the_start_goes_on_without_the_database(sio, sqlite_engine, make_relay, fault, monkeypatch, caplog):
+    relay = make_relay(sqlite_engine, mode="polling", worker=False)
+    emitter = AsyncEmitter(relay, sio, "room")
+    is_back = threading.Event()
+
+    def read(*_):
+        if fault == "hangs":
+            is_back.wait(30)
+        raise OSError
+
+    monkeypatch.setattr("zzol_relay.socketio.backlog._unpublished_ids", read)
+    if fault == "hangs":
+        monkeypatch.setattr("zzol_relay.socketio.backlog._READ_TIMEOUT_SECONDS", 0.01)
+    async with emitter, client_of(sio) as (client, _):
+        assert "may get old events" in caplog.text
+        is_back.set()
+        await commit(sqlite_engine, emitter.emit, "new")
+        relay.run_once()
+        assert await client.recv() == '42["new"]'
+
+
+async def test_a_test_with_a_message_queue_still_publishes_to_it():
+    manager = AsyncPubSubManager()
+    manager._publish = mock.AsyncMock()
+    sio = socketio.AsyncServer(async_mode="aiohttp", client_manager=manager)
+    engine = create_async_engine("sqlite+aiosqlite://")
+    emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
+    async with AsyncSession(engine) as session:
+        await emitter.emit(session, "moved", 4, to="A")
+        await session.commit()
+    await engine.dispose()
+    assert manager._publish.await_args.args[0]["event"] == "moved"

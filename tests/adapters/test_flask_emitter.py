@@ -1,14 +1,21 @@
 """``Emitter`` in an application's own tests: no Redis and no tables. ``test_differential.py`` has real clients."""
 
+import functools
+import json
+import threading
 import uuid
 from contextlib import suppress
 from datetime import datetime
+from types import SimpleNamespace
+from unittest import mock
 
 import flask
 import pytest
-from flask_socketio import SocketIO
+from flask_socketio import SocketIO, send
 from flask_sqlalchemy import SQLAlchemy
+from socketio.packet import Packet
 
+from tests.support.notes import Note, warned_names
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InvalidEventError, PayloadTooLargeError, Stream, UnknownStreamError
 from zzol_relay.flask import Emitter, FlaskRelay
@@ -20,7 +27,7 @@ class Game:
         self.app.config.update(SQLALCHEMY_DATABASE_URI=url, ZZOL_REDIS_URL=redis_url)
         self.db = SQLAlchemy(self.app)
         self.session = self.db.session
-        socketio = SocketIO(self.app, async_mode="threading")
+        socketio = self.socketio = SocketIO(self.app, async_mode="threading")
         self.relay = FlaskRelay(self.db, [Stream(name="io"), Stream(name="room")])
         self.relay.init_app(self.app)
         self.emitter = Emitter(self.relay, "io")
@@ -173,3 +180,113 @@ def test_a_test_that_starts_the_relay_gets_its_events_through_redis(sqlite_engin
 def test_any_collection_of_sids_is_skipped(game, kind):
     game.handle(lambda: (game.emitter.server_emit("others", skip_sid=kind([flask.request.sid])), game.session.commit()))
     assert (names(game.ann), names(game.bob)) == ([], ["others"])
+
+
+@pytest.mark.parametrize(
+    ("method", "options", "warns"),
+    [
+        ("server_emit", {"to": None}, True),
+        ("server_emit", {"room": None}, True),
+        ("server_emit", {"to": ["A", "user:None"]}, True),
+        ("emit", {"to": None}, True),
+        ("emit", {"room": None, "broadcast": True}, True),
+        ("emit", {"to": "user:None"}, True),
+        ("server_emit", {}, False),
+        ("server_emit", {"to": None, "room": "A"}, False),
+        ("server_emit", {"to": "Nonesuch"}, False),
+        ("emit", {}, False),
+        ("emit", {"broadcast": True}, False),
+    ],
+)
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_a_recipient_that_may_be_an_unflushed_key_warns_once(game, method, options, warns, caplog, request):
+    emit = getattr(game.emitter, method)
+
+    @game.handle
+    def handler():
+        Note.metadata.create_all(game.db.engine)
+        emit("after a flush", **options)
+        for _ in range(2):
+            game.session.add(Note())
+            emit(request.node.name, "secret", **options)
+        game.session.commit()
+
+    assert warned_names(caplog) == [request.node.name] * warns
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("is_spied_on", [False, True])
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_data_needs_only_to_suit_the_encoder(game, is_spied_on, monkeypatch):
+    dumps = functools.partial(json.dumps, default=lambda value: getattr(value, "name", None) or list(value))
+    monkeypatch.setattr(Packet, "json", SimpleNamespace(dumps=dumps, loads=json.loads))
+    if is_spied_on:
+        monkeypatch.setattr(game.socketio, "emit", mock.Mock(wraps=game.socketio.emit))
+    data = ({"ann": 3}.values(), SimpleNamespace(name="bob", lock=threading.Lock()))
+    game.handle(lambda: (game.emitter.emit("scores", data), game.session.commit()))
+    assert game.ann.get_received()[0]["args"] == [[3], "bob"]
+
+
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_a_test_gets_the_frames_that_were_encoded_at_the_call(game, monkeypatch):
+    @game.handle
+    def handler():
+        with monkeypatch.context() as patch:
+            patch.setattr(Packet, "json", SimpleNamespace(dumps=functools.partial(json.dumps, default=str)))
+            game.emitter.emit("at", datetime(2026, 1, 2))
+        game.session.commit()
+
+    assert game.ann.get_received()[0]["args"] == ["2026-01-02 00:00:00"]
+
+
+@pytest.mark.parametrize("place", ["instance", "class", "server"])
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_a_spy_on_socketio_gets_the_call(game, place, monkeypatch):
+    owner = {"instance": game.socketio, "class": SocketIO, "server": game.socketio.server}[place]
+    emit = owner.emit
+    calls = []
+
+    @functools.wraps(emit)
+    def spy(*arguments, **options):
+        calls.append((*arguments[-2:], options["to"]))
+        emit(*arguments, **options)
+
+    monkeypatch.setattr(owner, "emit", spy)
+
+    @game.handle
+    def handler():
+        board = [1]
+        game.emitter.emit("moved", board, broadcast=True)
+        board.append(2)
+        game.session.commit()
+
+    assert calls == [("moved", [1], None)]
+    assert names(game.bob) == ["moved"]
+
+
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_an_application_without_socketio_emits_to_the_test_clients_of_the_site(game):
+    admin = flask.Flask("admin")
+    admin.config.update(game.app.config)
+    game.db.init_app(admin)
+    game.relay.init_app(admin)
+    with admin.app_context():
+        game.emitter.server_emit("notice")
+        game.session.commit()
+        game.db.engine.dispose()
+    assert names(game.ann) == ["notice"]
+
+
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_the_guides_replacements_for_send(game):
+    @game.handle
+    def handler():
+        send({"a": 1})
+        send({"a": 1}, json=True)
+        game.emitter.emit("message", {"a": 1})
+        game.emitter.emit("json", {"a": 1})
+        game.session.commit()
+
+    received = game.ann.get_received()
+    assert len(received) == 4
+    assert received[:2] == received[2:]

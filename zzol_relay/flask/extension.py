@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay import migrations
 from zzol_relay.app import Relay
+from zzol_relay.app.adapters import log_loss
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
@@ -53,7 +54,8 @@ class FlaskRelay:
         self._streams = tuple(streams)
         self._worker = worker
         self._declarations: list[Callable[[Lifecycle], None]] = []
-        self._lifecycles: weakref.WeakSet[Lifecycle] = weakref.WeakSet()
+        self._lifecycles: weakref.WeakKeyDictionary[Lifecycle, None] = weakref.WeakKeyDictionary()
+        """In the order of their creation."""
 
     def init_app(self, app: Flask) -> None:
         """Create the application's relay, without connecting. Call it after your other extensions' ``init_app``.
@@ -74,7 +76,7 @@ class FlaskRelay:
             declaration(lifecycle)
         lifecycle.start_with_first_request()
         app.extensions[_EXTENSION_NAME] = lifecycle
-        self._lifecycles.add(lifecycle)
+        self._lifecycles[lifecycle] = None
 
     @property
     def current(self) -> Relay:
@@ -93,7 +95,14 @@ class FlaskRelay:
         *,
         at: datetime | timedelta | None = None,
     ) -> Event:
-        """Like ``Relay.record``. Call it before the commit: ``relay.record(db.session, "room:ABCD", "created")``."""
+        """Like ``Relay.record``. Call it after a flush and before the commit.
+
+        ::
+
+            db.session.flush()
+            relay.record(db.session, f"room:{room.id}", "created")
+            db.session.commit()
+        """
         return self.current.record(target, channel, type, data, at=at)
 
     def listener(self, stream: str, *, on_loss: Callable[[Loss], None] | None = None) -> Callable[[L], L]:
@@ -108,9 +117,7 @@ class FlaskRelay:
 
         Each call has a new application context. It must be quick, because it blocks the relay's event loop.
         """
-        names = tuple(each.name for each in self._streams)
-        if stream not in names:
-            raise UnknownStreamError(stream, names)
+        self._check_stream(stream)
         _refuse_async(on_loss, "on_loss")
 
         def decorate(listener: L) -> L:
@@ -170,6 +177,11 @@ class FlaskRelay:
         """
         self._lifecycle().start()
 
+    def _check_stream(self, stream: str) -> None:
+        names = tuple(each.name for each in self._streams)
+        if stream not in names:
+            raise UnknownStreamError(stream, names)
+
     def _add(self, declaration: Callable[[Lifecycle], None]) -> None:
         """Apply a declaration to present and future applications."""
         for lifecycle in tuple(self._lifecycles):
@@ -202,9 +214,17 @@ def relay_of(target: object) -> Relay | None:
     return None
 
 
-def add_adapter(relay: FlaskRelay, stream: str, owner: object) -> None:
-    """Keep hubs and other adapters off this stream, in each application."""
+def add_emitter(relay: FlaskRelay, stream: str, owner: object, forward: Listener) -> None:
+    """In each application, subscribe to this stream, and keep hubs and other adapters off it."""
+    relay._check_stream(stream)
     relay._add(lambda lifecycle: process_of(lifecycle.relay).adapter_streams.add_adapter(stream, owner))
+    declared = DeclaredListener(stream, forward, log_loss, is_emitter=True)
+    relay._add(lambda lifecycle: lifecycle.add_listener(declared))
+
+
+def applications_of(relay: FlaskRelay) -> list[Flask]:
+    """From the oldest to the newest."""
+    return [lifecycle.app for lifecycle in tuple(relay._lifecycles)]
 
 
 def session_of(relay: FlaskRelay) -> Session:

@@ -22,6 +22,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.private_access import call_before_exit, check_exit_hook
 from zzol_relay.flask.contexts import in_app_context
+from zzol_relay.socketio.backlog import without_backlog
 from zzol_relay.subscriptions.subscription import Listener, Loss
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class DeclaredListener(NamedTuple):
     stream: str
     listener: Listener
     on_loss: Callable[[Loss], None]
+    is_emitter: bool = False
 
 
 class Lifecycle:
@@ -137,8 +139,12 @@ class Lifecycle:
         if self._listeners:
             _warn_if_not_patched(self.app)
         for declared in self._listeners:
-            self._warn_if_duplicate(declared)
-            listener = in_app_context(self.app, declared.listener)
+            listener: Listener = in_app_context(self.app, declared.listener)
+            has_clients = "socketio" in self.app.extensions
+            if has_clients or not declared.is_emitter:
+                self._warn_if_duplicate(declared)
+            if has_clients and declared.is_emitter and process.is_running():
+                listener = without_backlog(self.relay, declared.stream, listener)
             on_loss = in_app_context(self.app, declared.on_loss)
             process.subscribe_in_background(declared.stream, listener, on_loss)
 

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import copy
-import functools
 import numbers
 import uuid
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -15,7 +12,7 @@ from zzol_relay.base.errors import InvalidEventError
 
 _EVENT_PACKET = 2
 """The packet type EVENT of the Socket.IO protocol."""
-_COLLECTIONS = (list, tuple, set, frozenset)
+COLLECTIONS = (list, tuple, set, frozenset)
 
 
 class UuidRoom(msgspec.Struct):
@@ -62,7 +59,7 @@ Command = Emit | RoomChange
 
 
 def emit_command(
-    server: Any,
+    packet_class: Any,
     event: str,
     data: Any,
     *,
@@ -78,8 +75,8 @@ def emit_command(
         name = "ignore_queue" if ignore_queue else "callback"
         raise InvalidEventError(name, "it works only within one process; remove it, or keep Socket.IO's own emit()")
     namespace = namespace or "/"
-    skipped = skip_sid if isinstance(skip_sid, _COLLECTIONS) else [skip_sid]
-    packet = server.packet_class(_EVENT_PACKET, namespace=namespace, data=[event, *_arguments_of(data)])
+    skipped = skip_sid if isinstance(skip_sid, COLLECTIONS) else [skip_sid]
+    packet = packet_class(_EVENT_PACKET, namespace=namespace, data=[event, *_arguments_of(data)])
     encoded = packet.encode()
     frames = encoded if isinstance(encoded, list) else [encoded]
     return Emit(
@@ -88,15 +85,6 @@ def emit_command(
         skip_sids=[_text("skip_sid", sid) for sid in skipped if sid],
         frames=[frame if isinstance(frame, str) else BinaryFrame(bytes(frame)) for frame in frames],
     )
-
-
-def native_emit(emit: Callable[..., Any], event: str, data: Any, options: dict[str, Any]) -> Callable[[], Any]:
-    """For tests: Socket.IO's own call, with the values that the arguments have now."""
-    options = copy.deepcopy(options)
-    if isinstance(options.get("skip_sid"), _COLLECTIONS):
-        # Socket.IO ignores any other collection.
-        options["skip_sid"] = list(options["skip_sid"])
-    return functools.partial(emit, event, copy.deepcopy(data), **options)
 
 
 def member_command(kind: type[EnterRoom | LeaveRoom], sid: object, room: object, namespace: str | None) -> RoomChange:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
+import functools
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
-from typing import Any, Self
+from typing import Any, Self, TypeVar, cast
 
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
@@ -14,18 +14,41 @@ from sqlalchemy.orm import Session, scoped_session
 from zzol_relay.app import Relay
 from zzol_relay.app.adapters import log, log_loss
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.background.tasks import LoopLocal, TaskSet
+from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.background.thread_pool import run_to_completion
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.connection import is_in_memory
-from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError, RecordingError, UnknownStreamError
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.socketio import commands
-from zzol_relay.socketio.forwarding import change_room, check_version, forward_async
+from zzol_relay.socketio.backlog import without_backlog
+from zzol_relay.socketio.forwarding import check_version, forward_async
+from zzol_relay.socketio.local_delivery import AsyncDelivery, EmitCall
+from zzol_relay.socketio.recipients import has_none_as_recipient, warn_if_unflushed
 from zzol_relay.socketio.sessions import Key, record_command
+from zzol_relay.subscriptions.subscription import Listener
 
 AnySession = AsyncSession | async_scoped_session[Any] | Session | scoped_session[Any]
-_Delivery = Callable[[], Awaitable[object]]
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+_EXPLICIT_NONE = object()
+_POSITION_OF_TO = 4
+"""Behind ``self``, ``session``, ``event`` and ``data``."""
+
+
+def _marking_explicit_none(emit: _Method) -> _Method:
+    """Pass ``_EXPLICIT_NONE`` if the caller's ``to`` is None. A sentinel as the default would show in the signature."""
+
+    @functools.wraps(emit)
+    async def call(*arguments: Any, **options: Any) -> None:
+        positional = list(arguments)
+        if len(positional) > _POSITION_OF_TO and positional[_POSITION_OF_TO] is None:
+            positional[_POSITION_OF_TO] = _EXPLICIT_NONE
+        if "to" in options and options["to"] is None:
+            options["to"] = _EXPLICIT_NONE
+        await emit(*positional, **options)
+
+    return cast(_Method, call)
 
 
 class AsyncEmitter:
@@ -35,15 +58,20 @@ class AsyncEmitter:
 
         emitter = AsyncEmitter(relay, sio, "socketio")
 
-        await emitter.emit(session, "moved", {"square": 4}, to="ABCD")
+        session.add(move)
+        await session.flush()
+        await emitter.emit(session, "moved", {"square": 4}, to=move.game_id)
         await session.commit()
+
+    Flush first: until then, generated keys and foreign keys are None, and ``to=None`` means all clients.
 
     ``stream`` is one of the relay's streams, which nothing else uses. Put ``async with emitter:`` into your lifespan.
     It forwards to the clients of this process, and starts and stops the relay unless that is running already.
 
     Calls with the same ``key`` keep their order. By default all share one, so their transactions commit one at a time.
 
-    With ``testing``, and on SQLite in memory, each commit calls the server itself. That needs no Redis and no tables.
+    With ``testing``, and on SQLite in memory, each commit sends to the clients itself. That needs no Redis and no
+    tables. If you mock the server's ``emit()``, the commit calls your mock.
     """
 
     def __init__(self, relay: Relay, server: Any, stream: str, *, testing: bool = False) -> None:
@@ -62,10 +90,11 @@ class AsyncEmitter:
         self._testing = read("testing", testing, bool)
         self._running: AsyncExitStack | None = None
         self._tasks = TaskSet()
-        self._delivery_lock = LoopLocal(asyncio.Lock)
+        self._local_delivery = AsyncDelivery(server)
         self._has_warned = False
         process_of(relay).adapter_streams.add_adapter(stream, self)
 
+    @_marking_explicit_none
     async def emit(
         self, session: AnySession, event: str, data: Any = None, to: Any = None, *, key: Key = None, **options: Any
     ) -> None:
@@ -74,13 +103,15 @@ class AsyncEmitter:
         Raises ``EventError`` for ``callback``, ``ignore_queue``, too much data, and a room that is no str, int or UUID.
         """
         target = _resolved(session)
-        if to is not None:
+        recipients = options
+        if to is _EXPLICIT_NONE:
+            recipients = options | {"to": None}
+        elif to is not None:
             options["to"] = to
-        command = commands.emit_command(self._server, event, data, **options)
-        delivery = None
-        if self._is_local(target):
-            delivery = commands.native_emit(self._server.emit, event, data, options)
-        await self._record(target, command, key, delivery, name=event)
+        if has_none_as_recipient(recipients):
+            warn_if_unflushed(_sync_session(target), str(event))
+        command = commands.emit_command(self._server.packet_class, event, data, **options)
+        await self._record(target, command, key, EmitCall(event, data, options))
 
     async def enter_room(
         self, session: AnySession, sid: str, room: Any, namespace: str | None = None, *, key: Key = None
@@ -110,7 +141,8 @@ class AsyncEmitter:
             if not process.is_running():
                 await stack.enter_async_context(self._relay)
             stack.push_async_callback(self._tasks.end)
-            await stack.enter_async_context(self._relay.subscribe(self._stream, self._forward, on_loss=log_loss))
+            listener = await self._listener()
+            await stack.enter_async_context(self._relay.subscribe(self._stream, listener, on_loss=log_loss))
             self._running = stack.pop_all()
         return self
 
@@ -120,6 +152,12 @@ class AsyncEmitter:
         if running is not None:
             await running.aclose()
 
+    async def _listener(self) -> Listener:
+        read_backlog = functools.partial(without_backlog, self._relay, self._stream, self._forward)
+        listener = await run_to_completion("backlog", read_backlog)
+        # Clients that are connected already may be waiting for those events.
+        return self._forward if self._server.eio.sockets else listener
+
     def _forward(self, stream: str, entries: Sequence[Entry]) -> None:
         forward_async(self._server, entries, self._tasks)
 
@@ -127,54 +165,29 @@ class AsyncEmitter:
         if self._testing:
             return True
         # Tests often replace only the application's sessions, and leave its engine as it is.
-        bind = (session.sync_session if isinstance(session, AsyncSession) else session).bind
+        bind = _sync_session(session).bind
         return process_of(self._relay).database.is_in_memory if bind is None else is_in_memory(bind.engine.url)
 
     async def _change_room(self, session: AnySession, change: commands.RoomChange, key: Key) -> None:
-        async def delivery() -> None:
-            change_room(self._server.manager, change)
-
-        target = _resolved(session)
-        await self._record(target, change, key, delivery if self._is_local(target) else None)
+        await self._record(_resolved(session), change, key)
 
     async def _record(
-        self,
-        session: AsyncSession | Session,
-        command: commands.Command,
-        key: Key,
-        delivery: _Delivery | None,
-        name: str | None = None,
+        self, session: AsyncSession | Session, command: commands.Command, key: Key, call: EmitCall | None = None
     ) -> None:
-        if delivery is None:
+        local = None
+        if self._is_local(session):
+            local = self._local_delivery.of(session, call)
+        else:
             self._warn_if_not_forwarding()
-        deliver = None if delivery is None else self._at_commit(session, delivery)
+        name = None if call is None else call.event
 
         def record(target: Session) -> None:
-            record_command(self._relay, target, command, stream=self._stream, key=key, name=name, deliver=deliver)
+            record_command(self._relay, target, command, stream=self._stream, key=key, name=name, local=local)
 
         if isinstance(session, AsyncSession):
             await session.run_sync(record)
         else:
             record(session)
-
-    def _at_commit(self, session: AsyncSession | Session, delivery: _Delivery) -> Callable[[], object]:
-        """The delivery as a plain function. Only the commit of an ``AsyncSession`` can wait for it."""
-        if isinstance(session, AsyncSession):
-            return lambda: await_(delivery())
-
-        async def in_order(started: Awaitable[object]) -> None:
-            async with self._delivery_lock.get():
-                await started
-
-        loop = asyncio.get_running_loop()
-
-        def deliver() -> None:
-            if loop.is_closed():
-                asyncio.run(in_order(delivery()))
-            else:
-                asyncio.run_coroutine_threadsafe(in_order(delivery()), loop)
-
-        return deliver
 
     def _warn_if_not_forwarding(self) -> None:
         if self._running is None and not self._has_warned and self._server.eio.sockets:
@@ -183,6 +196,10 @@ class AsyncEmitter:
                 "this process's Socket.IO clients get no recorded emits; add 'async with emitter:' to its lifespan",
                 extra={"stream": self._stream},
             )
+
+
+def _sync_session(session: AsyncSession | Session) -> Session:
+    return session.sync_session if isinstance(session, AsyncSession) else session
 
 
 def _resolved(session: AnySession) -> AsyncSession | Session:

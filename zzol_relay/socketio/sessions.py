@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable
 
 import msgspec
 from sqlalchemy.orm import Session
 
 from zzol_relay.app import Relay
 from zzol_relay.app.adapters import DEFAULT_KEY
-from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.pending_emits import track_emit
 from zzol_relay.socketio.commands import Command
+from zzol_relay.socketio.local_delivery import Prepare
+from zzol_relay.socketio.recipients import has_room_made_from_none, warn_if_unflushed
 
 Key = str | int | uuid.UUID | None
 
@@ -27,17 +27,21 @@ def record_command(
     stream: str,
     key: Key,
     name: str | None = None,
-    deliver: Callable[[], object] | None,
+    local: Prepare | None,
 ) -> None:
-    """Record the command. With ``deliver``, only check it, and call that function after the commit."""
+    """Record the command. With ``local``, only check it, and let the commit deliver it."""
     if not isinstance(key, Key):
         # The text of another object may differ each time, and each text would be a channel.
         raise InvalidEventError("key", f"pass a str, an int or a UUID, such as game.id, not {type(key).__name__}")
     data = msgspec.to_builtins(command)
     channel = f"{stream}:{DEFAULT_KEY if key is None else key}"
     outgoing = Event(channel, data["type"], data)
-    if deliver is None:
+    name = str(name or outgoing.type)
+    if has_room_made_from_none(command):
+        warn_if_unflushed(session, name)
+    deliver = None
+    if local is None:
         relay.record_at_commit(session, outgoing)
     else:
-        process_of(relay).outbox.recorder.dry_run(outgoing, session)
-    track_emit(session, str(name or outgoing.type), deliver)
+        deliver = local(relay, outgoing, session)
+    track_emit(session, name, deliver)

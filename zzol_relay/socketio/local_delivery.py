@@ -1,0 +1,126 @@
+"""The emitters' delivery in an application's tests: each commit forwards the encoded frames, as production does.
+
+There is one exception. If the application has put anything into the path of Socket.IO's ``emit()``, such as a mock, a
+spy, a subclass or a message queue, the commit calls ``emit()`` instead. That code would otherwise see nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable, Sequence
+from types import MethodType
+from typing import Any, NamedTuple
+
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from zzol_relay.app import Relay
+from zzol_relay.app.local_delivery import LocalDelivery
+from zzol_relay.base.background.tasks import LoopLocal, TaskSet
+from zzol_relay.base.database.sqlalchemy_versions import await_
+from zzol_relay.base.events.event import Event
+from zzol_relay.base.redis.entry import Entry
+from zzol_relay.socketio.commands import COLLECTIONS
+from zzol_relay.socketio.forwarding import forward, forward_async
+
+Prepare = Callable[[Relay, Event, Session], Callable[[], object]]
+"""Checks an event in place of recording it. The commit calls the result."""
+
+_MODULES_OF_PLAIN_EMITS = frozenset(
+    {"flask_socketio", "socketio.server", "socketio.manager", "socketio.async_server", "socketio.async_manager"}
+)
+
+
+class EmitCall(NamedTuple):
+    """The arguments for Socket.IO's own ``emit()``."""
+
+    event: str
+    data: Any
+    options: dict[str, Any]
+
+
+def flask_delivery(socketio: Any, call: EmitCall | None) -> Prepare:
+    """For a ``flask_socketio.SocketIO``. With None in its place, there are no clients."""
+    if socketio is None:
+        return LocalDelivery(lambda stream, entries: None).prepare
+    frames = LocalDelivery(lambda stream, entries: forward(socketio.server, entries))
+    return frames.prepare if call is None else _frames_or_call(frames, call, socketio, socketio.server)
+
+
+class AsyncDelivery:
+    """For a ``socketio.AsyncServer``. One instance per emitter."""
+
+    def __init__(self, server: Any) -> None:
+        self._server = server
+        self._frames = LocalDelivery(self._forward)
+        self._lock = LoopLocal(asyncio.Lock)
+
+    def of(self, session: AsyncSession | Session, call: EmitCall | None) -> Prepare:
+        """Only the commit of an ``AsyncSession`` can wait for the delivery. That of a ``Session`` schedules it."""
+        server = self._server
+        prepare_start = self._frames.prepare if call is None else _frames_or_call(self._frames, call, server, server)
+
+        def prepare(relay: Relay, event: Event, target: Session) -> Callable[[], object]:
+            start = prepare_start(relay, event, target)
+            if isinstance(session, AsyncSession):
+                return lambda: await_(start())
+            loop = asyncio.get_running_loop()
+            return lambda: self._schedule(start(), loop)
+
+        return prepare
+
+    async def _forward(self, stream: str, entries: Sequence[Entry]) -> None:
+        sends = TaskSet()
+        forward_async(self._server, entries, sends)
+        await asyncio.gather(*sends)
+
+    def _schedule(self, delivery: Awaitable[object], loop: asyncio.AbstractEventLoop) -> None:
+        async def in_order() -> None:
+            async with self._lock.get():
+                await delivery
+
+        if loop.is_closed():
+            asyncio.run(in_order())
+        else:
+            asyncio.run_coroutine_threadsafe(in_order(), loop)
+
+
+def _frames_or_call(
+    frames: LocalDelivery[Any], call: EmitCall, owner: Any, server: Any
+) -> Callable[[Relay, Event, Session], Callable[[], Any]]:
+    """``owner`` has the ``emit()`` that the application would call. A mock around the emitter's call is enough."""
+    emit = owner.emit
+    data = _snapshot(call.data)
+    options = _snapshot(call.options)
+    if isinstance(options.get("skip_sid"), COLLECTIONS):
+        # Socket.IO ignores any other collection.
+        options = options | {"skip_sid": list(options["skip_sid"])}
+
+    def prepare(relay: Relay, event: Event, session: Session) -> Callable[[], Any]:
+        forward_frames = frames.prepare(relay, event, session)
+
+        def deliver() -> Any:
+            if all(_is_plain(each) for each in (emit, server.emit, server.manager.emit)):
+                return forward_frames()
+            return emit(call.event, data, **options)
+
+        return deliver
+
+    return prepare
+
+
+def _is_plain(emit: Any) -> bool:
+    if type(emit) is not MethodType:
+        return False
+    # functools.wraps copies __module__, but not the globals.
+    module = getattr(emit.__func__, "__globals__", {}).get("__name__")
+    return module in _MODULES_OF_PLAIN_EMITS
+
+
+def _snapshot(value: Any) -> Any:
+    """The value as it is now, if Python can copy it. An encoder accepts more, such as an object with a lock."""
+    try:
+        return copy.deepcopy(value)
+    except Exception:
+        return value

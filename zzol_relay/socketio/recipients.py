@@ -1,0 +1,44 @@
+"""Warns once per event name if a recipient may have been read from an object that is not flushed yet.
+
+Such a key is None, and Socket.IO takes the recipient None for all clients. Check before the emitter's own flush.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from zzol_relay.app.adapters import log
+from zzol_relay.outbox.unflushed_keys import has_unflushed_objects, is_made_from_none
+from zzol_relay.socketio.commands import Command, Emit
+
+_MAX_WARNED_NAMES = 1000
+"""Further names get no warning. An application may build its names from data."""
+
+_warned_names: set[str] = set()
+
+
+def has_none_as_recipient(options: Mapping[str, Any]) -> bool:
+    """Whether the caller has passed ``to`` or ``room``, and nothing but None."""
+    given = [options[name] for name in ("to", "room") if name in options]
+    return bool(given) and all(recipient is None for recipient in given)
+
+
+def has_room_made_from_none(command: Command) -> bool:
+    """Whether it has a room such as ``user:None``."""
+    rooms = (command.rooms or []) if isinstance(command, Emit) else [command.room]
+    return any(isinstance(room, str) and is_made_from_none(room) for room in rooms)
+
+
+def warn_if_unflushed(session: Session, name: str) -> None:
+    if name in _warned_names or len(_warned_names) >= _MAX_WARNED_NAMES or not has_unflushed_objects(session):
+        return
+    _warned_names.add(name)
+    log.warning(
+        "an emitter's recipient is None or has None in its name, while the Session has unflushed objects. The wrong"
+        " clients, or all, may get the event. If the recipient is a generated key or a foreign key, call"
+        " session.flush() before you read that key. For a broadcast, leave out to= and room=",
+        extra={"event_name": name},
+    )
