@@ -9,16 +9,18 @@ import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import socketio
+from sqlalchemy.orm import Session
 from websockets.sync.client import connect
 
 from tests.support.outbox import column, execute
 from tests.support.pages import Page
 from tests.support.processes import ROOT
 from tests.support.streams import entries
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 from tests.support.web import request
 from zzol_relay import Event, InvalidEventError
 from zzol_relay.base.events.event import validate
@@ -178,3 +180,25 @@ def test_the_bounds_are_those_of_the_package():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert bounds
     assert bounds <= set(project["dependencies"])
+
+
+async def test_the_listener_for_a_synchronous_server(sqlite_engine, make_relay):
+    (call,) = re.findall(r"`(sio\.emit\(entry.*?)`", Page("tutorials/existing-app.md").text)
+    manager = socketio.PubSubManager()
+    manager._publish = mock.Mock()
+    sio = socketio.Server(async_mode="threading", client_manager=manager)
+    sio.eio.send_packet = send = mock.Mock()
+    manager.basic_enter_room("sid", "/", "A", eio_sid="socket")
+
+    def listener(stream, entries):
+        for entry in entries:
+            eval(call, {"sio": sio, "entry": entry})
+
+    relay = make_relay(sqlite_engine)
+    async with relay.subscribe("room", listener):
+        with Session(sqlite_engine) as session:
+            relay.record(session, "room:A", "moved", {"square": 4})
+            session.commit()
+        await until(lambda: send.called)
+    assert send.call_args.args[1].data == '2["moved",{"square":4}]'
+    manager._publish.assert_not_called()
