@@ -25,7 +25,7 @@ from zzol_relay.base.redis.keys import key_among, logical_stream
 from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.direct.redis.guard import Guards
-from zzol_relay.direct.redis.publisher import DirectPublisher, SyncDirectPublisher
+from zzol_relay.direct.redis.publisher import STALL_TIMEOUT_SECONDS, DirectPublisher, SyncDirectPublisher
 from zzol_relay.direct.requests import Requests
 from zzol_relay.hub.callback_timer import with_timers
 from zzol_relay.hub.sql.channel_log import ChannelLog
@@ -126,6 +126,10 @@ class RealTime(Part):
         self.callback_durations: dict[str, Histogram] = {}
         self.direct = DirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.direct_sync = SyncDirectPublisher(settings, streams, complete, observe, admit, event_types.check)
+        self.direct_outwaiting = SyncDirectPublisher(
+            settings, streams, complete, observe, admit, event_types.check, stall_timeout=STALL_TIMEOUT_SECONDS
+        )
+        """For the channel layer. Its sends wait through a stall of Redis, so they have connections of their own."""
         self.guards = Guards(settings, observe)
         self._build_readers()
         self._build_requests()
@@ -305,6 +309,7 @@ class RealTime(Part):
         self._is_closed = False
         self.direct.reopen()
         self.direct_sync.reopen()
+        self.direct_outwaiting.reopen()
 
     def _forget_readers(self, dead: set[LiveShard]) -> None:
         """The feeds stay, because the application's subscriptions and projections refer to them."""

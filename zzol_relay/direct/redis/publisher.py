@@ -28,6 +28,8 @@ from zzol_relay.base.telemetry import DirectCircuitChanged, DirectFailed, Direct
 from zzol_relay.direct.redis.commands import Completion, DirectCommands, PreparedEvent, refusal
 from zzol_relay.direct.redis.pipeline import DirectPipeline, QueueBudget
 
+STALL_TIMEOUT_SECONDS = 10.0
+"""How long a send of the channel layer waits for a silent Redis. An error there closes the sender's socket."""
 _MIN_FLUSH_SECONDS = 0.05
 
 
@@ -134,7 +136,10 @@ class DirectPublisher:
 
 class SyncDirectPublisher:
     """Publishes from any thread, one event at a time. Eight threads may publish at once; others wait up to
-    ``redis_timeout``."""
+    ``redis_timeout``.
+
+    With ``stall_timeout``, an event waits so long for a Redis that accepts connections but does not answer.
+    """
 
     def __init__(
         self,
@@ -144,11 +149,15 @@ class SyncDirectPublisher:
         observe: Observer = lambda event: None,
         admit: Callable[[str], None] = lambda stream: None,
         check: DataCheck = lambda event, data: data,
+        *,
+        stall_timeout: float = 0.0,
     ) -> None:
         self._timeout = settings.redis_timeout
+        self._stall_timeout = stall_timeout
         self._observe = observe
         self._commands = DirectCommands(settings, streams, complete, admit, check)
-        self._servers = Servers(settings.redis_url, timeout=settings.redis_timeout)
+        reply_timeout = max(self._timeout, stall_timeout)
+        self._servers = Servers(settings.redis_url, timeout=self._timeout, reply_timeout=reply_timeout)
         self._slots = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self._connections = MAX_CONNECTIONS
         self._closed = False
@@ -156,7 +165,7 @@ class SyncDirectPublisher:
     def publish(self, event: Event, *, once: bool = False) -> str:
         """Publish one event and return its entry id. See ``Relay.publish_sync``."""
         _, prepared = self._commands.prepare(event, once)
-        if not self._slots.acquire(timeout=self._timeout):
+        if not self._slots.acquire(timeout=max(self._timeout, self._stall_timeout)):
             self._observe(DirectFailed("full", 1))
             raise BrokerUnavailableError("too many events wait for Redis already; nothing was written")
         try:
@@ -197,11 +206,26 @@ class SyncDirectPublisher:
         """Accept events again after ``close``."""
         self._closed = False
 
+    def _check_keys(self) -> None:
+        """The check has connections with ``redis_timeout``. It adds no event, so it may be repeated during a stall."""
+        deadline = time.monotonic() + self._stall_timeout
+        while True:
+            began = time.monotonic()
+            try:
+                self._commands.keys.check()
+                return
+            except RedisError:
+                now = time.monotonic()
+                # A Redis that is gone refuses the connection at once.
+                is_stalled = now - began >= self._timeout
+                if not is_stalled or now >= deadline:
+                    raise
+
     def _send(self, prepared: PreparedEvent, *, with_script: bool) -> Any:
         """Redis's reply, or an exception."""
         try:
             if self._commands.keys.is_stale():
-                self._commands.keys.check()
+                self._check_keys()
             self._commands.locate(prepared)
             if prepared.once:
                 command = self._commands.add_once(prepared, with_script=with_script)

@@ -145,8 +145,10 @@ class ClusterNodes:
 class Servers:
     """redis-py clients by key, made by ``connect``. Any thread may use them. They connect at the first command."""
 
-    def __init__(self, url: str, *, timeout: float, on_connect: OnConnect | None = None) -> None:
-        self._connect = functools.partial(connect, timeout=timeout, on_connect=on_connect)
+    def __init__(
+        self, url: str, *, timeout: float, reply_timeout: float | None = None, on_connect: OnConnect | None = None
+    ) -> None:
+        self._connect = functools.partial(connect, timeout=timeout, reply_timeout=reply_timeout, on_connect=on_connect)
         self._url = cluster_url(url)
         self._nodes = None if self._url is None else ClusterNodes(self._url, timeout)
         self._lock = threading.Lock()

@@ -49,16 +49,22 @@ class NotConnectedError(RedisConnectionError):
 
 
 def connect(
-    url: str, *, timeout: float, on_connect: OnConnect | None = None, on_lost: Callable[[], None] = lambda: None
+    url: str,
+    *,
+    timeout: float,
+    reply_timeout: float | None = None,
+    on_connect: OnConnect | None = None,
+    on_lost: Callable[[], None] = lambda: None,
 ) -> redis.Redis:
     """A client for one server; it connects at the first command.
 
     ``url`` names a server or its Sentinels. ``on_lost`` is called when the server does not answer, or says that another
-    one may be responsible. Raises ``ConfigurationError``.
+    one may be responsible. ``reply_timeout`` replaces ``timeout`` once the server has accepted the connection.
+    Raises ``ConfigurationError``.
     """
     check_redis_py()
     options: dict[str, Any] = {
-        "socket_timeout": timeout,
+        "socket_timeout": reply_timeout or timeout,
         "socket_connect_timeout": timeout,
         "retry": Retry(NoBackoff(), 0),
         "decode_responses": True,
