@@ -13,11 +13,13 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from asgiref.sync import SyncToAsync, sync_to_async
+from asgiref.sync import AsyncToSync, SyncToAsync, sync_to_async
+from django.conf import settings
 from django.db import connections
 from django.db.backends.signals import connection_created
 
 from zzol_relay.base.errors import RecordingError
+from zzol_relay.django.block_owners import may_own_block, watch_blocks
 from zzol_relay.django.transactions import in_own_block
 
 _THREAD_TIMEOUT_SECONDS = 60.0
@@ -40,11 +42,15 @@ async def ask_caller(alias: str, work: Callable[[], bool]) -> bool:
 
     Returns False without that call if the caller cannot be in a transaction.
     """
-    if not _has_any_transaction(alias):
+    in_transaction = _in_transaction(alias)
+    if not in_transaction:
         return False
     wrapper = _by_thread.get((threading.get_ident(), alias))
     if wrapper is not None and in_own_block(wrapper):
         return contextvars.copy_context().run(_with_connection, wrapper, work)
+    if not _has_sync_caller() and not any(map(may_own_block, in_transaction)):
+        # The transactions are those of others. The thread of sync_to_async() may be busy, or may wait for this call.
+        return False
     if _is_on_thread_of_other_loop():
         # This thread is the caller's, and has no transaction. sync_to_async() would wait for it for ever.
         return False
@@ -72,16 +78,27 @@ async def ask_caller(alias: str, work: Callable[[], bool]) -> bool:
 
 def _track(connection: Any, **signal: object) -> None:
     _connected[id(connection)] = connection
+    if getattr(settings, "CHANNEL_LAYERS", None):
+        watch_blocks(connection)
     # A copy has the same alias.
     if connection in connections.all(initialized_only=True):
         _by_thread[threading.get_ident(), connection.alias] = connection
 
 
-def _has_any_transaction(alias: str) -> bool:
-    """Whether any thread is inside ``atomic()``. A caller that waits for us cannot enter or leave its block."""
+def _in_transaction(alias: str) -> list[Any]:
+    """The connections that are inside ``atomic()``. A caller that waits for us cannot enter or leave its block."""
     # valuerefs() makes a copy, so other threads may connect meanwhile.
     wrappers = (reference() for reference in _connected.valuerefs())
-    return any(each is not None and each.alias == alias and each.in_atomic_block for each in wrappers)
+    return [each for each in wrappers if each is not None and each.alias == alias and each.in_atomic_block]
+
+
+def _has_sync_caller() -> bool:
+    """Whether ``async_to_sync()`` has started this task or its loop. True if asgiref no longer tells."""
+    by_context = getattr(AsyncToSync, "executors", None)
+    by_loop = getattr(AsyncToSync, "loop_thread_executors", None)
+    if by_context is None or by_loop is None:
+        return True
+    return getattr(by_context, "current", None) is not None or asyncio.get_running_loop() in by_loop
 
 
 def _with_connection(wrapper: Any, work: Callable[[], bool]) -> bool:
