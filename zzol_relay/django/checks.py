@@ -11,7 +11,7 @@ from typing import Any, Literal
 from django import db
 from django.apps import AppConfig
 from django.core import checks
-from django.db import router, transaction
+from django.db import connections, router, transaction
 from django.utils.module_loading import autodiscover_modules
 
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
@@ -57,6 +57,7 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
         for alias, relay in relays.items():
             report = check_all(relay.settings, engine=engine_of(alias))
             messages += _messages(alias, report)
+            messages += _check_sqlite(alias)
             # Django would wait forever for an unresponsive server.
             is_unavailable = any(line.name == "database" and line.verdict == "fail" for line in report)
             if router.routers and not is_unavailable:
@@ -73,6 +74,22 @@ def _check_consumers() -> list[checks.CheckMessage]:
     except (ConfigurationError, UnknownStreamError) as error:
         return [checks.Error(f"in a consumers.py: {error}", id="zzol_relay.consumers")]
     return []
+
+
+def _check_sqlite(alias: str) -> list[checks.CheckMessage]:
+    """SQLite does not wait for the lock if a transaction reads first and writes later."""
+    wrapper = connections[alias]
+    mode = str(wrapper.settings_dict["OPTIONS"].get("transaction_mode")).upper()
+    if wrapper.vendor != "sqlite" or mode in ("IMMEDIATE", "EXCLUSIVE"):
+        return []
+    return [
+        checks.Warning(
+            'the relay also writes to this SQLite file, so your transactions can fail with "database is locked"',
+            hint=f'add "OPTIONS": {{"transaction_mode": "IMMEDIATE"}} to DATABASES["{alias}"]',
+            obj=alias,
+            id="zzol_relay.sqlite",
+        )
+    ]
 
 
 def _check_routers(alias: str) -> list[checks.CheckMessage]:
