@@ -103,6 +103,66 @@ class TestWithoutDatabase(SimpleTestCase):
         with self.assertRaisesRegex(ConfigurationError, "runworker"):
             await layer.send("jobs", {})
 """
+LIVE_SETTINGS = """
+DATABASES["default"] |= {"TEST": {"NAME": "test.sqlite3"}, "OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+ZZOL_RELAY["autostart"] = True
+ASGI_APPLICATION = "live_asgi.application"
+"""
+LIVE_ASGI = """
+import django
+from asgiref.sync import async_to_sync
+from channels.generic.websocket import JsonWebsocketConsumer
+from django.db import transaction
+
+django.setup()
+
+class Player(JsonWebsocketConsumer):
+    groups = ["game-7"]
+
+    @transaction.atomic
+    def receive_json(self, id):
+        async_to_sync(self.channel_layer.group_send)("game-7", {"type": "game.over", "id": id})
+
+    def game_over(self, message):
+        self.send_json(message["id"])
+
+application = Player.as_asgi()
+"""
+LIVE_TESTS = """
+import multiprocessing
+import os
+
+from channels.testing import ChannelsLiveServerTestCase
+from django.contrib.auth.models import Group as Game
+from django.test import TransactionTestCase
+from websockets.sync.client import connect
+
+from layer_moves import finish
+
+multiprocessing.set_start_method(os.environ["START_METHOD"], force=True)
+
+class TestLive(ChannelsLiveServerTestCase):
+    serve_static = False
+
+    def test_first(self):
+        with connect(self.live_server_ws_url, proxy=None, open_timeout=30) as player:
+            finish(Game(pk=7))
+            assert player.recv(30) == "7"
+            player.send("8")
+            assert player.recv(30) == "8"
+
+    test_second = test_first
+
+class TestBefore(TransactionTestCase):
+    def test_nothing(self):
+        pass
+
+    @classmethod
+    def tearDownClass(cls):
+        super().tearDownClass()
+        # As after a TestCase, the relay runs when the server starts.
+        finish(Game(pk=7))
+"""
 
 
 @pytest.mark.parametrize(
@@ -113,16 +173,30 @@ def test_existing_tests_need_no_fixture(command, says, tmp_path):
     guide.programs["layer_settings.py"] = SETTINGS + guide.programs["layer_settings.py"]
     guide.programs["test_game.py"] = TESTS
     guide.write_programs(tmp_path)
+    assert says in run_tests(command, tmp_path)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("start_method", ["fork", "spawn"])
+def test_each_test_reaches_its_live_server(start_method, redis_server, tmp_path):
+    guide = Page("guides/channels.md", {"redis://127.0.0.1:6379/0": redis_server.url})
+    guide.programs["layer_settings.py"] = SETTINGS + guide.programs["layer_settings.py"] + LIVE_SETTINGS
+    guide.programs |= {"live_asgi.py": LIVE_ASGI, "test_live.py": LIVE_TESTS}
+    guide.write_programs(tmp_path)
+    assert "Ran 3 tests" in run_tests("django test", tmp_path, START_METHOD=start_method)
+
+
+def run_tests(command, folder, **variables):
     env = {"DJANGO_SETTINGS_MODULE": "layer_settings", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(
         [sys.executable, "-m", *command.split()],
-        cwd=tmp_path,
-        env=os.environ | env,
+        cwd=folder,
+        env=os.environ | env | variables,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         timeout=110,
     )
     assert done.returncode == 0, done.stdout
-    assert says in done.stdout
     assert "Traceback" not in done.stdout
+    return done.stdout

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from django.apps import AppConfig, apps
 from django.core import checks, signals
+from django.db import connections
 from django.db.models.signals import pre_migrate
 
 from zzol_relay.django.callers import track_connections
 from zzol_relay.django.checks import check_relay
 from zzol_relay.django.config import SETTING, configs, store_database_names
+from zzol_relay.django.live_server import is_starting_live_server
 from zzol_relay.django.logins import watch_logins
 from zzol_relay.django.relays import reset_relays, running_relay
 from zzol_relay.django.replicas import forget_routers
@@ -30,6 +33,8 @@ class RelayConfig(AppConfig):
         pre_migrate.connect(create_tables, sender=self)
         signals.request_started.connect(_start_relays)
         signals.setting_changed.connect(_follow_setting)
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(before=_close_sqlite_for_live_server)
         if apps.is_installed("django.contrib.auth"):
             watch_logins()
 
@@ -49,3 +54,15 @@ def _follow_setting(setting: str, **signal: Any) -> None:
         reset_relays()
     elif setting == "DATABASE_ROUTERS":
         forget_routers()
+
+
+def _close_sqlite_for_live_server() -> None:
+    """A child that inherits an open SQLite file takes no locks on it, so the two processes would corrupt it."""
+    if not is_starting_live_server():
+        return
+    wrappers = [connections[alias] for alias, config in configs().items() if config.autostart]
+    idle_files = [each for each in wrappers if each.vendor == "sqlite" and not each.in_atomic_block]
+    if idle_files:
+        reset_relays()
+    for wrapper in idle_files:
+        wrapper.close()

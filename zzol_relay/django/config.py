@@ -18,11 +18,13 @@ from zzol_relay.base.config.parsing.values import read, suggestion
 from zzol_relay.base.config.settings import Settings, Stream, by_name
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.telemetry import Observer
+from zzol_relay.django.live_server import live_server_id
 from zzol_relay.django.private import in_tests
 
 SETTING = "ZZOL_RELAY"
 LAYER_BACKEND = "zzol_relay.django.channels.ChannelLayer"
 _OWN_KEYS = ("database", "streams", "worker", "autostart", "observers")
+_LAYER_ORDERS = ("global", "group")
 _real_names: dict[str, object] = {}
 
 
@@ -38,6 +40,19 @@ class Config:
     observers: tuple[Observer, ...]
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class LayerConfig:
+    """The ``CONFIG`` of a channel layer."""
+
+    stream: str
+    order: str
+
+    @property
+    def alias(self) -> str:
+        """The database that has the stream."""
+        return alias_of(None, self.stream)
+
+
 def store_database_names() -> None:
     """Store the database names, before Django replaces them with those of test databases."""
     _real_names.update({alias: each["NAME"] for alias, each in connections.settings.items()})
@@ -46,7 +61,11 @@ def store_database_names() -> None:
 def configs() -> Mapping[str, Config]:
     """The outboxes, by alias. Raises ``ConfigurationError`` if the setting is missing or wrong."""
     # The processes of parallel tests inherit the cache. They differ only in the names of their databases.
-    return _configs(in_tests(), *[each["NAME"] for each in connections.settings.values()])
+    found = _configs(in_tests(), *[each["NAME"] for each in connections.settings.values()])
+    server_id = live_server_id()
+    if server_id is None:
+        return found
+    return {alias: _for_live_server(config, server_id) for alias, config in found.items()}
 
 
 def forget_configs() -> None:
@@ -70,22 +89,25 @@ def layer_streams() -> list[str]:
     """The streams of our layers in ``CHANNEL_LAYERS``. Raises ``ConfigurationError`` if one is wrong."""
     layers = getattr(django_settings, "CHANNEL_LAYERS", None) or {}
     ours = [each for each in layers.values() if isinstance(each, Mapping) and each.get("BACKEND") == LAYER_BACKEND]
-    streams = [stream_of_layer(each.get("CONFIG", {})) for each in ours]
+    streams = [layer_config(each.get("CONFIG", {})).stream for each in ours]
     for stream in streams:
         if not any(stream in config.streams for config in configs().values()):
             raise ConfigurationError(f'CHANNEL_LAYERS: add the stream {stream!r} to "streams" in {SETTING}')
     return streams
 
 
-def stream_of_layer(options: Mapping[str, object]) -> str:
+def layer_config(options: Mapping[str, object]) -> LayerConfig:
     """Read the ``CONFIG`` of a channel layer."""
     stream = options.get("stream")
-    if not stream or not isinstance(stream, str) or len(options) > 1:
+    if not stream or not isinstance(stream, str) or options.keys() - {"stream", "order"}:
         raise ConfigurationError(
-            'CHANNEL_LAYERS: this backend takes only the name of a stream, as in "CONFIG": {"stream": "sockets"}.'
-            f' The address of Redis is "redis_url" in {SETTING}'
+            'CHANNEL_LAYERS: this backend takes only the name of a stream, as in "CONFIG": {"stream": "sockets"},'
+            f' and optionally "order". The address of Redis is "redis_url" in {SETTING}'
         )
-    return stream
+    order = options.get("order", "global")
+    if order not in _LAYER_ORDERS:
+        raise ConfigurationError(f'CHANNEL_LAYERS: "order" must be "global" or "group", not {order!r}')
+    return LayerConfig(stream, str(order))
 
 
 @functools.cache
@@ -185,4 +207,15 @@ def _is_replaced(alias: str) -> bool:
 def _for_tests(config: Config) -> Config:
     """Isolate the configuration. Tests must reach neither the real tables in another schema nor the real streams."""
     settings = msgspec.structs.replace(config.settings, schema=None, key_prefix=f"test-{uuid.uuid4().hex[:12]}")
+    return dataclasses.replace(config, settings=settings)
+
+
+def _for_live_server(config: Config, server_id: str) -> Config:
+    """Give the tests of a live server, and the server itself, the same keys in Redis."""
+    is_isolated = in_tests() or _is_replaced(config.database)
+    if not is_isolated or not config.autostart:
+        return config
+    # Two outboxes must not share their keys.
+    name = uuid.uuid5(uuid.NAMESPACE_OID, f"{server_id} {config.database}")
+    settings = msgspec.structs.replace(config.settings, key_prefix=f"test-{name.hex[:12]}")
     return dataclasses.replace(config, settings=settings)

@@ -164,9 +164,13 @@ def _publish(event: Event, once: bool, using: str | None) -> str:
         if not is_test_without_relay:
             raise
         entry_id = _NO_ENTRY
+    notify_published(alias, event)
+    return entry_id
+
+
+def notify_published(alias: str, event: Event) -> None:
     for listener in tuple(publish_listeners):
         listener(alias, event)
-    return entry_id
 
 
 def _event(channel: str | Event, type: str, data: Any, latest: str | None = None) -> Event:

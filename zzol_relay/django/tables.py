@@ -15,6 +15,7 @@ from zzol_relay.base.database.migrate import upgrade
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.django.config import configs
 from zzol_relay.django.databases import engine_of, is_test_in_memory
+from zzol_relay.django.live_server import live_server_id
 from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import reset_relays
 
@@ -36,7 +37,8 @@ def flush_statements(alias: str) -> list[str]:
     """The SQL that removes the events from this database.
 
     The counters of the channels stay, because Redis would refuse a sequence that it has seen. After a test everything
-    goes: the relay is stopped, and the next one has other keys in Redis.
+    goes: the relay is stopped, and the next one has other keys in Redis. But a live server keeps its keys for all its
+    tests, so the counters stay there too.
     """
     config = configs().get(alias)
     if config is None or config.settings.schema is not None:
@@ -45,7 +47,9 @@ def flush_statements(alias: str) -> list[str]:
     chosen = [tables.outbox, tables.scheduled, tables.inbox_dead_letter, tables.failure]
     if in_tests():
         reset_relays()
-        chosen = tables.metadata.sorted_tables
+        keeps_keys = config.autostart and live_server_id() is not None
+        if not keeps_keys:
+            chosen = tables.metadata.sorted_tables
     wrapper = connections[alias]
     existing = wrapper.introspection.table_names()
     return [f"DELETE FROM {wrapper.ops.quote_name(each.name)}" for each in chosen if each.name in existing]  # noqa: S608

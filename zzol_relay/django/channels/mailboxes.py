@@ -8,22 +8,25 @@ import threading
 import time
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import msgspec
 
-from zzol_relay.app.adapters import log
+from zzol_relay.app.adapters import forward_each, log
+from zzol_relay.base.redis.entry import Entry
 
 MAX_QUEUE_BYTES = 32 * 1024 * 1024
 """For each socket. A full queue drops new messages. The queues of a group share each message's memory."""
 _BYTES_PER_MESSAGE = 64
 """What a queued message costs beside its content."""
 _EXPIRY_SECONDS = 60.0
-"""Channels does not report the end of a socket. A mailbox goes if its task has ended, and it is unread for so long."""
-_MAX_IDLE_SECONDS = 86_400.0
-"""An unread mailbox goes after this time even if its task lives. That task may create one for each of its jobs."""
+"""Channels does not report the end of a socket. Its mailbox goes if its task has ended, and it is unused so long."""
+GROUP_EXPIRY_SECONDS = 86_400
+"""Any unused mailbox goes after this time, even if its task lives. That task may create one for each of its jobs."""
+_MAX_UNATTENDED_MESSAGES = 1000
+"""What a mailbox keeps while no task is left to read it. Its reader may be a busy command, or may never come back."""
 _SWEEP_INTERVAL_SECONDS = 10.0
 
 
@@ -43,11 +46,17 @@ class Discard(msgspec.Struct, tag="group_discard"):
     membership: int
 
 
+_decoder: msgspec.json.Decoder[Send | Discard] = msgspec.json.Decoder(Send | Discard)
+
+
 @dataclasses.dataclass(slots=True, eq=False)
 class _Mailbox:
     name: str
     task: weakref.ref[asyncio.Task[Any]] | None
-    read_at: float
+    used_at: float
+    """The time of the last receive or join."""
+    is_socket: bool = False
+    """Whether the last receive began while ``task`` lived. A command has a new task for each ``async_to_sync()``."""
     messages: deque[bytes] = dataclasses.field(default_factory=deque)
     size: int = 0
     dropped: int = 0
@@ -76,16 +85,42 @@ class _Mailbox:
             self.dropped = 0
         return message
 
-    def is_expired(self, now: float) -> bool:
+    def has_task(self) -> bool:
         task = None if self.task is None else self.task()
-        limit = _EXPIRY_SECONDS if task is None or task.done() else _MAX_IDLE_SECONDS
-        return not self.waiters and now - self.read_at > limit
+        return task is not None and not task.done()
+
+    def is_unattended(self, now: float) -> bool:
+        return not self.waiters and not self.has_task() and now - self.used_at > _EXPIRY_SECONDS
+
+    def is_expired(self, now: float) -> bool:
+        may_come_back = not self.is_socket and bool(self.memberships)
+        if self.is_unattended(now) and not may_come_back:
+            return True
+        return not self.waiters and now - self.used_at > GROUP_EXPIRY_SECONDS
+
+    def drop_oldest(self) -> None:
+        excess = len(self.messages) - _MAX_UNATTENDED_MESSAGES
+        if excess <= 0:
+            return
+        if not self.dropped:
+            log.warning(
+                "a channel has not been read for a minute, so it loses its oldest messages; receive() more often,"
+                " or call group_discard() when you stop listening",
+                extra={"channel_name": self.name},
+            )
+        self.dropped += excess
+        for _ in range(excess):
+            self.size -= len(self.messages.popleft()) + _BYTES_PER_MESSAGE
 
 
 class Mailboxes:
-    """A mailbox for each channel name, and the members of each group."""
+    """A mailbox for each channel name, and the members of each group.
 
-    def __init__(self) -> None:
+    ``is_own`` tells the names of this process. A message for one of them renews a mailbox that has expired.
+    """
+
+    def __init__(self, is_own: Callable[[str], bool] = lambda name: False) -> None:
+        self._is_own = is_own
         # Reentrant, because the garbage collector may close a ``receive`` of an abandoned loop at any time.
         self._lock = threading.RLock()
         self._by_name: dict[str, _Mailbox] = {}
@@ -106,6 +141,7 @@ class Mailboxes:
     def join(self, group: str, name: str) -> None:
         with self._lock:
             mailbox = self._mailbox(name)
+            mailbox.used_at = time.monotonic()
             self._joins += 1
             mailbox.memberships[group] = self._joins
             self._groups.setdefault(group, set()).add(mailbox)
@@ -120,7 +156,8 @@ class Mailboxes:
         while True:
             with self._lock:
                 mailbox = self._mailbox(name)
-                mailbox.read_at = time.monotonic()
+                mailbox.used_at = time.monotonic()
+                mailbox.is_socket = mailbox.has_task()
                 if mailbox.messages:
                     return mailbox.take()
                 waiter = asyncio.get_running_loop().create_future()
@@ -129,8 +166,13 @@ class Mailboxes:
                 await waiter
             finally:
                 with self._lock:
-                    mailbox.read_at = time.monotonic()
+                    mailbox.used_at = time.monotonic()
                     mailbox.waiters.discard(waiter)
+
+    def forward(self, stream: str, entries: Sequence[Entry]) -> None:
+        """Apply the entries of the layer's stream."""
+        with self.batch():
+            forward_each(entries, _decoder, self.apply, replayable=Send)
 
     @contextmanager
     def batch(self) -> Iterator[None]:
@@ -150,6 +192,8 @@ class Mailboxes:
         with self._lock:
             named = self._by_name.get(command.channel)
             if isinstance(command, Send):
+                if named is None and command.channel and self._is_own(command.channel):
+                    named = self._mailbox(command.channel)
                 recipients = self._groups.get(command.group, ()) if named is None else (named,)
                 for mailbox in recipients:
                     mailbox.put(command.message)
@@ -178,10 +222,13 @@ class Mailboxes:
                 del self._by_name[mailbox.name]
                 for group in tuple(mailbox.memberships):
                     self._leave(group, mailbox)
+            for mailbox in self._by_name.values():
+                if mailbox.is_unattended(now):
+                    mailbox.drop_oldest()
 
     def _mailbox(self, name: str) -> _Mailbox:
         if name not in self._by_name:
-            self._by_name[name] = _Mailbox(name=name, task=None, read_at=time.monotonic())
+            self._by_name[name] = _Mailbox(name=name, task=None, used_at=time.monotonic())
         return self._by_name[name]
 
     def _leave(self, group: str, mailbox: _Mailbox) -> None:

@@ -1,0 +1,76 @@
+"""The layer's delivery in a project's tests without ``autostart``. It needs no Redis and no tables."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from django.db import connections
+
+from zzol_relay.app.local_delivery import LocalDelivery
+from zzol_relay.django.callers import ask_caller
+from zzol_relay.django.channels.delivery import Delivery
+from zzol_relay.django.channels.mailboxes import Discard, Mailboxes, Send
+from zzol_relay.django.channels.order import direct_event, recorded_event
+from zzol_relay.django.config import LayerConfig, configs
+from zzol_relay.django.private import in_tests
+from zzol_relay.django.relays import get_relay
+from zzol_relay.django.transactions import commit_in_test, defer_in_test, statements
+
+_POLL_SECONDS = 0.02
+
+
+class InProcessDelivery:
+    """Has the methods of ``Delivery``. No mailbox expires here, because tests move the clock."""
+
+    allows_named_members = True
+    """Tests often watch a group under a name of their own."""
+
+    def __init__(self, config: LayerConfig, mailboxes: Mailboxes) -> None:
+        self._config = config
+        self._mailboxes = mailboxes
+        self._local = LocalDelivery(mailboxes.forward)
+        self._may_have_deferred = False
+
+    def or_else(self, delivery: Delivery) -> InProcessDelivery | Delivery:
+        """The one to use now. A layer outlives the settings of a test."""
+        return self if self._applies() else delivery
+
+    async def listen(self) -> None:
+        pass
+
+    def record(self, command: Send | Discard) -> None:
+        alias = self._config.alias
+        with statements(alias) as wrapper:
+            deliver = self._local.prepare(get_relay(alias), recorded_event(self._config, command))
+            defer_in_test(wrapper, deliver)
+        self._may_have_deferred = True
+
+    async def publish(self, send: Send) -> None:
+        deliver = self._local.prepare(get_relay(self._config.alias), direct_event(self._config, send))
+        deliver()
+
+    async def wait_for_sends(self, group: str) -> None:
+        await self._detect_commit()
+
+    async def receive(self, channel: str) -> bytes:
+        while self._applies():
+            await self._detect_commit()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_POLL_SECONDS):
+                    return await self._mailboxes.receive(channel)
+        return await self._mailboxes.receive(channel)
+
+    def _applies(self) -> bool:
+        return in_tests() and not configs()[self._config.alias].autostart
+
+    async def _detect_commit(self) -> None:
+        """In a ``TestCase``, no hook runs when a block without a savepoint ends, such as that of ``delete()``."""
+        alias = self._config.alias
+
+        def detect() -> bool:
+            commit_in_test(connections[alias])
+            return True
+
+        if self._may_have_deferred:
+            await ask_caller(alias, detect)
