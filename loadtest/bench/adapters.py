@@ -51,6 +51,7 @@ _BACKENDS = {
     "core": "channels_redis",
     "pubsub": "its pub/sub layer",
     "layer": "our layer",
+    "grouped": "our layer, ordered by group",
     "queue": "native emit",
     "shared": "emitter, shared channel",
     "keyed": "emitter, a key per game",
@@ -59,8 +60,8 @@ _PEAK = Load(commits=True)
 _CASES = {
     "direct": _Case("steady sends", Load(per_s=25), ("core", "pubsub", "layer")),
     "recorded": _Case("steady commits", Load(per_s=25, commits=True), ("core", "layer")),
-    "peak": _Case("peak commits", _PEAK, ("core", "layer")),
-    "peak_delayed": _Case("peak commits, delayed database", _PEAK, ("core", "layer"), is_delayed=True),
+    "peak": _Case("peak commits", _PEAK, ("core", "layer", "grouped")),
+    "peak_delayed": _Case("peak commits, delayed database", _PEAK, ("core", "layer", "grouped"), is_delayed=True),
     # Both deliver 8,000 messages per second in each process.
     "group_100": _Case("100 sockets", Load(per_s=80, sockets=100), ("pubsub", "layer")),
     "group_2000": _Case("2,000 sockets", Load(per_s=4, sockets=2000), ("pubsub", "layer")),

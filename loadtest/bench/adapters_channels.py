@@ -17,10 +17,12 @@ from loadtest.harness.django_setup import database_entry, using_django
 
 __all__ = ["BACKENDS", "application"]
 
+_OURS = "zzol_relay.django.channels.ChannelLayer"
 BACKENDS = {
     "core": "channels_redis.core.RedisChannelLayer",
     "pubsub": "channels_redis.pubsub.RedisPubSubChannelLayer",
-    "layer": "zzol_relay.django.channels.ChannelLayer",
+    "layer": _OURS,
+    "grouped": _OURS,
 }
 _STREAM = "sockets"
 
@@ -44,7 +46,7 @@ async def application(setup: Setup, game: int, on_message: Callable[[Message], N
         notify = functools.partial(async_to_sync(send), to, message)
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("UPDATE bench_game SET moves = moves + 1 WHERE id = %s", [to])
-            if setup.backend == "layer":
+            if BACKENDS[setup.backend] == _OURS:
                 notify()
             else:
                 transaction.on_commit(notify)
@@ -65,7 +67,9 @@ async def application(setup: Setup, game: int, on_message: Callable[[Message], N
 
 def _configure(stack: ExitStack, setup: Setup) -> None:
     config: dict[str, Any] = {"stream": _STREAM}
-    if setup.backend != "layer":
+    if setup.backend == "grouped":
+        config["order"] = "group"
+    elif setup.backend != "layer":
         # The default timeout of redis-py 8 ends an idle read, and the default capacity drops messages at the peak.
         host = {"address": setup.redis_url, "socket_timeout": None}
         config = {"hosts": [host], "prefix": setup.prefix, "capacity": 100_000}

@@ -24,6 +24,7 @@ RATIOS = {
         (f"{case}_{ours}.to_baseline.{ratio}", f"{case}_{ours}.{figure}", f"{case}_{baseline}.{figure}")
         for case, ours, baseline in (
             ("direct", "layer", "core"),
+            ("peak_delayed", "grouped", "core"),
             ("group_2000", "layer", "pubsub"),
             ("emit_delayed", "keyed", "queue"),
         )
