@@ -7,6 +7,7 @@ import re
 import select
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,6 +18,13 @@ import psutil
 _PROMPT = re.compile(r"<exit (\d+)>")
 _CONTROL_SEQUENCE = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]|\r")
 _TIMEOUT_SECONDS = 120.0
+_LOGIN = """
+import os, signal, sys
+os.login_tty(0)
+signal.signal(signal.SIGINT, signal.SIG_DFL)
+os.execv(sys.argv[1], ["bash", "--norc", "--noprofile", "--noediting", "-i"])
+"""
+"""Ctrl-C needs a controlling terminal. If the tests run as a background job, they also inherit an ignored SIGINT."""
 
 
 class Terminal:
@@ -26,11 +34,9 @@ class Terminal:
         self.output = ""
         """What the last command has printed so far."""
         self._keyboard, self._device = pty.openpty()
-        bash = shutil.which("bash")
-        # The first terminal that a new session opens becomes its controlling terminal, which Ctrl-C needs.
-        start = f"PS1='<exit $?>' exec {bash} --norc --noprofile --noediting -i <>{os.ttyname(self._device)} >&0 2>&0"
-        env = {**env, "HISTFILE": "", "VIRTUAL_ENV_DISABLE_PROMPT": "1"}
-        self._shell = subprocess.Popen([bash, "-c", start], cwd=folder, env=env, start_new_session=True)
+        env = {**env, "PS1": "<exit $?>", "HISTFILE": "", "VIRTUAL_ENV_DISABLE_PROMPT": "1"}
+        start = [sys.executable, "-I", "-c", _LOGIN, shutil.which("bash")]
+        self._shell = subprocess.Popen(start, stdin=self._device, cwd=folder, env=env)
 
     def __enter__(self) -> Self:
         self.wait_for(_PROMPT)
