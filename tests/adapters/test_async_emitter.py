@@ -330,3 +330,15 @@ async def test_a_test_with_a_message_queue_still_publishes_to_it():
         await session.commit()
     await engine.dispose()
     assert manager._publish.await_args.args[0]["event"] == "moved"
+
+
+async def test_a_spy_below_emit_gets_the_packet(sio):
+    engine = create_async_engine("sqlite+aiosqlite://")
+    emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
+    await sio.manager.connect("socket", "/")
+    with mock.patch.object(sio, "_send_eio_packet") as send:
+        async with AsyncSession(engine) as session:
+            await emitter.emit(session, "moved", 4)
+            await session.commit()
+    await engine.dispose()
+    assert [call.args[1].data for call in send.await_args_list] == ['2["moved",4]']

@@ -10,7 +10,6 @@ from contextlib import nullcontext, suppress
 from datetime import datetime
 from types import SimpleNamespace
 
-import asgiref.sync
 import pytest
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, async_to_sync, sync_to_async
 from channels.db import database_sync_to_async
@@ -25,7 +24,7 @@ from tests.support.outbox import column, make_dead
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay import BrokerError, ConfigurationError, DeadLetterFilter, PayloadTooLargeError, RecordingError
-from zzol_relay.django import callers, get_relay, publish, with_hub
+from zzol_relay.django import block_owners, callers, get_relay, publish, with_hub
 from zzol_relay.django.channels.mailboxes import Mailboxes
 from zzol_relay.django.checks import asking_servers
 
@@ -153,10 +152,10 @@ def test_a_nested_send_inside_atomic_is_recorded(nesting, socket, engine):
     assert len(column(engine, ROWS)) == 1
 
 
-@pytest.mark.parametrize("opener", ["same task", "ended task"])
-def test_a_send_is_recorded_in_a_block_that_async_code_holds_open(opener, socket, engine):
-    if opener == "ended task" and not hasattr(asgiref.sync, "get_current_task"):
-        pytest.skip("this asgiref does not tell which task has called")
+@pytest.mark.parametrize("opener", ["same task", "ended task", "ended task that asgiref does not name"])
+def test_a_send_is_recorded_in_a_block_that_async_code_holds_open(opener, socket, engine, monkeypatch):
+    if "does not name" in opener:
+        monkeypatch.setattr(block_owners, "asgiref", SimpleNamespace(sync=None))
 
     async def main():
         block = transaction.atomic()
@@ -168,6 +167,32 @@ def test_a_send_is_recorded_in_a_block_that_async_code_holds_open(opener, socket
 
     asyncio.run(main())
     assert len(column(engine, ROWS)) == 1
+
+
+def test_a_send_is_rolled_back_with_its_block_inside_that_of_another_task(socket, engine):
+    async def hold_open(is_open, may_end):
+        outer = transaction.atomic()
+        await sync_to_async(outer.__enter__)()
+        is_open.set()
+        await may_end.wait()
+        await sync_to_async(outer.__exit__)(None, None, None)
+
+    async def main():
+        is_open = asyncio.Event()
+        may_end = asyncio.Event()
+        other = asyncio.create_task(hold_open(is_open, may_end))
+        await is_open.wait()
+        block = transaction.atomic()
+        await sync_to_async(block.__enter__)()
+        await socket.send("rolled back")
+        await sync_to_async(block.__exit__)(ValueError, ValueError(), None)
+        may_end.set()
+        await other
+        await sync_to_async(connections.close_all)()
+        await socket.send("direct")
+
+    asyncio.run(main())
+    assert socket.received() == ["direct"]
 
 
 @pytest.mark.parametrize("name", ["executors", "loop_thread_executors"])
@@ -377,7 +402,7 @@ def test_check_names_the_transaction_mode_that_sqlite_needs(mode, configure, sql
     with asking_servers(required=True):
         found = [each for each in checks.run_checks(tags=["zzol_relay"]) if each.id == "zzol_relay.sqlite"]
     assert len(found) == (mode != "immediate")
-    assert all(each.level == checks.WARNING and '"transaction_mode": "IMMEDIATE"' in each.hint for each in found)
+    assert all(not each.is_serious(checks.DEBUG) and '"transaction_mode": "IMMEDIATE"' in each.hint for each in found)
 
 
 def test_what_cannot_work_is_refused(socket):

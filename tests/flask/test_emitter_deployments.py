@@ -93,3 +93,17 @@ def test_an_application_without_socketio_emits_and_logs_nothing(make_project, sh
     wait_until(lambda: visitor.queue and len(seen_by_admin) == 2)
     assert visitor.get_received() == [{"name": "notice", "args": [b"4"], "namespace": "/"}]
     assert "listener" not in caplog.text
+
+
+def test_a_client_that_was_connected_before_the_start_gets_what_waits_for_it(make_project):
+    """In this order of the extensions, and without a connect handler, only a client's first event starts the relay."""
+    project = make_project()
+    site = project.create_app(has_socketio=False)
+    socketio = SocketIO(site, async_mode="threading")
+    socketio.on_event("hello", lambda: None)
+    client = socketio.test_client(site)
+    project.commit(site, project.emitter.server_emit, "news")
+    client.emit("hello")
+    assert project.publish(site) == 1
+    wait_until(lambda: client.queue, timeout=10)
+    assert [each["name"] for each in client.get_received()] == ["news"]

@@ -104,3 +104,25 @@ async def test_the_first_mixed_use_warns(producer, engine, async_engine, caplog)
     commit(producer, engine)
     commit(producer, engine)
     assert len(warnings()) == 1
+
+
+@ON_ONE_DATABASE
+async def test_a_session_of_another_task_on_the_loop_counts_too(producer, engine):
+    with Session(engine) as holder, holder.begin():
+        producer.record(holder, "room:A", "first")
+        producer.record(holder, "room:A", "second")
+        with pytest.raises(RecordingError, match="another Session on this event loop"):
+            commit(producer, engine)
+    assert types(engine) == ["first", "second"]
+
+
+@ON_ONE_DATABASE
+async def test_an_outer_transaction_holds_the_channel_after_the_commit_of_its_session(producer, engine, async_engine):
+    async with async_engine.begin() as outer:
+        async with AsyncSession(outer) as session:
+            await producer.arecord(session, "room:A", "async")
+            await session.commit()
+        with pytest.raises(RecordingError, match="AsyncSession on this event loop"):
+            commit(producer, engine)
+    commit(producer, engine)
+    assert types(engine) == ["async", "sync"]

@@ -282,3 +282,13 @@ def test_relays_that_share_a_transaction_lock_in_a_fixed_order(relay, engine, ma
         billing.record_at_commit(session, "room:A", "t")
         assert locked == []
     assert locked == ["billing", "zzol"]
+
+
+@ON_MARIADB_11_TOO
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_application_may_use_safe_updates(relay, engine, count):
+    with Session(engine) as session, session.begin():
+        session.execute(text("SET SESSION sql_safe_updates = 1"))
+        for _ in range(count):
+            relay.record_at_commit(session, "room:A", "t")
+    assert len(rows(engine)) == count

@@ -13,41 +13,49 @@ import weakref
 from typing import Any
 
 import asgiref.sync
+from asgiref.sync import SyncToAsync
 
 _marks: contextvars.ContextVar[dict[str, object]] = contextvars.ContextVar("zzol_relay_blocks")
-"""For each alias, the mark of the last transaction that this context has opened."""
+"""For each alias, the mark of the last transaction in which this context has opened a block."""
+
+
+class _Opener:
+    """The task that waits for the calling thread, if any, and its loop."""
+
+    def __init__(self) -> None:
+        # Older versions of asgiref tell only the loop.
+        task = getattr(asgiref.sync, "get_current_task", lambda: None)()
+        loop = getattr(SyncToAsync.threadlocal, "main_event_loop", None) if task is None else task.get_loop()
+        self._task = None if task is None else weakref.ref(task)
+        self._loop = None if loop is None else weakref.ref(loop)
+
+    def may_have_opened_for_others(self) -> bool:
+        """A task such as that of ``wait_for()`` opens a block for another one, and ends."""
+        task = None if self._task is None else self._task()
+        loop = None if self._loop is None else self._loop()
+        return loop is asyncio.get_running_loop() and (task is None or task.done())
 
 
 class _WatchedBlocks(list[Any]):
-    """Takes the place of ``atomic_blocks``, and remembers who has opened the outermost one."""
+    """Takes the place of ``atomic_blocks``, and remembers who has opened each."""
 
     def __init__(self, alias: str) -> None:
         super().__init__()
         self._alias = alias
         self._mark = object()
-        self._task: weakref.ref[asyncio.Task[Any]] | None = None
-        self._loop: weakref.ref[asyncio.AbstractEventLoop] | None = None
+        self._openers: list[_Opener] = []
 
     def append(self, block: Any) -> None:
         if not self:
-            self._note_opener()
+            self._mark = object()
+        _marks.set({**_marks.get({}), self._alias: self._mark})
+        self._openers = [*self._openers[: len(self)], _Opener()]
         super().append(block)
 
     def may_be_own(self) -> bool:
         if _marks.get({}).get(self._alias) is self._mark:
             return True
-        # A task such as that of wait_for() opens a block for another one, and ends.
-        task = None if self._task is None else self._task()
-        loop = None if self._loop is None else self._loop()
-        return loop is asyncio.get_running_loop() and (task is None or task.done())
-
-    def _note_opener(self) -> None:
-        self._mark = object()
-        _marks.set({**_marks.get({}), self._alias: self._mark})
-        # Older versions of asgiref do not tell which task waits for this thread.
-        task = getattr(asgiref.sync, "get_current_task", lambda: None)()
-        self._task = None if task is None else weakref.ref(task)
-        self._loop = None if task is None else weakref.ref(task.get_loop())
+        return any(opener.may_have_opened_for_others() for opener in self._openers[: len(self)])
 
 
 def watch_blocks(wrapper: Any) -> None:

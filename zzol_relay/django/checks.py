@@ -83,7 +83,9 @@ def _check_sqlite(alias: str) -> list[checks.CheckMessage]:
     if wrapper.vendor != "sqlite" or mode in ("IMMEDIATE", "EXCLUSIVE"):
         return []
     return [
-        checks.Warning(
+        checks.CheckMessage(
+            # A project's CI may run check --fail-level WARNING on SQLite.
+            _NEVER_FAILS,
             'the relay also writes to this SQLite file, so your transactions can fail with "database is locked"',
             hint=f'add "OPTIONS": {{"transaction_mode": "IMMEDIATE"}} to DATABASES["{alias}"]',
             obj=alias,

@@ -140,10 +140,11 @@ class Lifecycle:
             _warn_if_not_patched(self.app)
         for declared in self._listeners:
             listener: Listener = in_app_context(self.app, declared.listener)
-            has_clients = "socketio" in self.app.extensions
-            if has_clients or not declared.is_emitter:
+            socketio = self.app.extensions.get("socketio")
+            if socketio is not None or not declared.is_emitter:
                 self._warn_if_duplicate(declared)
-            if has_clients and declared.is_emitter and process.is_running():
+            forwards_emits = socketio is not None and declared.is_emitter and process.is_running()
+            if forwards_emits and not _has_earlier_clients(socketio.server):
                 listener = without_backlog(self.relay, declared.stream, listener)
             on_loss = in_app_context(self.app, declared.on_loss)
             process.subscribe_in_background(declared.stream, listener, on_loss)
@@ -183,3 +184,16 @@ def _warn_if_not_patched(app: Flask) -> None:
             ' patch at the top of your program, or pass async_mode="threading" to SocketIO',
             extra={"async_mode": mode},
         )
+
+
+def _has_earlier_clients(server: Any) -> bool:
+    """Whether clients may have connected before this start, so that the waiting events are meant for them.
+
+    A connect handler begins the start, and waits for it. Without one, Socket.IO's middleware can bypass our hooks.
+    """
+    for namespace in tuple(server.manager.get_namespaces()):
+        has_function = "connect" in server.handlers.get(namespace, ())
+        has_method = hasattr(server.namespace_handlers.get(namespace), "on_connect")
+        if not has_function and not has_method:
+            return True
+    return False

@@ -168,8 +168,7 @@ class OpenTransaction:
                 self.events = self._still_written(row_ids)
             self._last_command = last_command(self.connection)
         self._shared_inserts = []
-        if not self._at_commit:
-            self.loop_locks.release()
+        self.loop_locks.is_committing = not self._at_commit
 
     def _still_written(self, row_ids: dict[uuid.UUID, int]) -> list[OutgoingEvent]:
         """The events whose rows have not been rolled back.
@@ -198,7 +197,6 @@ class OpenTransaction:
             self._leave_outer_transaction(committed, own)
             return
         vars(self.connection).pop(_RECORDED, None)
-        self.loop_locks.release()
         events = self.events
         self.events = []
         if committed and events:
@@ -210,6 +208,7 @@ class OpenTransaction:
             # The outer transaction may be that of a test, which never commits.
             with self.statements(), savepoint(self.connection):
                 self.finish()
+        self.loop_locks.is_committing = False
         events = [row for row in self.events if row.event_id in own]
         if is_last_user:
             # Nobody will tell us whether the connection has committed, so they are left to the poller.

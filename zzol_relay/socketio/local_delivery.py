@@ -101,13 +101,19 @@ def _frames_or_call(
         forward_frames = frames.prepare(relay, event, session)
 
         def deliver() -> Any:
-            if all(_is_plain(each) for each in (emit, server.emit, server.manager.emit)):
+            if all(_is_plain(each) for each in (emit, server.emit, server.manager.emit, *_packet_senders(server))):
                 return forward_frames()
             return emit(call.event, data, **options)
 
         return deliver
 
     return prepare
+
+
+def _packet_senders(server: Any) -> list[Any]:
+    """An ``AsyncServer`` has no test client, so tests often spy on this private method. Only ``emit()`` calls it."""
+    send = getattr(server, "_send_eio_packet", None)
+    return [send] if send is not None and server.is_asyncio_based() else []
 
 
 def _is_plain(emit: Any) -> bool:

@@ -90,7 +90,16 @@ class WaitingEvents:
             return f"DELETE FROM {table} {where}"  # noqa: S608
         # Through the index of ``ended_at``, or by a scan, the server would lock the gaps where other transactions
         # insert. Only the syntax for several tables takes a hint.
-        return f"{on_latest(connection)}DELETE {table} FROM {table} FORCE INDEX (PRIMARY) {where}"
+        return f"{_unchecked(connection)}DELETE {table} FROM {table} FORCE INDEX (PRIMARY) {where}"
+
+
+def _unchecked(connection: Connection) -> str:
+    """The prefix for our DELETE. With ``sql_safe_updates``, MariaDB refuses a list of keys in this syntax."""
+    if not getattr(connection.dialect, "is_mariadb", False):
+        return ""
+    if on_latest(connection):
+        return "SET STATEMENT sql_safe_updates = 0, innodb_snapshot_isolation = OFF FOR "
+    return "SET STATEMENT sql_safe_updates = 0 FOR "
 
 
 def _event_ids(connection: Connection, find: Select[bytes], row_ids: Sequence[int]) -> set[uuid.UUID]:
