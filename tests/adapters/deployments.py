@@ -30,6 +30,7 @@ _COMMANDS = {
     "asyncio": (_UVICORN, "async_server:app"),
     "msgpack": (_UVICORN, "async_server:app"),
     "channels": (_UVICORN, "channels_server:app"),
+    "lifespan": (_UVICORN, "channels_with_lifespan:app"),
     "wsgi": (_GUNICORN, "channels_server:wsgi --threads 2"),
 }
 _SETTINGS = {

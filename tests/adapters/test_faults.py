@@ -1,6 +1,7 @@
 """The adapters in real servers: closed rooms, a backlog, stuck sockets, and each place that Django code sends from."""
 
 import base64
+import signal
 
 import msgpack
 import pytest
@@ -9,6 +10,7 @@ from sqlalchemy.orm import Session
 from tests.adapters.deployments import SOCKETIO, Deployments, wait_for_step
 from tests.adapters.programs.steps import STREAM, call
 from tests.support.outbox import column, execute
+from tests.support.waiting import wait_until
 from tests.support.web import answers, request
 from zzol_relay import Event, Relay, Settings, Stream
 
@@ -173,3 +175,14 @@ def test_a_backlog_arrives_whole_and_in_order_while_another_socket_never_reads(k
 
     for reader in readers:
         assert reader.values() == list(range(BACKLOG))
+
+
+@pytest.mark.parametrize("kind", ["channels"])
+def test_the_lifespan_of_the_guide_stops_the_relay_under_uvicorn(deployment):
+    server = deployment.server("stopping", kind="lifespan")
+    deployment.connect(server)
+    its_heartbeat = f"SELECT name FROM zzol_relay_instance WHERE name LIKE '%_{server.process.pid}'"
+    wait_until(lambda: column(deployment.engine, its_heartbeat))
+    server.process.kill(signal.SIGTERM)
+    server.process.wait()
+    assert column(deployment.engine, its_heartbeat) == []
