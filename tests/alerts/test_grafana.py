@@ -17,7 +17,7 @@ from zzol_relay import Stream
 from zzol_relay.base import telemetry as t
 from zzol_relay.base.errors import BrokerError
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 DASHBOARD = json.loads((ROOT / "docs" / "grafana.json").read_text())
 

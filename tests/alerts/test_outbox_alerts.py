@@ -16,7 +16,7 @@ from zzol_relay import Stream
 from zzol_relay.core.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 CRASHING_WORKER = """
     import os

@@ -20,7 +20,7 @@ from zzol_relay.core.telemetry import (
     HubDelivered,
 )
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 CONSUMED = [Stream(name="room", groups=True)]
 

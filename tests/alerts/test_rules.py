@@ -11,7 +11,7 @@ from tests.support.runbooks import RUNBOOKS
 from tests.support.waiting import until
 from zzol_relay import Stream
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 
 def test_each_alert_has_a_scenario():

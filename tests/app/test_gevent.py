@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 from tests.support.web import answers, request
 from zzol_relay.embedded import free_port
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.release]
 
 APPLICATION = """
 import os

@@ -223,6 +223,7 @@ _RELEASE_01 = """
 """
 
 
+@pytest.mark.release
 async def test_a_client_of_release_01_goes_on_after_the_upgrade(start, redis_server, run_child, tmp_path):
     if not check_out("a060b0e", tmp_path):
         pytest.skip("this clone does not have the release")

@@ -201,6 +201,7 @@ def test_fastapi(manual, rooms, engine, redis_client, monkeypatch):
     assert sorted(published(redis_client)) == [("room:A", "created"), ("room:A", "tap"), ("room:B", "created")]
 
 
+@pytest.mark.release
 @BOTH
 def test_flask_under_gunicorn(manual, rooms, run_child, port, engine, redis_client):
     config = str(manual.directory / "gunicorn.conf.py")
@@ -236,6 +237,7 @@ def test_migrations_of_the_application(manual, engine, monkeypatch):
 # Consumers
 
 
+@pytest.mark.release
 @BOTH
 def test_the_ranking(commit, manual, engine, relay_tables, make_relay, run_child):
     execute(engine, "CREATE TABLE player (name VARCHAR(20) PRIMARY KEY, wins INT)")
@@ -321,6 +323,7 @@ def test_the_examples(example, manual, redis_server, monkeypatch, capsys):
     assert capsys.readouterr().out.strip() == textwrap.dedent(says).strip() != ""
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 @BOTH
 def test_the_test_suite(commit, manual):
@@ -363,6 +366,7 @@ async def sends_away(server, client):
     assert not has_logged_a_traceback(server), server.errors
 
 
+@pytest.mark.release
 @WITH_ATTACH
 async def test_the_websockets_server_with_attach(manual, relay_tables, run_child, port):
     server = run_child(manual.directory / "server.py")
@@ -376,6 +380,7 @@ async def test_the_websockets_server_with_attach(manual, relay_tables, run_child
     await sends_away(server, client)
 
 
+@pytest.mark.release
 @WITH_ATTACH
 async def test_the_fastapi_server_with_attach(commit, manual, engine, relay_tables, make_relay, run_child, port):
     server = run_child(UVICORN, "app:app", "--port", str(port))
@@ -421,6 +426,7 @@ async def join(port, path, token):
     return client
 
 
+@pytest.mark.release
 @ONLY_LATER
 async def test_the_websockets_server(manual, relay_tables, run_child, port):
     server = run_child(manual.directory / "server.py", PYTHONWARNINGS="error::DeprecationWarning:__main__")
@@ -434,6 +440,7 @@ async def test_the_websockets_server(manual, relay_tables, run_child, port):
     assert server.wait() == 0, server.errors
 
 
+@pytest.mark.release
 @ONLY_LATER
 async def test_the_fastapi_server(manual, engine, relay_tables, run_child, port):
     execute(engine, "CREATE TABLE goal (room VARCHAR(8))")

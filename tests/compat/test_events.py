@@ -183,6 +183,7 @@ def test_tools_see_only_the_names_of_today():
     assert not any(hasattr(cls, "__getattr__") for cls in (Relay, Event, Entry))
 
 
+@pytest.mark.release
 def test_a_program_of_today_loads_no_adapter(run_child, sqlite_engine, cli_env):
     program = """
         import os, sys, warnings

@@ -69,6 +69,7 @@ def test_todays_name_wins_and_arguments_win(sqlite_url):
         Settings(born_leese=3)
 
 
+@pytest.mark.release
 def test_an_operator_sees_the_warning_and_the_source(run_child):
     script = "import os, sys; os.dup2(1, 2); sys.argv[1:] = ['settings']; from zzol_relay.cli import main; main()"
     child = run_child(script, ZZOL_GUARD_LOCK="9", PYTHONWARNINGS="ignore")

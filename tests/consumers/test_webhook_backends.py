@@ -124,6 +124,7 @@ def accepted(*backends):
     return [event["data"] for backend in backends for event in backend.accepted]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("good", "sick", "max_attempts"),
     [
@@ -144,6 +145,7 @@ def test_a_sick_replica_costs_no_event(good, sick, max_attempts, serve, nginx, s
     assert not relay.facts.of(ConsumerDeadLettered)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("bad", "status"), [(tap("bad"), 400), (order("A", "bad"), 500)], ids=["input", "event"])
 def test_a_bad_event_is_found_beside_a_sick_replica(bad, status, serve, nginx, start, redis_client):
     good = serve(refusing(status))
@@ -206,6 +208,7 @@ def test_an_input_that_a_firewall_refuses_does_not_block_its_room(serve, start, 
     assert (accepted(backend), relay.consumer_dead_letters.count()) == ([200], len(statuses))
 
 
+@pytest.mark.release
 def test_a_flood_of_bad_inputs_holds_up_nobody_else(serve, start, make_relay, engine, redis_client):
     backend = serve(refusing(400, seconds=0.05))
     producer = make_relay(engine, [ORDERS], worker=False)

@@ -208,6 +208,7 @@ def test_the_figures_stay_on_the_first_screen_however_much_is_wrong(producer, da
     expect(last).to_be_visible()
 
 
+@pytest.mark.regular
 def test_a_poison_event_is_found_fixed_replayed_and_audited(engine, make_relay, redis_client, open_page, facts):
     """Redis refuses an event until its cause is fixed. Then an operator replays it."""
     relay: Relay = make_relay(engine, STREAMS, mode="polling", worker=False, start=False)

@@ -14,7 +14,7 @@ from tests.support.pages import Page
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 SLOW = 60_000
 _IN_PROJECT = "import os, runpy, sys; os.chdir(sys.argv.pop(1)); sys.path.insert(0, ''); "

@@ -16,7 +16,7 @@ from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay.embedded.process import free_port
 
-pytestmark = [pytest.mark.integration, ON_ONE_DATABASE, pytest.mark.usefixtures("project")]
+pytestmark = [pytest.mark.integration, pytest.mark.release, ON_ONE_DATABASE, pytest.mark.usefixtures("project")]
 
 APPLICATION = """
 import logging

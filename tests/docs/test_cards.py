@@ -23,7 +23,7 @@ from tests.support.web import answers, has_logged_a_traceback, request
 from zzol_relay import Relay, Stream
 from zzol_relay.embedded import free_port
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 SLOW = 30_000
 TIMERS = "SELECT TIMESTAMPDIFF(SECOND, created_at, due_at) FROM zzol_outbox_scheduled WHERE due_at IS NOT NULL"

@@ -22,6 +22,7 @@ def test_the_chat_is_short():
     assert sum(len((CHAT / name).read_text(encoding="utf-8").splitlines()) for name in FILES) < 120
 
 
+@pytest.mark.release
 @pytest.mark.timeout(240)
 @pytest.mark.asyncio(loop_scope="module")
 async def test_the_tutorial(browser, run_child, tmp_path):

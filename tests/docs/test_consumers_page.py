@@ -13,7 +13,7 @@ from tests.support.dashboard import Visitor, served
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from zzol_relay.operations.slow_handlers import slow_handlers
 pytestmark = pytest.mark.docs
 
 
+@pytest.mark.release
 def test_the_dashboard_inside_an_application(page, run_program, engine, relay_tables):
     port = free_port()
     program = f"import uvicorn; uvicorn.run('fastapi_dashboard:app', port={port}, log_level='warning')"

@@ -93,6 +93,7 @@ def test_the_route_passes_only_the_paths_of_clients_to_the_service_and_cuts_no_s
     assert rules["/connection"]["timeouts"] == {"request": "0s"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
 def test_the_systemd_unit_is_valid(unit):
     if shutil.which("systemd-analyze") is None:

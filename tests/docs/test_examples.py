@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 EXAMPLES = sorted((ROOT / "docs" / "examples").glob("*.py"))
 

@@ -21,7 +21,7 @@ from tests.support.server import Server, line_with, program
 from tests.support.waiting import wait_until
 from zzol_relay.embedded import RedisServer, free_port
 
-pytestmark = [pytest.mark.docs, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.docs, pytest.mark.release, pytest.mark.timeout(300)]
 
 # As "openssl rand -hex 32" makes them.
 KEYS = {"ZZOL_TOKEN_KEY": "0123456789abcdef" * 4, "ZZOL_WEBHOOK_SECRET": "fedcba9876543210" * 4}

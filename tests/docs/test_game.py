@@ -85,6 +85,7 @@ def project(first_page, servers):
     return first_page
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.asyncio(loop_scope="module")
 async def test_the_guide(first_page, servers, browser, engine, port):
@@ -155,6 +156,7 @@ async def test_the_guide(first_page, servers, browser, engine, port):
     stop(worker)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_the_page_does_not_compile_after_a_rename_in_python(project):
     events, inputs = project.folder / "game/db.py", project.folder / "game/app.py"
@@ -167,6 +169,7 @@ def test_the_page_does_not_compile_after_a_rename_in_python(project):
     assert '"cheer"' in move
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_the_game_survives_the_standard_faults(project, monkeypatch):
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
@@ -177,6 +180,7 @@ def test_the_game_survives_the_standard_faults(project, monkeypatch):
     assert "It survived 4 faults. check() holds." in load
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(version("starlette").startswith("0."), reason="its TestClient needs httpx in place of httpx2")
 def test_the_fixture_with_a_test_client_serves_several_tests(project):

@@ -17,7 +17,7 @@ from tests.support.waiting import until
 from zzol_relay.base.redis.keys import stream_key
 from zzol_relay.embedded import free_port
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 SHARDS = 64
 ROOMS = [f"R{number}" for number in range(50)]

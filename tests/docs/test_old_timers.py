@@ -45,6 +45,7 @@ def test_the_next_fires_only_its_own():
 """
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_a_timer_of_an_earlier_test_does_not_fire(tmp_path):
     (tmp_path / "conftest.py").write_text(CARDS)

@@ -35,6 +35,7 @@ def run(database_url, redis_server):
     return run_block
 
 
+@pytest.mark.release
 def test_from_an_empty_database_through_the_checklist_an_upgrade_and_a_restore(run, engine, make_relay):
     *set_up, check = Page("running/deploy.md").commands
     plain_worker, worker_with_consumers = Page("running/worker.md").commands
@@ -73,6 +74,7 @@ def test_the_close_codes_have_the_names_of_the_metric():
     assert {int(code): name for code, name in rows} == {code.value: code.name.lower() for code in CloseCode}
 
 
+@pytest.mark.release
 def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, make_relay, redis_client, visit):
     section = Page("running/retention.md").text.partition("\n## Erase one person's data\n")[2]
     statements, trim = (re.search(rf"```{kind}\n(.*?)```", section, re.S)[1] for kind in ("sql", "redis"))

@@ -30,6 +30,7 @@ def embedding(page, engine, relay_tables):
     return page("guides/embedding.md")
 
 
+@pytest.mark.release
 def test_script(embedding, run_program, engine, redis_client):
     execute(engine, "INSERT INTO room VALUES ('ABCD')")
     run_program(embedding, "script.py").output()
@@ -71,6 +72,7 @@ def stop(server, engine, still_listed=0):
     assert len(instances(engine)) == still_listed
 
 
+@pytest.mark.release
 def test_fastapi_with_several_workers(embedding, run_program, engine, redis_client):
     port = free_port()
     server = run_program(
@@ -83,6 +85,7 @@ def test_fastapi_with_several_workers(embedding, run_program, engine, redis_clie
     stop(server, engine)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 def test_fastapi_with_async_session(driver, embedding, run_program, engine, redis_client):
     port = free_port()
@@ -94,6 +97,7 @@ def test_fastapi_with_async_session(driver, embedding, run_program, engine, redi
     stop(server, engine)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("start", ["workers load the application", "preloaded", "relay started before the fork"])
 def test_flask_under_gunicorn(start, embedding, run_program, tmp_path, engine, redis_client):
     port, application = free_port(), "flask_app:app"
@@ -115,6 +119,7 @@ def test_flask_under_gunicorn(start, embedding, run_program, tmp_path, engine, r
     stop(server, engine, still_listed=1 if before_fork else 0)
 
 
+@pytest.mark.release
 def test_flask_development_server(embedding, run_program, redis_client):
     program = """
         import flask, runpy
@@ -136,6 +141,7 @@ def process_page(page, engine, relay_tables):
     return page("reference/processes.md")
 
 
+@pytest.mark.release
 def test_several_relays(process_page, run_program, engine, redis_client, own_redis, own_client):
     run_program(process_page, "two_relays.py", BILLING_REDIS_URL=own_redis.url).output()
     assert [entry.type for entry in entries(redis_client)] == ["bought"]
@@ -146,6 +152,7 @@ def test_several_relays(process_page, run_program, engine, redis_client, own_red
         assert column(engine, f"SELECT status FROM {prefix}outbox_event") == ["PUBLISHED"]
 
 
+@pytest.mark.release
 def test_changing_passwords(process_page, run_program, tmp_path, engine):
     token = tmp_path / "token"
     token.write_text(f"{engine.url.password}\n")
@@ -163,6 +170,7 @@ def test_settings(process_page, run_program, tmp_path, engine):
     assert str(engine.url.password) not in line
 
 
+@pytest.mark.release
 def test_consumer(page, run_program, engine, redis_server, redis_client, relay_tables):
     """It counts each win once, also when an event comes twice, and continues after a restart."""
     execute(engine, "CREATE TABLE player (name VARCHAR(20) PRIMARY KEY, wins INT)")
@@ -193,6 +201,7 @@ async def join(port, path, token):
     return client
 
 
+@pytest.mark.release
 async def test_websockets_server(page, run_program, relay_tables):
     """A client hears what it says, and is sent to another server when this one stops."""
     port = free_port()
@@ -210,6 +219,7 @@ async def test_websockets_server(page, run_program, relay_tables):
     assert server.wait() == 0, server.errors
 
 
+@pytest.mark.release
 async def test_fastapi_server(page, run_program, engine, relay_tables):
     """A client that joins gets the room's state, and then every later event."""
     port = free_port()

@@ -7,7 +7,7 @@ import pytest
 from tests.support.releases import check_out
 from zzol_relay.embedded import free_port
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 CLIENT = """
 from datetime import UTC, datetime

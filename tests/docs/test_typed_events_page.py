@@ -43,6 +43,7 @@ async def test_the_snippets(page, relay_tables, capsys):
     assert sorted(capsys.readouterr().out.splitlines()) == ["ann 4"]
 
 
+@pytest.mark.release
 def test_django_declares_in_ready_and_prints_the_schema(page, tmp_path):
     page("guides/typed-events.md").write_programs(tmp_path)
     for name, code in PROJECT.items():

@@ -16,7 +16,7 @@ import pytest
 from tests.support.pages import Page
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 CONFIG = """
 [mypy]

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.docs
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 DOCS = ROOT / "docs"
 REMOTE = re.compile(

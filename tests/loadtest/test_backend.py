@@ -55,6 +55,7 @@ server.serve_forever()
 """Like PHP, it keeps no connection."""
 
 
+@pytest.mark.release
 def test_the_command_of_the_manual_finds_a_timer_in_the_memory_of_the_node_game(tmp_path):
     page = (ROOT / "docs/tutorials/node-game.md").read_text()
     (command,) = [block for block in re.findall(r"```sh\n(.*?)```", page, re.DOTALL) if "zzol-relay loadtest" in block]

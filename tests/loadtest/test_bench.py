@@ -14,7 +14,7 @@ from loadtest.bench.benchmark import Aim
 from loadtest.cli import app
 from loadtest.harness.servers import Services
 
-pytestmark = pytest.mark.load
+pytestmark = [pytest.mark.load, pytest.mark.release]
 
 CHECK_A_PROMISE = ("adapters", "repair", "taps", "whole_way")
 OPTIONAL = {"mysqldb": "MySQLdb", "django": "django", "asyncmy": "asyncmy", "aiomysql": "aiomysql"}

@@ -65,6 +65,7 @@ def test_one_accident_does_not_end_the_search(accident):
     assert bounds_of(trials).passing == 200
 
 
+@pytest.mark.release
 def test_an_accident_is_repeated_although_larger_steps_have_failed_too():
     for capacity in range(1001):
         for accident in range(13):

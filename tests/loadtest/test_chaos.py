@@ -23,7 +23,7 @@ from zzol_relay import Settings
 from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
-pytestmark = pytest.mark.load
+pytestmark = [pytest.mark.load, pytest.mark.release]
 
 ONE_PRODUCER_OF_EACH_KIND = 4
 """With and without Django, each with and without a worker. On two cores, more only take time from the readers."""
@@ -55,6 +55,7 @@ def assert_that_planted_faults_are_found(evidence):
     assert {fault: result for fault, result in results.items() if len(result.unnoticed) > 0.05 * result.planted} == {}
 
 
+@pytest.mark.regular
 def test_retries_are_an_alert_unless_redis_has_lost_all_their_events(
     engine, relay_tables, database_url, redis_server, tmp_path
 ):
@@ -69,6 +70,7 @@ def test_retries_are_an_alert_unless_redis_has_lost_all_their_events(
         assert any("will be tried again" in each for each in alerts) == alerted
 
 
+@pytest.mark.regular
 @pytest.mark.timeout(600)
 def test_a_short_chaos_run_finds_no_fault(chaos):
     """With this seed: Redis comes back empty, and twice with one copy. The retention is short."""

@@ -14,7 +14,7 @@ from tests.support.timeouts import SHORT
 from zzol_relay import Stream
 from zzol_relay.hub import RefusedError, Snapshot
 
-pytestmark = [pytest.mark.load, pytest.mark.slow]
+pytestmark = [pytest.mark.load, pytest.mark.release, pytest.mark.slow]
 
 SMALL = "--rooms 1 --players 3 --rate 10 --seconds 1 --drops 0 --patience 30"
 JOIN = PLAYERS.partition("async def play")[0]

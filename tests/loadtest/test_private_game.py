@@ -36,7 +36,7 @@ from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.page import render
 from zzol_relay.loadtest.plan import LoadPlan
 
-pytestmark = [pytest.mark.load, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.load, pytest.mark.release, pytest.mark.slow, pytest.mark.timeout(300)]
 
 GAME = """\
 import asyncio, os, time

@@ -89,6 +89,7 @@ async def test_each_flaw_is_found_and_refusals_are_none(relay, tmp_path):
         assert secret not in page + answer.err.replace("<script>", "")
 
 
+@pytest.mark.release
 async def test_an_announced_loss_passes_but_not_in_the_old_command(relay):
     # Who misses more than one tap cannot recover.
     options = {"publish": Forward(), "rules": {"room": Rules(history=1)}, "messages_per_second": 1000}
@@ -168,6 +169,7 @@ async def test_recorded_events_do_not_pass_a_game_that_refuses_all_taps(
     assert (answer.code, said in answer.err) == (code, True), answer.err
 
 
+@pytest.mark.release
 async def test_the_old_command_keeps_its_output(relay):
     done = await rooms("--drops 600 --publishers 2 --processes 2 --protobuf")
     assert done.exit_code == 0, done.output
@@ -242,6 +244,7 @@ async def test_without_the_extra_it_says_what_to_install(monkeypatch):
     assert (answer.code, "extra [loadtest]" in answer.err) == (2, True)
 
 
+@pytest.mark.release
 @ON_ONE_DATABASE
 async def test_it_records_beside_real_rooms_and_changes_nothing(make_relay, engine, relay_tables, database_url):
     """An embedded hub: it has no procedures, and its clients may not publish."""
@@ -293,6 +296,7 @@ async def test_events_that_wait_in_the_outbox_are_not_lost(
     assert (answer.json["stuck"], answer.json["overdue"]) == ((committed, 0) if readable else (0, 2 * committed))
 
 
+@pytest.mark.release
 async def test_the_file_of_a_server_is_enough(database_url, redis_server, tmp_path):
     """Its only quiet stream forbids publishing, so the taps take the HTTP API."""
     values = {"database_url": database_url, "redis_url": redis_server.url, "api_key": API_KEY, "token_key": TOKEN_KEY}
@@ -310,6 +314,7 @@ async def test_the_file_of_a_server_is_enough(database_url, redis_server, tmp_pa
     assert (wrong.code, "refuses the key" in wrong.err) == (2, True)
 
 
+@pytest.mark.release
 def test_it_breaks_its_own_deployment_and_has_a_verdict_after_ctrl_c(own_redis, own_client, tmp_path):
     own_client.set("mine", 1)
     options = "--db sqlite --durable --rooms 2 --drops 60 --seconds 100 --fault flush-redis@0.5 --fault redis-down@1:90"

@@ -16,7 +16,7 @@ from loadtest.game.stack import Stack
 from zzol_relay.embedded import free_port
 from zzol_relay.loadtest.errors import PlanError
 
-pytestmark = pytest.mark.load
+pytestmark = [pytest.mark.load, pytest.mark.release]
 
 # With these rules an evening takes two or three seconds.
 RULES = json.dumps(

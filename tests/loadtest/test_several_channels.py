@@ -106,6 +106,7 @@ def losing(which):
     return for_player
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("which", [[3], range(10_000)], ids=["one", "all"])
 async def test_lost_events_of_personal_channels_fail_the_run(play, which):
     answer = await play(DEAL, tamper=losing(which))
@@ -113,6 +114,7 @@ async def test_lost_events_of_personal_channels_fail_the_run(play, which):
     assert "in user:#load-" in answer.err
 
 
+@pytest.mark.release
 async def test_a_player_is_in_a_lobby_at_a_table_and_in_its_personal_channel(play):
     file = """\
     await player.subscribe("room:table")
@@ -132,6 +134,7 @@ async def play(player):
     assert answer.json["expected"] >= 5 * answer.json["steps"]["play"]["count"]
 
 
+@pytest.mark.release
 async def test_a_player_enters_its_personal_channel(play):
     file = """\
     await player.enter(f"user:#{player.name}", token)
@@ -145,6 +148,7 @@ async def play(player):
     assert not [error for error in answer.json["errors"] if "105" in error]
 
 
+@pytest.mark.release
 async def test_an_event_from_before_anybody_has_entered_is_not_blamed_on_render(play):
     file = """\
 async def play(player):
@@ -158,6 +162,7 @@ async def play(player):
     assert (answer.code, answer.json["not_judged"]) == (0, []), answer.err
 
 
+@pytest.mark.release
 async def test_a_secure_cookie_is_kept_on_localhost_and_can_be_read(play):
     file = """\
     player.headers["X-CSRF"] = player.cookies["csrf"]
@@ -170,6 +175,7 @@ async def play(player):
     assert answer.code == 0, answer.err
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("ending", "code"),
     [
@@ -187,6 +193,7 @@ async def test_most_turns_may_be_refused_but_not_break(play, ending, code):
     assert (answer.code, "turns ended in an internal error" in answer.err) == (code, bool(code)), answer.err
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("moves", "code"), [(["hello", "crash"], 1), (["crash", "hello", "refuse"], 0)])
 async def test_a_turn_that_catches_refusals_still_ends_in_an_internal_error(play, moves, code):
     file = f"""\
@@ -201,6 +208,7 @@ async def play(player):
     assert (answer.code, "turns ended in an internal error" in answer.err) == (code, bool(code)), answer.err
 
 
+@pytest.mark.release
 async def test_idle_turns_do_not_outweigh_the_moves_that_break(play):
     file = """\
 async def play(player):
@@ -213,6 +221,7 @@ async def play(player):
     assert "of these refusals were internal errors" in answer.err
 
 
+@pytest.mark.release
 async def test_a_player_that_changes_its_channel_when_the_load_ends_is_not_stranded(play):
     """The first player keeps the room playing. Meanwhile the second hangs between two connections."""
     file = """\

@@ -62,6 +62,7 @@ def test_a_stage_that_does_nothing_gives_no_figure():
         find_limit(lambda rate: simulate(rate, FAST | {"cleanup": 0}), 300)
 
 
+@pytest.mark.release
 @pytest.mark.timed
 @pytest.mark.timeout(300)
 def test_it_sees_a_slow_cleanup_and_a_slow_consumer_on_real_servers():

@@ -108,6 +108,7 @@ def clean_bin(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pyt
     return home / "bin"
 
 
+@pytest.mark.release
 def test_it_has_the_files_of_the_package_and_no_others(wheel):
     names = zipfile.ZipFile(wheel).namelist()
     info = f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/"
@@ -133,6 +134,7 @@ def test_it_has_the_files_of_the_package_and_no_others(wheel):
     assert f"{info}licenses/LICENSE" in names
 
 
+@pytest.mark.release
 def test_the_description_needs_no_file_beside_it(wheel, tmp_path):
     """A package index shows it alone. The files that it names are in the source package."""
     metadata = email.message_from_string(
@@ -170,6 +172,7 @@ def test_the_image_of_a_clone_has_the_same_package(wheel, tmp_path):
     assert package_in(tmp_path / "relay-image" / wheel.name) == package_in(wheel)
 
 
+@pytest.mark.release
 def test_it_runs_without_the_repository(clean_bin, sqlite_url, redis_server, redis_client):
     answer = run(clean_bin / "zzol-relay", "migrate", ZZOL_DATABASE_URL=sqlite_url)
     assert (answer.stdout, answer.stderr) == ("applied 0001, 0002, 0003, 0004, 0005\n", "")
@@ -179,6 +182,7 @@ def test_it_runs_without_the_repository(clean_bin, sqlite_url, redis_server, red
     assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 2
 
 
+@pytest.mark.release
 def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
     run(clean_bin / "zzol-relay", "init", tmp_path, "--compose", "--kubernetes", "--alerts", "--grafana")
     assert (tmp_path / "relay-runbooks.md").read_bytes() == runbooks().content
@@ -190,6 +194,7 @@ def test_init_needs_no_repository(clean_bin, wheel, tmp_path):
     assert package_in(tmp_path / "relay-image" / wheel.name) == package_in(wheel)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("clean_bin", ["wheel"], indirect=True)
 def test_the_load_test_drives_serve_dev(clean_bin, tmp_path):
     serve = [str(clean_bin / "zzol-relay"), "serve", "--dev", "--port", "0", "--token-key", TOKEN_KEY]

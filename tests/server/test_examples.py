@@ -20,7 +20,7 @@ from tests.support.server import API_KEY, Server, line_with, program
 from tests.support.waiting import wait_until
 from zzol_relay.embedded.mysql import find_database
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.release, pytest.mark.timeout(300)]
 
 EXAMPLES = ROOT / "docs/examples/any-language"
 BACKENDS = {

@@ -17,7 +17,7 @@ from tests.support.processes import ROOT
 from tests.support.server import Server, line_with, program
 from zzol_relay.embedded import free_port
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.release]
 
 GAME = ROOT / "docs/examples/any-language/game"
 CDN = re.compile("^https:")

@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.outbox.sql.procedures import VERSION
 
-pytestmark = [pytest.mark.integration, ON_ONE_DATABASE, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.release, ON_ONE_DATABASE, pytest.mark.timeout(300)]
 
 CONFIG = "poller_lease = 1\nclaim_lease = 3\nrecovery_interval = 0.5\n[streams.room]\nshards = 2"
 CHANNELS = ["room:A", "room:B", "room:D"]

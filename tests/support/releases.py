@@ -4,6 +4,7 @@
 """
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -13,6 +14,8 @@ ROOT = Path(__file__).resolve().parents[2]
 LISTS = ROOT / "tests" / "released"
 COMPILED = ROOT / "build" / "releases"
 COMMITS = sorted(path.stem for path in LISTS.glob("*.txt"))
+PREVIOUS = re.findall(r"(?m)^\| \d+ \| [\d.]+, `(\w+)`", (LISTS / "README.md").read_text(encoding="utf-8"))[0]
+"""The newest release."""
 NEWER_DEPENDENCIES = Path(sys.prefix) / "for-releases"
 """Earlier releases cannot run with the oldest dependencies of this one. ``make test-oldest`` installs theirs here."""
 

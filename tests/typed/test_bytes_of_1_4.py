@@ -17,7 +17,7 @@ from tests.typed.test_failing_closed import row
 from tests.typed.test_models_at_random import FORMS, Generated
 from zzol_relay import InvalidEventError
 
-pytestmark = pytest.mark.upgrades
+pytestmark = [pytest.mark.upgrades, pytest.mark.release]
 
 MODELS = 100
 

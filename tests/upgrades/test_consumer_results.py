@@ -25,7 +25,12 @@ from tests.support.releases import check_out
 from tests.support.waiting import wait_until
 from zzol_relay import Relay
 
-pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(600), pytest.mark.usefixtures("relay_tables")]
+pytestmark = [
+    pytest.mark.upgrades,
+    pytest.mark.release,
+    pytest.mark.timeout(600),
+    pytest.mark.usefixtures("relay_tables"),
+]
 
 RELEASE = "61feab7d"
 PEER = Path(__file__).with_name("consumer_peer.py")

@@ -265,6 +265,7 @@ def test_everything_opens_and_goes_on(old_engine, settings, stored, make_relay, 
     assert asyncio.run(is_first()) is False
 
 
+@pytest.mark.release
 def test_a_cluster_and_sqlite(old_sqlite, stored, make_relay):
     with start_cluster(down_after_ms=120_000) as cluster:
         stored.into_redis(cluster.url)
@@ -289,6 +290,7 @@ def test_the_tables_are_those_of_a_new_database(old_engine, settings):
     assert converted == shapes()
 
 
+@pytest.mark.release
 @ON_ONE_DATABASE
 @pytest.mark.timeout(400)
 def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_client, small_batches, monkeypatch):
@@ -345,6 +347,7 @@ def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_
     assert (all_rows(old_engine), all_keys(settings.redis_url)) == expected
 
 
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_after_a_later_release_has_migrated_and_run(old_engine, settings, stored, make_relay, tmp_path):
     assert check_out("7b787d6", tmp_path)
@@ -426,6 +429,7 @@ def test_shards_that_a_killed_run_has_put_aside_are_found(old_sqlite, settings, 
     assert len(events_in(settings.redis_url, "tap", 2)) == 6
 
 
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_it_waits_until_old_processes_have_stopped(old_engine, settings, stored):
     env = {**ENV, "ZZOL_DATABASE_URL": old_engine.url.render_as_string(False), "ZZOL_REDIS_URL": settings.redis_url}
@@ -537,6 +541,7 @@ def test_nothing_changes_without_the_right_redis(old_sqlite, settings, redis_cli
     assert len(rows(old_sqlite, "SELECT channel FROM shop_outbox_event")) == 27
 
 
+@pytest.mark.release
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("half_converted", [False, True])
 def test_commands_and_relays_say_what_to_do(half_converted, old_engine, settings, make_relay, monkeypatch, caplog):

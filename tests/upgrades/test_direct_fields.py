@@ -12,7 +12,7 @@ from zzol_relay import Event, Stream
 from zzol_relay.embedded import free_port
 from zzol_relay.hub import ClientInfo
 
-pytestmark = pytest.mark.upgrades
+pytestmark = [pytest.mark.upgrades, pytest.mark.release]
 
 SERVER = """
     import asyncio, json, sys

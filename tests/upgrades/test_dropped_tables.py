@@ -50,6 +50,7 @@ def old_shards(cli):
     return [line for line in cli("check", "--json").json if line["name"] == "old shards"]
 
 
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_they_are_named_taken_over_and_handled_once(cli, engine, make_relay, redis_client, monkeypatch):
     redis_client.xadd(stream_keys("zzol", "shop", 2)[1], {"of": "today"})

@@ -8,7 +8,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.app.internals import process_of
 
-pytestmark = pytest.mark.upgrades
+pytestmark = [pytest.mark.upgrades, pytest.mark.release]
 
 EARLIER = """
     import json, sys

@@ -26,7 +26,13 @@ from zzol_relay import Relay, Settings, migrate
 from zzol_relay.embedded import free_port
 from zzol_relay.hub import Tokens
 
-pytestmark = [pytest.mark.upgrades, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(180), ON_ONE_DATABASE]
+pytestmark = [
+    pytest.mark.upgrades,
+    pytest.mark.release,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(180),
+    ON_ONE_DATABASE,
+]
 
 KEY = "0123456789abcdef" * 2
 RULES = {"away": 600_000, "games": {"racing": {"countdown": 0, "length": 100_000, "limit": 600_000}}}

@@ -14,7 +14,7 @@ from tests.upgrades.test_orders import GIVING_ORDERS
 from zzol_relay import Stream
 from zzol_relay.embedded.process import free_port
 
-pytestmark = pytest.mark.upgrades
+pytestmark = [pytest.mark.upgrades, pytest.mark.release]
 
 
 @pytest.mark.timeout(300)

@@ -13,7 +13,7 @@ from tests.support.web import answers
 from zzol_relay import Stream
 from zzol_relay.embedded.process import free_port
 
-pytestmark = pytest.mark.upgrades
+pytestmark = [pytest.mark.upgrades, pytest.mark.release]
 
 SERVER = """
     import asyncio, sys

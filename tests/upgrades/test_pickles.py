@@ -74,6 +74,7 @@ LOAD = """
 """
 
 
+@pytest.mark.release
 def test_pickles_load_in_both_directions(tmp_path, run_child):
     release = tmp_path / "release"
     release.mkdir()

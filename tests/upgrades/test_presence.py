@@ -12,7 +12,7 @@ from zzol_relay import Stream
 from zzol_relay.embedded.process import free_port
 from zzol_relay.hub.redis import registry as hub_registry
 
-pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.upgrades, pytest.mark.release, pytest.mark.timeout(300)]
 
 SERVER = """
     import asyncio, sys

@@ -9,7 +9,13 @@ from tests.support.releases import check_out
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.upgrades, ON_ONE_DATABASE, pytest.mark.timeout(240), pytest.mark.usefixtures("relay_tables")]
+pytestmark = [
+    pytest.mark.upgrades,
+    pytest.mark.release,
+    ON_ONE_DATABASE,
+    pytest.mark.timeout(240),
+    pytest.mark.usefixtures("relay_tables"),
+]
 
 WORKER = """
 import os, sys

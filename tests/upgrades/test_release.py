@@ -25,7 +25,7 @@ from zzol_relay.embedded import RedisServer
 PEER = Path(__file__).with_name("release_peer.py")
 RELEASED_COMMIT = Path(__file__).with_name("released_commit.txt").read_text().strip()
 
-pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(240), ON_ONE_DATABASE]
+pytestmark = [pytest.mark.upgrades, pytest.mark.release, pytest.mark.timeout(240), ON_ONE_DATABASE]
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ RELEASE = "b89d84e3"
 PEER = Path(__file__).with_name("upgrade_peer.py")
 MAX_WAIT = 60
 
-pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(300), ON_ONE_DATABASE]
+pytestmark = [pytest.mark.upgrades, pytest.mark.release, pytest.mark.timeout(300), ON_ONE_DATABASE]
 
 
 class Deployment:

@@ -10,7 +10,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import Peer
 from tests.support.outbox import column, execute
 from tests.support.procedures import commit_one
-from tests.support.releases import COMMITS, ROOT, check_out
+from tests.support.releases import COMMITS, PREVIOUS, ROOT, check_out
 from tests.support.streams import check_order, entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream, sql_api
@@ -69,7 +69,18 @@ def versions(released, engine, redis_server, run_child):
 
 
 @pytest.mark.parametrize(
-    ("_database_kind", "released"), [*(("mariadb", commit) for commit in COMMITS), ("mysql", OLDEST)], indirect=True
+    ("_database_kind", "released"),
+    [
+        ("mariadb", OLDEST),
+        ("mariadb", PREVIOUS),
+        ("mysql", OLDEST),
+        *(
+            pytest.param("mariadb", each, marks=pytest.mark.release)
+            for each in COMMITS
+            if each not in (OLDEST, PREVIOUS)
+        ),
+    ],
+    indirect=True,
 )
 def test_everything_is_read_and_finished_beside_the_release(versions, engine, make_relay, redis_client):
     old, new = versions

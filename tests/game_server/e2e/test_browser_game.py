@@ -151,6 +151,7 @@ async def check_standings(players: list[Player]) -> None:
     assert boards == [boards[0]] * len(players)
 
 
+@pytest.mark.regular
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="finds the workers in /proc")
 async def test_all_browsers_show_the_same_evening_while_workers_die_and_redis_restarts(

@@ -14,7 +14,7 @@ from tests.support.game import TOKENS, playing, prepare, serving
 from tests.support.waiting import until
 from zzol_relay.hub import Hub
 
-pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [pytest.mark.integration, pytest.mark.release, pytest.mark.asyncio(loop_scope="module")]
 
 CLIENT = """async () => {
   const { Connection } = await import("/connection.js");

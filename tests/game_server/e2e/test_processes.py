@@ -53,6 +53,7 @@ def socket(url: str) -> str:
     return url.replace("http", "ws", 1) + "ws"
 
 
+@pytest.mark.release
 async def test_a_separate_process_can_write_the_results(engine, start):
     """``--only play`` writes no results. ``--only results`` writes them, even if it is started later."""
     _, url = start("--only", "play")
@@ -73,6 +74,7 @@ async def test_a_separate_process_can_write_the_results(engine, start):
         assert connection.execute(text("SELECT COUNT(*) FROM game_minigame")).scalar() == 2
 
 
+@pytest.mark.release
 async def test_players_of_a_dead_server_are_away(start):
     """Another server notices it, and their seats in the lobby become free."""
     one, first = start()
@@ -87,6 +89,7 @@ async def test_players_of_a_dead_server_are_away(start):
         assert sum(received.message.get("type") == "player.disconnected" for received in bob.log) == 1
 
 
+@pytest.mark.release
 async def test_sigterm_sends_players_to_another_server(start):
     """They miss no event, and nobody sees them as away."""
     one, first = start()
@@ -106,6 +109,7 @@ async def test_sigterm_sends_players_to_another_server(start):
     assert one.errors == ""
 
 
+@pytest.mark.release
 def test_probes_and_metrics(start):
     """The game's port has only /live and /ready."""
     port = free_port()

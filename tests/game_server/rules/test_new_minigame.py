@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.release]
 
 GUESSING = '''
 """Like the card game, with another name for its move."""

@@ -118,6 +118,7 @@ def number_of_examples(number: int) -> Any:
     return lambda test: seed(5)(settings(max_examples=number, database=None, deadline=None)(test))
 
 
+@pytest.mark.release
 @number_of_examples(80)
 @given(st.randoms(use_true_random=False), st.integers(0, 200))
 def test_noise_and_snapshots_make_no_difference(chance, steps):

@@ -106,6 +106,7 @@ def nonsense(pick: random.Random, bots: list[Bot]) -> dict[str, Any]:
     return message
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(3))
 async def test_random_messages_disturb_nobody(seed, sqlite_engine, redis_server):
     """Two players in the same room play to the end, and no message causes an internal error."""
@@ -160,6 +161,7 @@ def check_secrets(bot: Bot) -> None:
             assert [card is None for card in cards] == [owner is None for owner in owners]
 
 
+@pytest.mark.release
 async def test_with_routing_only_one_server_holds_a_room(sqlite_engine, redis_server):
     async with (
         serving(sqlite_engine, redis_server.url, routed=True) as (one, first),

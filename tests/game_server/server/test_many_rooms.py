@@ -13,7 +13,7 @@ from game_server.demo.bots import Bot, RefusedError
 from tests.support.game import SHORT, all_recorded, evening, playing, serving, settled, verdict_of
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.release]
 
 ROOMS = 40
 AT_ONCE = 20

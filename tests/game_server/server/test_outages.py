@@ -55,6 +55,7 @@ async def until_stalled(bot: Bot, stalled: bool) -> None:
             await asyncio.sleep(0.1)
 
 
+@pytest.mark.release
 async def test_redis_is_killed_and_comes_back_during_a_game(engine):
     """Everybody learns of it, moves are refused, players who reconnect see the room, and then the game goes on."""
     with RedisServer(config=DURABLE) as server:
@@ -104,6 +105,7 @@ async def test_a_server_can_start_without_redis(sqlite_engine, own_redis):
         await bob.join(ann.code)
 
 
+@pytest.mark.release
 async def test_redis_loses_all_data_during_a_game(engine, own_redis):
     """The servers have the rooms in memory, so the game goes on."""
     async with (
@@ -123,6 +125,7 @@ async def test_redis_loses_all_data_during_a_game(engine, own_redis):
     assert column(engine, "SELECT COUNT(*) FROM game_payer") == [1]
 
 
+@pytest.mark.release
 async def test_the_database_is_killed_during_a_game(engine, database_server, redis_server):
     """The game goes on. New rooms are refused, and results are written when the database is back."""
     async with (
@@ -144,6 +147,7 @@ async def test_the_database_is_killed_during_a_game(engine, database_server, red
     assert column(engine, "SELECT COUNT(*) FROM game_minigame") == [2]
 
 
+@pytest.mark.release
 async def test_a_server_that_starts_late_knows_rooms_that_are_older_than_the_stream(
     sqlite_engine, redis_server, redis_client
 ):
@@ -174,6 +178,7 @@ async def test_a_server_that_starts_late_knows_rooms_that_are_older_than_the_str
                     assert cid.room["ended"] == "played"
 
 
+@pytest.mark.release
 async def test_a_player_with_two_tabs_is_away_when_both_are_closed(sqlite_engine, redis_server, monkeypatch):
     """The tabs are connected to different servers."""
     async with (
@@ -231,6 +236,7 @@ def test_migrations_and_models_are_the_same(engine):
         assert compare_metadata(own, Base.metadata) == []
 
 
+@pytest.mark.release
 async def test_a_room_keeps_the_rules_it_was_created_with(sqlite_engine, redis_server):
     """Even at a server with other settings."""
     async with (

@@ -33,6 +33,7 @@ def everything(client):
     return [(client.recovered(channel), client.data(channel)) for channel in CHANNELS]
 
 
+@pytest.mark.regular
 @pytest.mark.timeout(300)
 def test_random_cuts_a_killed_instance_and_a_drained_one(clients, start, proxy, record, add):
     first = start()
