@@ -25,6 +25,7 @@ class LocalDelivery(Generic[T]):
     def prepare(self, relay: Relay, event: Event, session: Session | None = None) -> Callable[[], T]:
         """Check and encode the event now, as recording does. Call the result when its transaction has committed."""
         row = process_of(relay).outbox.recorder.dry_run(event, session)
+        assert row.data is not None
         fields = {"id": str(row.event_id), "type": event.type, "subject": event.channel}
         encoded = [text.encode() for field in fields.items() for text in field]
         entry = Entry("0-0", [*encoded, b"data", row.data])

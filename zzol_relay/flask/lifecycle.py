@@ -143,8 +143,8 @@ class Lifecycle:
             socketio = self.app.extensions.get("socketio")
             if socketio is not None or not declared.is_emitter:
                 self._warn_if_duplicate(declared)
-            forwards_emits = socketio is not None and declared.is_emitter and process.is_running()
-            if forwards_emits and not _has_earlier_clients(socketio.server):
+            is_running_emitter = declared.is_emitter and process.is_running()
+            if is_running_emitter and socketio is not None and not _has_earlier_clients(socketio.server):
                 listener = without_backlog(self.relay, declared.stream, listener)
             on_loss = in_app_context(self.app, declared.on_loss)
             process.subscribe_in_background(declared.stream, listener, on_loss)
