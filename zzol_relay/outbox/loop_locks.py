@@ -83,7 +83,7 @@ class LoopLocks:
                 kind = "an AsyncSession" if holder._is_async else "another Session"
                 raise RecordingError(
                     f"{kind} on this event loop holds the channel {channel!r}, and cannot commit while this Session"
-                    " blocks the loop. Roll back. Use an AsyncSession here, or run the Session with asyncio.to_thread()"
+                    " blocks the loop. Roll back. Use an AsyncSession here, or run the Session with asyncio.to_thread"
                 )
             time.sleep(_RETRY_INTERVAL_SECONDS)
 
@@ -110,5 +110,5 @@ def _note_use(loop: _Loop, *, is_async: bool) -> None:
         loop.has_warned = True
         _log.warning(
             "a Session and an AsyncSession record on one event loop. If they meet in a channel, the Session's"
-            " transaction fails. Use only AsyncSession on the loop, or run the Session with asyncio.to_thread()"
+            " transaction fails. Use only AsyncSession on the loop, or run the Session with asyncio.to_thread"
         )
