@@ -10,6 +10,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.core.telemetry import Deferred
+from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
@@ -134,7 +135,13 @@ def test_new_events_pass_the_backlog_under_steady_traffic(engine, producer, work
 
 
 @ON_ONE_DATABASE
-def test_an_event_that_always_meets_an_outage_does_not_come_with_each_batch(engine, worker, refuse):
+@pytest.mark.parametrize("circuit", ["as it comes", "closed again"])
+def test_an_event_that_always_meets_an_outage_does_not_come_with_each_batch(
+    circuit, engine, worker, refuse, monkeypatch
+):
+    if circuit == "closed again":
+        # The test write succeeds before the next batch, which was claimed already, is sent.
+        monkeypatch.setattr(CircuitBreaker, "open", lambda self, reason: None)
     add_rows(engine, TABLES, Rows(1, Status.PENDING, age=100, shards=1, name="bad"))
     add_backlog(engine, 10)
     batches = refuse(lambda batch, row: "bad" in row.event.channel and OutcomeKind.UNAVAILABLE)
