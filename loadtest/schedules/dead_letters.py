@@ -5,16 +5,20 @@ from __future__ import annotations
 import dataclasses
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
+from unittest import mock
 
 from sqlalchemy import text
+from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from loadtest.schedules.ledger import Ledger
 from loadtest.schedules.servers import Database
 from loadtest.schedules.steps import Discard, EventKind, Policies, Replay, Role, Selection
 from zzol_relay import DeadLetterFilter, InboundEvent, Relay
+from zzol_relay.consumers.transactions.transaction import Transaction
 
 T = TypeVar("T")
 
@@ -63,6 +67,23 @@ class FailingConsumer:
             older = self._ledger.events[letter.number]
             if older.channel == channel and letter.status == "PENDING" and older.replayed_at["consumer"] < began_at:
                 older.was_passed_while_pending = True
+
+
+@contextmanager
+def noting_ignored_events(ledger: Ledger) -> Iterator[None]:
+    """Note each event that an old reader skips. The inbox has no row for it, and no handler is called."""
+    finish_unknown = Transaction._finish_unknown
+
+    def finish_and_note(transaction: Transaction[Any], result: Any, received: Any, event: InboundEvent) -> None:
+        def note(_: object) -> None:
+            ledger.events[event.data].was_ignored = True
+
+        finish_unknown(transaction, result, received, event)
+        if transaction._consumer.versions == _NEWEST_VERSIONS["old reader"]:
+            listen(transaction.connection, "commit", note)
+
+    with mock.patch.object(Transaction, "_finish_unknown", finish_and_note):
+        yield
 
 
 def operate(relay: Relay, step: Replay | Discard, database: Database, ledger: Ledger) -> None:

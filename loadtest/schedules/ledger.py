@@ -40,6 +40,8 @@ class LedgerEvent:
     discarded_from: Queue | None = None
     was_offered_to_old_reader: bool = False
     """An old reader ran while it was in the stream."""
+    was_ignored: bool = False
+    """An old reader has skipped it as unknown, and has committed that."""
     was_handled_undeclared: bool = False
     was_passed_while_pending: bool = False
     """The handler got a newer dead letter of its channel, while its own replay was pending."""

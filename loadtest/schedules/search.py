@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from loadtest.schedules import traps
+from loadtest.schedules.dead_letters import noting_ignored_events
 from loadtest.schedules.end import end_of
 from loadtest.schedules.plan import schedule_of
 from loadtest.schedules.process import without_threads
@@ -54,6 +55,7 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
         traps.at_each_request(servers.clock),
         without_threads(),
         closing(World(servers, schedule)) as world,
+        noting_ignored_events(world.ledger),
     ):
         # For the backoff between attempts.
         random.seed(0)

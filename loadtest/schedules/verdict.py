@@ -170,13 +170,20 @@ class Verdict:
             expected = "DISCARDED" if event.discarded_from == "consumer" else "DEAD_LETTER"
             return statuses.get(event.number) == expected
         if event.number in self._end.declined:
-            return "outbox" in event.replayed_at and self._may_be_declined(event, policies)
+            is_late_replay = "outbox" in event.replayed_at and self._may_be_declined(event, policies)
+            return is_late_replay or self._may_stay_ignored(event, policies)
         dead_channels = {self._events[number].channel for number, status in statuses.items() if status == "DEAD_LETTER"}
         is_blocked = policies.on_dead_letter == "block" and event.channel in dead_channels
         return is_blocked or self._may_be_ignored(event, policies)
 
     def _may_be_ignored(self, event: LedgerEvent, policies: Policies) -> bool:
         return policies.unknown == "ack" and event.kind != "old" and event.was_offered_to_old_reader
+
+    def _may_stay_ignored(self, event: LedgerEvent, policies: Policies) -> bool:
+        """An ignored event moves the checkpoint. So if Redis loses it, its new entry counts as a late replay."""
+        was_rightly_ignored = event.was_ignored and self._may_be_ignored(event, policies)
+        was_lost = any(entry.was_lost for entry in self._end.entries_of(event))
+        return was_rightly_ignored and was_lost and policies.on_replay == "decline"
 
     def _may_be_declined(self, event: LedgerEvent, policies: Policies) -> bool:
         """Whether the consumer declines late replays, and has handled a later event of the channel."""

@@ -5,7 +5,19 @@ import pytest
 from loadtest.schedules.replay_plan import replay_schedule_of
 from loadtest.schedules.search import play, report
 from loadtest.schedules.servers import start_servers
-from loadtest.schedules.steps import Discard, Freeze, Handler, Policies, Record, Replay, Round, Schedule, Start, Wait
+from loadtest.schedules.steps import (
+    Discard,
+    Freeze,
+    Handler,
+    Policies,
+    Record,
+    RedisFault,
+    Replay,
+    Round,
+    Schedule,
+    Start,
+    Wait,
+)
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay
 from zzol_relay.consumers.transactions.transaction import Transaction
@@ -53,6 +65,14 @@ def test_a_replay_obeys_the_rules_of_a_live_event(servers, name):
     outcome = play(servers, CASES[name])
     assert (outcome.findings, outcome.excused) == ([], []), outcome.state
     assert "2 done" in outcome.state
+
+
+def test_an_event_that_an_old_reader_has_ignored_may_be_declined_after_a_loss(servers):
+    ignored = (Start("R", "old reader"), Record("A", "room:A", kind="new type"), Round(), Round(), Round())
+    steps = (*ignored, Start("R", "reader"), RedisFault(0, "comes back as its copy"))
+    outcome = play(servers, Schedule(steps, readers=True, policies=Policies(on_replay="decline")))
+    assert outcome.findings == [], outcome.state
+    assert servers.database.declined() == {1}
 
 
 def test_an_undeclared_event_is_found(servers, monkeypatch):
