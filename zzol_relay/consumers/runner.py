@@ -31,6 +31,7 @@ from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger, TakenBatch
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
+from zzol_relay.consumers.scheduling.own_channels import OwnChannels
 from zzol_relay.consumers.shard_reader import Shard, ShardReader
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 
@@ -47,8 +48,6 @@ class BatchExecutor(Protocol):
 
     batch_size: BatchSize
     replays: ReplayQueue
-    locks_replays: bool
-    """Whether a replayed dead letter is locked while it is handled, so that every process may poll for one."""
 
     @property
     def concurrency(self) -> int:
@@ -61,7 +60,7 @@ class BatchExecutor(Protocol):
     async def run(self, taken: TakenBatch) -> list[LaneResult]:
         """Handle one batch. Everything in the results is committed."""
 
-    async def replay_next(self) -> bool:
+    async def replay_next(self, own: OwnChannels) -> bool:
         """Handle the next dead letter that an operator has replayed. False if none is ready."""
 
 
@@ -439,15 +438,15 @@ class ConsumerRunner:
             self._request_refills()
 
     async def _replay(self) -> None:
+        own = OwnChannels(self._shards, lambda: not self._stopping and not self.is_paused())
         while True:
             await self._wait_while_paused()
             # Make stop() wait for it. A cancelled transaction may never give its connection back to the pool.
             self._busy += 1
             waits_ended = self._waits_ended
             try:
-                is_ours = self._execution.locks_replays or self._shards[0].has_lease
-                may_replay = is_ours and not self._stopping and self._execution.replays.is_due
-                replayed = may_replay and await self._execution.replay_next()
+                may_replay = not self._stopping and self._execution.replays.is_due
+                replayed = may_replay and await self._execution.replay_next(own)
             finally:
                 self._busy -= 1
                 self._batch_done.set()

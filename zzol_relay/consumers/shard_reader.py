@@ -107,8 +107,18 @@ class ShardReader:
         """An entry of an unknown format. This process stays out of the shard until another one has handled it."""
 
     @property
-    def has_lease(self) -> bool:
-        return self._has_lease
+    def keeps_lease(self) -> bool:
+        """Whether this process has the lease, and is not handing it over."""
+        return self._has_lease and self._should_read
+
+    async def confirm_lease(self) -> bool:
+        """``keeps_lease``, after a renewal."""
+        try:
+            if self._has_lease:
+                await self._keep_lease()
+        except GroupGone:
+            return False
+        return self.keeps_lease
 
     async def read(self) -> None:
         """Read entries until another process takes over the shard, or something fails."""
@@ -149,11 +159,20 @@ class ShardReader:
                 # A transaction may end before its batch does. The first entry stays counted, or two processes could
                 # hand a crashing handler to each other for ever.
                 await self.refund(self._lanes.idle_entries(self.group.key, running=1))
+            if self._consumer.webhook:
+                await self._finish_requests()
             await self.acks.flush()
         self._has_lease = False
         self._deliveries |= self._lanes.drop_shard(self.group.key)
         self._loop_monitor.stop()
         await self.group.release_lease(self._token, self._lease_number)
+
+    async def _finish_requests(self) -> None:
+        """Keep the lease until the live requests have ended. No lock keeps another process out of their channels."""
+        self._deliveries |= self._lanes.drop_shard(self.group.key)
+        while self._has_lease and self._lanes.is_handling(self.group.key):
+            self._report_alive()
+            await asyncio.sleep(self._poll_seconds / 10)
 
     async def _resume(self) -> None:
         """Keep only those entries in the lanes whose ids still mean the same."""

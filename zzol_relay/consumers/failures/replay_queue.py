@@ -51,11 +51,11 @@ class ReplayQueue:
     def has_waits(self) -> bool:
         return bool(self._waits)
 
-    def lock_next(self, connection: Connection) -> Replay | None:
+    def lock_next(self, connection: Connection, is_ours: Callable[[str], bool] = lambda channel: True) -> Replay | None:
         """The next replay, locked until the transaction ends. None at the end of the round."""
         while self._page or self._read_page(connection):
             pending = self._page.popleft()
-            if not self._must_wait(pending):
+            if is_ours(pending.channel) and not self._must_wait(pending):
                 if dead := self._dead_letters.lock_oldest(connection, self._consumer, pending):
                     return dead
                 if pending.is_ordered:

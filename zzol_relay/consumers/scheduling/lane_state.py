@@ -49,6 +49,8 @@ class Lane:
     taken: int = 0
     """How many of its entries a transaction is handling."""
     taken_at: float = 0.0
+    taken_from: str = ""
+    """The shard of the first of these entries."""
     is_ahead: bool = False
     """The lane is part of a batch, and its handler has not started yet."""
     was_passed: bool = False
@@ -64,6 +66,7 @@ class Lane:
 
     def take(self, count: int) -> None:
         self.taken = count
+        self.taken_from = self.items[0].received.key
         self.taken_at = time.monotonic()
         for item in itertools.islice(self.items, count):
             item.was_taken = True

@@ -151,6 +151,11 @@ class Lanes:
                     self._after_change(lane)
         return dropped
 
+    def is_handling(self, stream_key: str) -> bool:
+        """Whether a batch of this shard is running, also after ``drop_shard``."""
+        with self._lock:
+            return any(lane.taken and lane.taken_from == stream_key for lane in self._lanes.values())
+
     def idle_entries(self, stream_key: str, *, running: int | None = None) -> list[Received]:
         """The entries of a shard that no transaction is handling. Of a batch, at most ``running`` count as handled."""
         with self._lock:

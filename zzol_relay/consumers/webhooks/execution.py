@@ -1,7 +1,10 @@
 """Runs a consumer whose events go to a URL.
 
-A request has three steps: read in the inbox which events are new, send them, and record them in the inbox. No
+A live request has three steps: read in the inbox which events are new, send them, and record them in the inbox. No
 connection and no thread is held between the first and the last. So a crash repeats a request, and never loses one.
+
+A replay never runs beside a live request of its channel. The process that reads the channel sends it, and there the two
+take turns. The replay also locks its dead letter, against a discard, and its lane, in case the shard moves meanwhile.
 
 If a request fails, each of its lanes (channels' queues) is retried separately with half of its entries, until the bad
 event is alone. After each request that is accepted, the number doubles again.
@@ -39,8 +42,11 @@ from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
-from zzol_relay.consumers.sql.dead_letters import Replay
+from zzol_relay.consumers.scheduling.lanes import lane_of
+from zzol_relay.consumers.scheduling.own_channels import OwnChannels
+from zzol_relay.consumers.sql.dead_letters import PendingReplay, Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError, LaneProgress
+from zzol_relay.consumers.sql.replay_connection import ReplayConnection
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import (
     Transaction,
@@ -48,6 +54,7 @@ from zzol_relay.consumers.transactions.transaction import (
     decode_or_none,
     received_again,
 )
+from zzol_relay.consumers.webhooks.busy_lanes import BusyLanes
 from zzol_relay.consumers.webhooks.inputs import RefusedInputs, player_of
 from zzol_relay.consumers.webhooks.requests import WebhookClient, WebhookError
 from zzol_relay.consumers.webhooks.sender import Cause, Failure, Penalty, WebhookSender
@@ -72,14 +79,6 @@ class _Part(NamedTuple):
     invalid: Exception | None
 
 
-class _UnsentError(Exception):
-    """Rolls a replay back, because its event must be sent first."""
-
-    def __init__(self, dead: Replay, event: InboundEvent) -> None:
-        self.dead = dead
-        self.event = event
-
-
 class _Request:
     """Stands in for a handler: it only lists the ``events`` that one would get."""
 
@@ -98,8 +97,6 @@ _Steps = Transaction[_Request]
 class WebhookExecution:
     """Sends the requests of one webhook. Its transactions run on the relay's own ``database``."""
 
-    locks_replays = False
-
     def __init__(self, context: ConsumerContext, database: Database, stores: ConsumerStores) -> None:
         consumer = context.consumer
         assert consumer.webhook is not None
@@ -117,6 +114,9 @@ class WebhookExecution:
         self._client = WebhookClient(consumer.name, consumer.webhook, self.concurrency + 1)
         self._sender = WebhookSender(self._client, consumer.webhook.timeout)
         self._refused = RefusedInputs()
+        self._busy_lanes = BusyLanes()
+        self._lanes_behind_replay: set[str] = set()
+        self._replay_connection = ReplayConnection(database)
 
     @property
     def concurrency(self) -> int:
@@ -128,32 +128,63 @@ class WebhookExecution:
     async def stop(self) -> None:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
+        self._replay_connection.stop()
         await self._client.close()
 
     async def run(self, taken: TakenBatch) -> list[LaneResult]:
         # Its batches never grow, because a request has limits of its own.
         (first,) = taken.lane_batches
-        batches = self._gather(first)
+        gathered = self._gather(first)
+        batches = [batch for batch in gathered if batch.lane != self._busy_lanes.reserved]
+        held = [batch for batch in gathered if batch.lane == self._busy_lanes.reserved]
+        self._lanes_behind_replay.update(batch.lane for batch in held)
+        results = [LaneResult(batch, FailureKind.HELD, alone=batch.alone, limit=batch.limit) for batch in held]
+        if not batches:
+            return results
         try:
-            return await self._deliver(batches)
+            with self._busy_lanes.live([batch.lane for batch in batches]):
+                return results + await self._deliver(batches)
         except Exception as error:
             # The runner knows only the first lane, so it could not give the others back.
-            return [_unsent(batch, outage_text(error) or repr(error)) for batch in batches]
+            return results + [_unsent(batch, outage_text(error) or repr(error)) for batch in batches]
 
-    async def replay_next(self) -> bool:
+    async def replay_next(self, own: OwnChannels) -> bool:
+        dead = None
+        if own.shards:
+            dead = await self._on_pool(lambda connection: self.replays.lock_next(connection, own.has))
+        if dead is None:
+            self._replay_connection.close()
+            await self.replays.end_round(self._recorder.due)
+            return False
         try:
-            if not await self._in_transaction(self._begin_replay):
-                await self.replays.end_round(self._recorder.due)
-                return False
-        except _UnsentError as unsent:
-            await self._send_replay(unsent.dead, unsent.event)
+            async with self._busy_lanes.reserve(lane_of(self._consumer.stream.name, received_again(dead))):
+                failure = await self._send_replay(dead, own)
+                await self._replay_connection.rollback()
+        except BaseException:
+            self._replay_connection.close()
+            raise
+        finally:
+            if self._lanes_behind_replay:
+                self._lanes.retry_now(self._lanes_behind_replay)
+                self._lanes_behind_replay = set()
+        if failure is not None:
+            await self._after_failed_replay(dead, failure)
         return True
 
-    async def _send_replay(self, dead: Replay, event: InboundEvent) -> None:
-        failure = await self._sender.send([event], Penalty.LAST_ATTEMPT)
+    async def _send_replay(self, dead: Replay, own: OwnChannels) -> Failure | None:
+        event = await self._replay_connection.run(functools.partial(self._begin_replay, dead, own.shard_count))
+        if event is None:
+            return None
+        # After the lock: a process that gets the lease from now on finds the lane locked.
+        if not await own.confirm(dead.channel):
+            self.replays.skip(dead)
+            return None
+        failure = await self._replay_connection.hold_during(lambda: self._sender.send([event], Penalty.LAST_ATTEMPT))
         if failure is None:
-            await self._in_transaction(lambda steps: steps.replay(dead))
-            return
+            await self._replay_connection.run(functools.partial(self._commit_replay, dead))
+        return failure
+
+    async def _after_failed_replay(self, dead: Replay, failure: Failure) -> None:
         if failure.cause is Cause.EVENTS:
             await self._policy.fail_replay(dead, failure.error)
             return
@@ -168,12 +199,18 @@ class WebhookExecution:
 
     async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
         def run(connection: Connection) -> T:
-            steps = Transaction(self._consumer, self._stores, connection, _Request())
+            steps = self._steps(connection)
             result = work(steps)
             steps.finish()
             return result
 
-        return await asyncio.get_running_loop().run_in_executor(self._threads, self._database.run, "webhook", run)
+        return await self._on_pool(run)
+
+    async def _on_pool(self, work: Callable[[Connection], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._threads, self._database.run, "webhook", work)
+
+    def _steps(self, connection: Connection) -> _Steps:
+        return Transaction(self._consumer, self._stores, connection, _Request())
 
     def _gather(self, first: LaneBatch) -> list[LaneBatch]:
         """Take lanes until the request is full. A lane that may fail shares no request."""
@@ -208,7 +245,7 @@ class WebhookExecution:
 
     async def _deliver(self, batches: list[LaneBatch]) -> list[LaneResult]:
         began = time.monotonic()
-        parts = await self._in_transaction(functools.partial(self._select, batches))
+        parts = await self._on_pool(functools.partial(self._select, batches))
         results = [await self._after_invalid(part.result.batch, part.invalid) for part in parts if part.invalid]
         parts = [part for part in parts if not part.invalid]
         sent = [part for part in parts if part.events]
@@ -258,9 +295,11 @@ class WebhookExecution:
         events = (decode_or_none(self._consumer, received) for received in entries)
         return [event.event_id for event in events if event is not None and event.event_id is not None]
 
-    def _select(self, batches: list[LaneBatch], steps: _Steps) -> list[_Part]:
+    def _select(self, batches: list[LaneBatch], connection: Connection) -> list[_Part]:
+        steps = self._steps(connection)
         lane_batches = steps.decode(batches, steps.screen(batches))
-        steps.peek(lane_batches)
+        # This leaves out a lane in which another process sends a replay.
+        steps.lock(lane_batches)
         parts = []
         for decoded in lane_batches:
             steps.handlers.events = []
@@ -268,6 +307,7 @@ class WebhookExecution:
             result = steps.follow_plan(decoded, _BLOCKED_RETRY_SECONDS, lambda: False)
             invalid = None if steps.failure is None else steps.failure[1]
             parts.append(_Part(result, decoded.progress, steps.handlers.events, invalid))
+        connection.rollback()
         return parts
 
     async def _after_invalid(self, batch: LaneBatch, error: Exception) -> LaneResult:
@@ -333,11 +373,13 @@ class WebhookExecution:
         others = len(batch.entries) - len(inputs)
         return [*results, LaneResult(batch, limit=others or None)]
 
-    def _begin_replay(self, steps: _Steps) -> bool:
-        """Finish a replay that needs no request, or raise ``_UnsentError``."""
-        dead = self.replays.lock_next(steps.connection)
-        if dead is None:
-            return False
+    def _begin_replay(self, dead: Replay, shards: int, connection: Connection) -> InboundEvent | None:
+        """Lock the dead letter and its lane, and return the event to send. A replay that needs none is committed."""
+        steps = self._steps(connection)
+        pending = PendingReplay(dead.id, dead.channel)
+        if self._stores.dead_letters.lock_oldest(connection, dead.consumer, pending) != dead:
+            self.replays.skip(dead)
+            return None
         try:
             steps.replay(dead)
         except LaneHeldError:
@@ -346,9 +388,22 @@ class WebhookExecution:
             self._stores.dead_letters.put_back(steps.connection, dead, self._recorder.text(received_again(dead), error))
             if dead.event_id is not None:
                 self._stores.failures.end(steps.connection, dead.consumer, dead.event_id)
-        if steps.handlers.events:
-            raise _UnsentError(dead, steps.handlers.events[0])
-        return True
+        if not steps.handlers.events:
+            steps.finish()
+            connection.commit()
+            return None
+        if self._replay_connection.is_resharded(connection, self._consumer.stream.name, shards):
+            # Another process may read the channel on its new shard already.
+            self.replays.skip(dead)
+            return None
+        return steps.handlers.events[0]
+
+    def _commit_replay(self, dead: Replay, connection: Connection) -> None:
+        """Read the inbox again: an operator may have discarded the retry, or the transaction may be a new one."""
+        steps = self._steps(connection)
+        steps.replay(dead)
+        steps.finish()
+        connection.commit()
 
 
 def _may_crash_backend(failure: Failure) -> bool:

@@ -1,0 +1,122 @@
+"""A webhook's replay never runs beside another request of its channel."""
+
+import threading
+from contextlib import closing
+
+import pytest
+
+from tests.support.backend import SECRET, Backend
+from tests.support.consumers import FAST, add_replays, order
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column
+from tests.support.waiting import MAX_WAIT, wait_until
+from zzol_relay import Stream
+from zzol_relay.base.redis.keys import shard_of
+from zzol_relay.consumers.shard_reader import ShardReader
+
+pytestmark = pytest.mark.usefixtures("relay_tables")
+
+SLOW = 1
+"""The data of an event whose request lasts until ``backend.go_on`` is set."""
+A, B, *_ = (name for name in "ABCDEFGH" if shard_of(f"orders:{name}", 2) == 1)
+"""Channels of the shard that a second process takes over."""
+
+
+@pytest.fixture
+def backend():
+    def answer(events):
+        if any(event["data"] == SLOW for event in events):
+            backend.go_on.wait(MAX_WAIT)
+        return 200
+
+    with closing(Backend(answer)) as backend:
+        backend.go_on = threading.Event()
+        yield backend.start()
+        backend.go_on.set()
+
+
+@pytest.fixture
+def start(engine, make_relay, backend, start_consumer):
+    def start(on=engine, **settings):
+        stream = Stream(name="orders", groups=True, shards=2)
+        relay = make_relay(on, [stream], start=False, webhook_secret=SECRET, **FAST | settings)
+        relay.webhook("billing", stream="orders", url=backend.url, timeout="1m")
+        return relay.start()
+
+    return start
+
+
+def runner(relay):
+    return relay._process.consumers._running["billing"]
+
+
+def sent(backend):
+    return [event["data"] for _, events in backend.requests for event in events]
+
+
+@pytest.mark.parametrize("moves", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_live_events_wait_for_a_replay_also_if_the_shard_moves(moves, engine, start, backend):
+    add_replays(engine, [(A, SLOW)])
+    relay = start(database_pool=1)
+    wait_until(lambda: backend.requests)
+    if moves:
+        second = start()
+        wait_until(lambda: runner(second)._shards[1]._has_lease)
+    relay.publish_sync(order(A, 2))
+    relay.publish_sync(order(B, 3))
+    wait_until(lambda: backend.of(f"orders:{B}"))
+    assert sent(backend) == [SLOW, 3]
+    # A discard finds the dead letter locked.
+    assert column(engine, "SELECT fields FROM zzol_inbox_dead_letter FOR UPDATE SKIP LOCKED") == []
+    backend.go_on.set()
+    wait_until(lambda: backend.of(f"orders:{A}") == [SLOW, 2])
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_replay_waits_for_a_live_request(processes, engine, start, backend):
+    *_, reader = (start() for _ in range(processes))
+    wait_until(lambda: runner(reader)._shards[1]._has_lease)
+    reader.publish_sync(order(A, SLOW))
+    wait_until(lambda: backend.requests)
+    add_replays(engine, [(A, 2)])
+    wait_until(lambda: backend.accepted or runner(reader)._busy == 2)
+    reader.publish_sync(order(B, 3))
+    wait_until(lambda: backend.of(f"orders:{B}"))
+    assert sent(backend) == [SLOW, 3]
+    backend.go_on.set()
+    wait_until(lambda: backend.of(f"orders:{A}") == [SLOW, 2])
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_shard_moves_only_after_its_live_requests(engine, start, backend, monkeypatch):
+    first = start()
+    first.publish_sync(order(A, SLOW))
+    wait_until(lambda: backend.requests)
+    start()
+    wait_until(lambda: not runner(first)._lanes._lanes[f"orders:{A}"].items)
+    add_replays(engine, [(A, 2)])
+    tries = []
+    take_lease = ShardReader._take_lease
+    monkeypatch.setattr(ShardReader, "_take_lease", lambda shard: tries.append(shard) or take_lease(shard))
+    wait_until(lambda: len(tries) >= 10)
+    assert sent(backend) == [SLOW]
+    backend.go_on.set()
+    wait_until(lambda: backend.of(f"orders:{A}") == [SLOW, 2])
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_replay_does_not_lock_all_of_sqlite(sqlite_engine, start, backend):
+    relay = start(sqlite_engine)
+    add_replays(sqlite_engine, [(A, SLOW)])
+    wait_until(lambda: backend.requests)
+    relay.publish_sync(order(A, 2))
+    relay.publish_sync(order(B, 3))
+    wait_until(lambda: backend.of(f"orders:{B}"))
+    assert sent(backend) == [SLOW, 3]
+    backend.go_on.set()
+    wait_until(lambda: backend.of(f"orders:{A}") == [SLOW, 2])
+    assert column(sqlite_engine, "SELECT status FROM zzol_inbox_dead_letter") == ["DONE"]

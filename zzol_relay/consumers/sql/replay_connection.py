@@ -1,0 +1,97 @@
+"""The connection that holds the locks of a webhook's replay while the backend works."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TypeVar
+
+from sqlalchemy import Connection, select
+from sqlalchemy.exc import SQLAlchemyError
+
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.untraced import untraced
+
+T = TypeVar("T")
+
+_PING_SECONDS = 2.0
+"""The server ends a transaction of the relay that stays silent: see ``limits_of_relay``."""
+_MAX_IDLE_SECONDS = 60.0
+
+
+class ReplayConnection:
+    """It is detached from the relay's pool, which a slow backend must not exhaust. It opens at its first use."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._thread = ThreadPoolExecutor(1, "zzol-relay-webhook-replay")
+        self._connection: Connection | None = None
+        self._used_at = 0.0
+
+    async def run(self, work: Callable[[Connection], T]) -> T:
+        """Run ``work`` in the open transaction, or begin one. An error closes the connection."""
+        return await asyncio.wrap_future(self._thread.submit(self._run, work))
+
+    async def rollback(self) -> None:
+        if self._connection is not None and self._connection.in_transaction():
+            await self.run(Connection.rollback)
+
+    async def hold_during(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Keep the transaction open. It is rolled back if the connection fails, and the request continues."""
+        if self._database.is_sqlite:
+            # Its only lock would stop all writers, perhaps the backend too.
+            await self.rollback()
+            return await request()
+        pings = asyncio.create_task(self._keep_alive(), name="zzol-relay-webhook-replay")
+        try:
+            return await request()
+        finally:
+            pings.cancel()
+
+    def is_resharded(self, connection: Connection, stream: str, shards: int) -> bool:
+        """Whether ``reshard`` has given the stream another number of shards."""
+        c = self._database.tables.layout.c
+        changed = select(c.name).where(c.name == stream, c.resharded != 0, c.shards != shards)
+        return connection.scalar(changed) is not None
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._thread.submit(self._close)
+
+    def stop(self) -> None:
+        """Close for good, after the statement that may still run."""
+        # Python refuses new work while it exits, which closes the connection too.
+        with suppress(RuntimeError):
+            self._thread.submit(self._close)
+        self._thread.shutdown(wait=False)
+
+    async def _keep_alive(self) -> None:
+        with suppress(SQLAlchemyError):
+            while True:
+                await asyncio.sleep(_PING_SECONDS)
+                await self.run(lambda connection: connection.scalar(select(1)))
+
+    def _run(self, work: Callable[[Connection], T]) -> T:
+        if time.monotonic() - self._used_at > _MAX_IDLE_SECONDS:
+            self._close()
+        try:
+            with untraced():
+                if self._connection is None:
+                    self._connection = self._database.engine.connect()
+                    self._connection.detach()
+                return work(self._connection)
+        except BaseException:
+            self._close()
+            raise
+        finally:
+            self._used_at = time.monotonic()
+
+    def _close(self) -> None:
+        connection = self._connection
+        self._connection = None
+        if connection is not None:
+            with suppress(SQLAlchemyError):
+                connection.close()
