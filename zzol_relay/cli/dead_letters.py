@@ -48,6 +48,7 @@ from zzol_relay.cli.output import (
     progress,
     record_fields,
 )
+from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pending, point_to_pending
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.operations.formatting import format_time
@@ -172,7 +173,11 @@ def show(
         print_pairs([(name, _text(value)) for name, value in fields.items()])
 
 
-@app.command("replay", help="Replay dead letters. Those of the outbox get all their attempts, a consumer's get one.")
+@app.command(
+    "replay",
+    cls=WithoutPending,
+    help="Replay dead letters. Those of the outbox get all their attempts, a consumer's get one.",
+)
 @app.command("discard", help="Discard dead letters permanently. Asks for confirmation.")
 def move(
     context: typer.Context,
@@ -190,6 +195,7 @@ def move(
     newer_than: NewerThan = None,
     yes: Yes = False,
     wait: Wait = None,
+    pending: Pending = False,
 ) -> None:
     """Replay or discard the dead letters with these ids, or all that match."""
     row_filter = DeadLetterFilter(
@@ -214,6 +220,15 @@ def move(
     if len({isinstance(id, int) for id in ids}) > 1:
         raise typer.BadParameter("give either event ids or numbers, not both")
     consumers = consumers or consumer is not None or any(isinstance(id, int) for id in ids)
+    if pending:
+        if not consumers:
+            raise typer.BadParameter(
+                "--pending needs --consumers, --consumer or numbers. A replay of the outbox may be in Redis already;"
+                " if it keeps failing, use 'zzol-relay retries discard'"
+            )
+        with open_relay(options_of(context)) as relay:
+            discard_pending(relay, ids, row_filter, yes=yes)
+        return
     replay = context.info_name == "replay"
     command = "replay" if replay else "discard"
     done = "replayed" if replay else "discarded"
@@ -252,6 +267,8 @@ def move(
                 if not consumers:
                     point_to_numbers(relay, ids, command)
         print(f"{done} {moved}", flush=True)
+        if consumers and not replay and not moved:
+            point_to_pending(relay, ids, row_filter)
         if waiter and moved:
             waiter.report(moved)
     if not moved:

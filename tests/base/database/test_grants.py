@@ -311,6 +311,7 @@ def test_an_operator(make_user, engine, producer, make_relay, redis_client):
                     " VALUES ('room', 1, 0, 0, 'db-1')")  # fmt: skip
     env = {"ZZOL_DATABASE_URL": user.url.render_as_string(hide_password=False)}
     assert run_cli("database-restored", **env).out == "the stream room has a new epoch\n"
+    assert run_cli("dead-letters", "discard", "--pending", "--all", "--consumers", "-y", **env).out == "discarded 1\n"
     done = relay.republish(datetime.now(UTC) - timedelta(hours=1), include_trimmed=True)
     assert (done.restored, done.failed) == (1, 1)
     assert relay.republish.dismiss()

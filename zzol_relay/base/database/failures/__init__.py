@@ -7,5 +7,6 @@ The lists themselves are elsewhere:
 
 - ``operations/sql/retries.py``: the events that will be tried again.
 - ``outbox/sql/dead_letters.py`` and ``consumers/sql/dead_letter_list.py``: those that will not.
+- ``operations/sql/pending_replays.py``: the replays that wait for their consumers.
 - ``recovery/failover/sql/undone_list.py``: the events whose commits the database has lost.
 """

@@ -180,6 +180,8 @@ class FailureList(Generic[Letter, Id]):
 
     _open_statuses: tuple[str, ...] = (Status.DEAD_LETTER, RETRYING)
     """The statuses in which an operator can act on a row."""
+    _move_order: Order = "oldest"
+    """Which rows an action by filter moves first."""
 
     def __init__(self, database: Database, settings: Settings, schema: ListSchema, *, audit_prefix: str = "") -> None:
         self._db = database
@@ -518,7 +520,7 @@ class FailureList(Generic[Letter, Id]):
         position: ListCursor | None = None
         while left > 0:
             size = min(BATCH, left)
-            page = self.search(which, order="oldest", after=position, limit=size, only=self._movable(action))
+            page = self.search(which, order=self._move_order, after=position, limit=size, only=self._movable(action))
             letters = self._skip_exhausted(action, page.letters)
             if letters:
                 yield self._move(action, self._ids(letters), letters, actor, detail, now)

@@ -1,0 +1,68 @@
+"""``zzol-relay dead-letters discard --pending``: discard replays that their consumers have not handled yet."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+import typer
+from typer.core import TyperCommand
+
+from zzol_relay.app import Relay
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
+from zzol_relay.cli.context import confirm
+from zzol_relay.cli.failures import Exit
+from zzol_relay.cli.output import print_note, progress
+from zzol_relay.operations.dead_letters import process_user
+from zzol_relay.operations.sql.pending_replays import PendingReplayStore
+
+Pending = Annotated[
+    bool, typer.Option("--pending", help="Discard replays that wait for their consumer, instead of dead letters.")
+]
+
+
+class WithoutPending(TyperCommand):
+    """``replay`` shares its function with ``discard``, but not this option."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.params = [each for each in self.params if each.name != "pending"]
+
+
+def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilter, *, yes: bool) -> None:
+    """Discard the pending replays with these ids, or without ids all that match."""
+    store = _store(relay)
+    filters = ", ".join(f"{name} {value}" for name, value in row_filter.given().items())
+    # The confirmation does not cover replays that are requested while the prompt is open.
+    row_filter = dataclasses.replace(row_filter, failed_before=store.now())
+    total = len(ids) or store.count(row_filter).number
+    if total:
+        scope = f" ({filters})" if filters else ""
+        confirm(f"Discard {total} pending replay(s) for good{scope}?", yes)
+    discarded = 0
+    with progress("discarded", total) as report_progress:
+        for moved in store.move("discard", ids or row_filter, process_user()):
+            discarded += moved
+            report_progress(discarded)
+    print(f"discarded {discarded}", flush=True)
+    if discarded < total:
+        print_note(
+            f"{total - discarded} of {total} are not pending, or are being handled right now."
+            " If one of them waits again, repeat this command."
+        )
+    if not discarded:
+        raise typer.Exit(Exit.FAILED)
+
+
+def point_to_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilter) -> None:
+    """Explain a plain discard that has found nothing, if replays match."""
+    store = _store(relay)
+    matching = store.ids_of(ids) if ids else store.search(row_filter, order="oldest", after=None, limit=1).letters
+    if matching:
+        print_note("replays that wait for their consumer were left alone. Add --pending to discard them.")
+
+
+def _store(relay: Relay) -> PendingReplayStore:
+    return PendingReplayStore(process_of(relay).database, relay.settings)

@@ -1,0 +1,80 @@
+"""The consumers' dead letters that were replayed and not handled yet. An operator can only discard them.
+
+A consumer locks the dead letter while it handles the replay, and a discard skips locked rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from sqlalchemy import Connection, select, update
+
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.failures.failure_list import Action
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.consumers.sql.dead_letter_list import ConsumerDeadLetterStore
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+
+
+class PendingReplayStore(ConsumerDeadLetterStore):
+    """Discards the newest first. Otherwise a running consumer would skip each batch, and apply the events after it."""
+
+    _open_statuses = (Status.PENDING,)
+    _move_order = "newest"
+
+    def __init__(self, database: Database, settings: Settings) -> None:
+        super().__init__(database, settings)
+        self._is_listed = self._t.c.status == Status.PENDING.value
+
+    def _batches(self, action: Action, ids: Sequence[int]) -> Iterable[Sequence[int]]:
+        return super()._batches(action, sorted(ids, reverse=True))
+
+    def _move(
+        self,
+        action: Action,
+        ids: Sequence[int],
+        letters: Sequence[Any],
+        actor: str,
+        detail: Mapping[str, Any],
+        failed_by: Any = None,
+    ) -> int:
+        return super()._move(action, ids, letters, actor, {**detail, "pending": True}, failed_by)
+
+    def _change(self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any) -> Sequence[Any]:
+        c = self._t.c
+        # The status is no condition, so that the server locks by the primary key, as a consumer does.
+        lock = select(c.id, c.status, c.replays).where(c.id.in_(self._ids(letters))).with_for_update(skip_locked=True)
+        replays = {row.id: row.replays for row in connection.execute(lock) if row.status == Status.PENDING}
+        # Another operator may have replayed a letter again since we read it.
+        locked = [letter for letter in letters if replays.get(letter.id) == letter.replays]
+        connection.execute(update(self._t).where(c.id.in_(self._ids(locked))).values(self._values(action)))
+        for consumer in sorted({letter.consumer for letter in locked}):
+            self._end_retries(connection, consumer, [letter for letter in locked if letter.consumer == consumer])
+        return locked
+
+    def _end_retries(self, connection: Connection, consumer: str, letters: Sequence[ConsumerDeadLetter]) -> None:
+        """Discard the events in the inbox, as ``retries discard`` does. That also ends a retry that is stored later."""
+        inbox = self._db.tables.inbox
+        failure = self._db.tables.failure
+        by_event = {letter.event_id.bytes: letter for letter in letters if letter.event_id is not None}
+        discarded = {"outcome": "discarded", "processed_at": connection.scalar(select(utc_now()))}
+        of_events = (inbox.c.consumer == consumer, inbox.c.event_id.in_(list(by_event)))
+        is_open = inbox.c.outcome.in_(("stale", "dead", "declined"))
+        connection.execute(update(inbox).where(*of_events, is_open).values(discarded))
+
+        # A dead letter can outlive its row in the inbox.
+        known = {bytes(event_id) for event_id in connection.scalars(select(inbox.c.event_id).where(*of_events))}
+        missing = [
+            {"consumer": consumer, "event_id": id_, "channel": letter.channel, "sequence": letter.sequence, **discarded}
+            for id_, letter in by_event.items()
+            if id_ not in known
+        ]
+        if missing:
+            connection.execute(inbox.insert().prefix_with("OR IGNORE" if self._db.is_sqlite else "IGNORE"), missing)
+
+        # A consumer polls next_at, and then continues with the later replays of the channel.
+        waiting = update(failure).where(failure.c.consumer == consumer, failure.c.event_id.in_(list(by_event)))
+        connection.execute(waiting.values(next_at=utc_now()))
