@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.failures.failed_attempts import Wait, WaitingEvent
+from zzol_relay.base.database.failures.failed_attempts import WAITS_FOR_RELEASE, Wait, WaitingEvent
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
 from zzol_relay.base.deployment.sql.instances import MAX_INSTANCES, Instance
@@ -411,6 +411,12 @@ def _waiting(sample: Sample, why: Wait) -> dict[str, list[WaitingEvent]]:
     return found
 
 
+def _holds_live_events(sample: Sample, name: str, events: Sequence[WaitingEvent]) -> bool:
+    """Whether live events wait behind one of these. They pass a replay, unless the consumer blocks on dead letters."""
+    blocks = _consumer_blocks(sample, name)
+    return any(blocks or not each.is_replay for each in events)
+
+
 def _retry_later_counts(sample: Sample) -> dict[str, int]:
     listed = {name: len(events) for name, events in _waiting(sample, Wait.ASKED).items()}
     return listed | (sample.overview.asked if sample.overview is not None else {})
@@ -420,12 +426,26 @@ def _retry_later_waits(sample: Sample) -> Iterator[Finding]:
     counts = _retry_later_counts(sample)
     for name, events in _waiting(sample, Wait.ASKED).items():
         longest = events[0]
+        for_release = [each.reason.startswith(WAITS_FOR_RELEASE) for each in events]
+        why = f"because the handler of {name} has asked for it"
+        remedy = "Bring back what the handler waits for."
+        if all(for_release):
+            why = f"for a newer release of the consumer {name}"
+            remedy = "Deploy a release that knows their types and versions."
+        elif any(for_release):
+            why = f"for a newer release, or {why}"
+            remedy = f"Deploy a release that knows all types and versions. {remedy}"
+        held = "the later events of their channels wait too"
+        if not _holds_live_events(sample, name, events):
+            held = "the later replays of their channels wait too, but live events go on"
+        elif any(each.is_replay for each in events) and not _consumer_blocks(sample, name):
+            held += ". A replay holds up only later replays"
         yield Finding(
             f"waiting:{name}", "warning" if longest.seconds > _CONSUMER_LAG_SECONDS else "notice",
-            f"Events that wait because the handler of {name} has asked for it: {counts[name]:,}, the oldest for"
+            f"Events that wait {why}: {counts[name]:,}, the oldest for"
             f" {format_duration(longest.seconds)}: {longest.reason.rstrip('.')}.",
-            "Bring back what the handler waits for. The events then go on by themselves, and never become dead letters"
-            " for waiting. Until then, the later events of their channels wait too.",
+            f"{remedy} The events then go on by themselves, and never become dead letters for waiting."
+            f" Until then, {held}.",
             link=f"retries?consumer={name}",
         )  # fmt: skip
 
@@ -440,9 +460,10 @@ def _interrupted_again(sample: Sample) -> dict[str, list[WaitingEvent]]:
 def _interruptions(sample: Sample) -> Iterator[Finding]:
     for name, events in _interrupted_again(sample).items():
         first = events[0]
-        cause = f"This event is the cause, and holds up {first.channel}."
+        held = "" if _holds_live_events(sample, name, events) else "the later replays of "
+        cause = f"This event is the cause, and holds up {held}{first.channel}."
         if len(events) > 1:
-            cause = f"Events that do this, and hold up their channels: {len(events):,}."
+            cause = f"Events that do this, and hold up {held}their channels: {len(events):,}."
         yield Finding(
             f"interrupted:{name}", "warning",
             f"The database answers, but the consumer {name} has lost its transaction {first.tries} times on event"
@@ -775,7 +796,8 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             )
             if any(consumer == name for consumer, _ in sample.held_by_replays):
                 advice = "Wait for its replay first: it holds up the live events of some channels."
-            if name in interrupted or name in _waiting(sample, Wait.ASKED):
+            retries = interrupted.get(name, []) + _waiting(sample, Wait.ASKED).get(name, [])
+            if _holds_live_events(sample, name, retries):
                 advice = "Look at its retries first: some of them hold up their channels."
             if name in slow:
                 advice = "Look at its slow handler first: a call has not returned, and later events wait for it."
@@ -865,19 +887,23 @@ def _replays(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for name, count in sorted(sample.overview.backlog.consumer_replays.items()):
         age = sample.overview.replay_ages.get(name, 0.0)
         problem = f"Replays that wait for the consumer {name}: {count:,}, the next one for {format_duration(age)}."
+        # Not the finding's command, because programs may run that one, and this one loses events.
+        discard = f"To drop them for good, run 'zzol-relay dead-letters discard --pending --all --consumer {name}'."
         if name not in declared:
             yield Finding(
                 f"replays-stopped:{name}", "warning", f"{problem} No process runs this consumer.",
-                "Start your application, or a worker with it: 'zzol-relay worker MODULE:NAME'. It then handles them.",
+                "Start your application, or a worker with it: 'zzol-relay worker MODULE:NAME'. It then handles them."
+                f" {discard}",
                 link="#instances",
             )  # fmt: skip
         elif any(pause.covers("consumer", name) for pause in sample.pauses):
-            yield Finding(f"replays:{name}", "warning", problem, "They go on when the pause ends.", link="pauses")
+            advice = f"They go on when the pause ends. {discard}"
+            yield Finding(f"replays:{name}", "warning", problem, advice, link="pauses")
         elif age > _CONSUMER_LAG_SECONDS:
             yield Finding(
                 f"replays:{name}", "warning", problem,
                 "If the number falls, wait: each process handles one replay at a time. If not, look at the consumer's"
-                " retries and its log.",
+                f" retries and its log. {discard}",
                 link=f"retries?consumer={name}",
             )  # fmt: skip
 

@@ -14,6 +14,7 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.events.entry_ids import added_at
 from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.base.redis.entry import Entry
+from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
 from zzol_relay.operations.sql.find_events import Delivered
 from zzol_relay.operations.sql.retries import Retry
 from zzol_relay.outbox.sql.poller.parking import PARKED_UNTIL
@@ -97,6 +98,7 @@ class EventHistory:
     complete: bool
     undone: list[UndoneEvent] = dataclasses.field(default_factory=list)
     audit_complete: bool = True
+    _declined: list[ConsumerDeadLetter] = dataclasses.field(default_factory=list, repr=False, compare=False)
 
     def steps(self) -> list[Step]:
         """Return the history as steps in chronological order."""
@@ -110,6 +112,7 @@ class EventHistory:
             what, tone = _OUTCOMES.get(each.outcome, (each.outcome, ""))
             reason = f": {each.reason}" if each.reason else ""
             steps.append(Step(each.at, f"{each.consumer} {what}{reason}", tone))
+        steps += [_decline(letter) for letter in self._declined]
         steps += [
             Step(each.created_at, f"Caused {each.event_type} in {each.channel}", "", each) for each in self.caused
         ]
@@ -180,6 +183,12 @@ def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
             )
         else:
             yield Step(record.due_at, "The poller may publish it", "next")
+
+
+def _decline(letter: ConsumerDeadLetter) -> Step:
+    # An operator's next action overwrites the time of the decline.
+    what = "declined the replay" if letter.status == Status.DEAD_LETTER else "had declined an earlier replay"
+    return Step(letter.updated_at, f"{letter.consumer} {what}, because it had handled a later event")
 
 
 def _attempts(failure: Retry) -> Iterator[Step]:

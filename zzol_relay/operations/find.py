@@ -139,6 +139,7 @@ class Events:
         audit = self._audit.about(event_id, audited)
         failures = self.failures(event_id)
         deliveries = self._finder.deliveries(event_id)
+        given_up = [each.consumer for each in deliveries if each.outcome in ("dead", "discarded")]
         caused, complete = self._caused(record, seconds)
         return EventHistory(
             record=record,
@@ -151,6 +152,7 @@ class Events:
             complete=complete,
             undone=undone,
             audit_complete=self._audit.reaches_back(record.created_at, audited),
+            _declined=self._finder.declined(event_id, record.channel, given_up),
         )
 
     def _find_direct(self, event_id: uuid.UUID, entry_id: str, seconds: float) -> DirectEvent | None:

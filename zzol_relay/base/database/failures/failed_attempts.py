@@ -18,7 +18,7 @@ from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
-from zzol_relay.base.database.row_status import UNPUBLISHED
+from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport
 
@@ -55,6 +55,7 @@ class WaitingEvent:
     reason: str
     tries: int
     seconds: float
+    is_replay: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -139,6 +140,22 @@ def waits_for_release_or_outage(tables: Tables) -> ColumnElement[bool]:
     return and_(c.consumer != "", or_(for_release, for_database, *for_redis))
 
 
+def _is_replay(tables: Tables) -> ColumnElement[bool]:
+    """Whether the event of a row of ``relay_failure`` is a pending replay. Reads one dead letter of its channel."""
+    f = tables.failure
+    dead = tables.inbox_dead_letter
+    inbox = tables.inbox.c
+    pending = select(dead.c.event_id).filter_by(consumer=f.c.consumer, channel=f.c.channel, status=Status.PENDING.value)
+    for dialect in ("mysql", "mariadb"):
+        pending = pending.with_hint(dead, f"FORCE INDEX (ix_{dead.name}_channel)", dialect)
+    # The index is in the order of the ids. With ORDER BY, a server may sort all replays of the channel.
+    oldest = pending.limit(1).correlate(f).scalar_subquery()
+    # Among events without a key, not only the oldest replay can wait.
+    outcome = select(inbox.outcome).where(inbox.consumer == f.c.consumer, inbox.event_id == f.c.event_id)
+    was_dead = outcome.correlate(f).scalar_subquery() == "dead"
+    return or_(oldest == f.c.event_id, and_(was_dead, oldest.is_not(None)))
+
+
 def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[WaitingEvent]:
     """Events that hold up their channels, and will never become dead letters by themselves."""
     c = tables.failure.c
@@ -146,6 +163,7 @@ def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[Wai
     overdue = seconds_since(c.next_at).label("overdue")
     has_word = or_(*(c.last_error.startswith(why.before("")) for why in Wait))
     chosen = select(c.consumer, c.event_id, c.channel, c.last_error, c.attempts, age, overdue)
+    chosen = chosen.add_columns(_is_replay(tables).label("is_replay"))
     chosen = chosen.where(is_retrying(tables), has_word, c.next_at > from_now(-_ABANDONED_AFTER_SECONDS)).limit(limit)
     found = []
     for row in connection.execute(chosen):
@@ -161,6 +179,7 @@ def read_waiting(connection: Connection, tables: Tables, limit: int) -> list[Wai
                 tries=row.attempts,
                 # An event that Redis has lost is never retried, so its wait has ended.
                 seconds=float(row.age - max(0, row.overdue)),
+                is_replay=bool(row.is_replay),
             )
             found.append(event)
     return found
