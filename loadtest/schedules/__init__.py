@@ -6,7 +6,7 @@ schedule moves it. So a schedule takes no waiting, plays the same way each time,
 
 1. ``steps``: what can happen. ``plan`` chooses steps for a seed, and ``replay_plan`` does that for ``--replays``.
 2. ``world``: plays them. ``ledger`` records what the application has committed. ``dead_letters`` has the handler
-   that fails, and the operator.
+   that fails, and the operator. ``backend`` receives the requests of a webhook.
 3. ``verdict``: compares the ``end`` with the promises. ``excuses`` has the anomalies that the manual allows.
 4. ``search``: plays seeds, and shrinks a schedule that fails. ``command`` prints that.
 

@@ -15,10 +15,10 @@ import math
 from enum import Enum
 
 from loadtest.schedules.end import End, Row
-from loadtest.schedules.ledger import LedgerEvent
+from loadtest.schedules.ledger import LedgerEvent, Overlap
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.servers import Entry
-from loadtest.schedules.steps import MAX_ATTEMPTS, Script
+from loadtest.schedules.steps import CONSUMER_LEASE_SECONDS, MAX_ATTEMPTS, Script
 
 _LATE_SEND_SECONDS = 60
 _DEDUP_WINDOW = 600
@@ -52,6 +52,7 @@ class Excuse(Enum):
     GIVEN_UP = ("concepts/rare-limits.md", "If 3 was past its retention, the relay has not waited for it")
     SLIPPED_IN = ("running/failovers.md", "Rarely, a new 6 follows the old 5")
     REPLACED_AGAIN = ("concepts/rare-limits.md", "the worker repairs the order once more")
+    LEASE_LOST = ("guides/webhooks.md", "loses its lease in Redis")
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", " ")
@@ -121,6 +122,11 @@ class Excuses:
             return None
         excuses = (self._entry_not_listed(entry, event.undone_at) for entry in self._end.entries_of(event))
         return next(filter(None, excuses), Excuse.LOOKS_DELETED if event.looks_deleted else None)
+
+    def overlap(self, overlap: Overlap) -> Excuse | None:
+        """Explain the requests of two processes, of which one may still rely on a lease that a fault has ended."""
+        was_lost = any(0 <= overlap.at - at < CONSUMER_LEASE_SECONDS for at in self._ledger.lease_losses)
+        return Excuse.LEASE_LOST if was_lost and not overlap.is_one_process else None
 
     def undone_predecessors(self, overtaken: LedgerEvent) -> list[Entry]:
         """The undone entries that later events of the channel have followed, as a new 6 and 7 follow the old 5."""

@@ -55,6 +55,16 @@ class LedgerEvent:
         return ":" in self.channel
 
 
+@dataclasses.dataclass(frozen=True)
+class Overlap:
+    """A webhook has sent the event ``later`` while its request with ``earlier``, of the same channel, was open."""
+
+    earlier: int
+    later: int
+    at: float
+    is_one_process: bool
+
+
 class Ledger:
     def __init__(self) -> None:
         self.events: list[LedgerEvent] = []
@@ -65,6 +75,9 @@ class Ledger:
         """When a worker has checked both servers for losses, undisturbed."""
         self.cleanups: list[float] = []
         """When a cleanup has begun."""
+        self.lease_losses: list[float] = []
+        """When a fault has ended the readers' leases: Redis has restarted, or nobody has renewed them in time."""
+        self.overlaps: list[Overlap] = []
         self._in_backup: set[LedgerEvent] = set()
         self._backup_at = 0.0
 

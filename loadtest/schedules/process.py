@@ -5,6 +5,7 @@ A schedule is one simulated interleaving of jobs and faults. A script is a short
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import functools
 import random
@@ -28,6 +29,7 @@ from zzol_relay.base.database.connections import connection
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.telemetry import EntriesMissed, LoopSucceeded
 from zzol_relay.consumers.failures import failure_policy
+from zzol_relay.consumers.sql import replay_connection
 from zzol_relay.outbox import after_commit, poller
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.recovery.failover.timeline import Step
@@ -242,10 +244,17 @@ def without_threads() -> Iterator[None]:
     async def run_here(threads: ThreadPool, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return work(*args, **kwargs)
 
+    async def run_as_request(replays: replay_connection.ReplayConnection, work: Callable[..., Any]) -> Any:
+        return await asyncio.get_running_loop().run_in_executor(None, replays._run, work)
+
+    inline_executor = SimpleNamespace(submit=lambda work: work(), shutdown=lambda wait: None)
+
     with (
         mock.patch.multiple(connection, limits_of_relay=short_lock_timeout, _MAX_ATTEMPTS=1),
         mock.patch.object(ThreadPool, "run", run_here),
         mock.patch.object(poller, "ThreadPoolExecutor", _DeferredExecutor),
+        mock.patch.object(replay_connection, "ThreadPoolExecutor", return_value=inline_executor),
+        mock.patch.object(replay_connection.ReplayConnection, "run", run_as_request),
         mock.patch.object(CircuitBreaker, "_test_until_up"),
         # For the backoff between a handler's attempts.
         mock.patch.object(failure_policy, "random", SimpleNamespace(Random=lambda: random.Random(0))),

@@ -16,6 +16,7 @@ from loadtest.schedules.steps import (
     Freeze,
     Handler,
     Kill,
+    Latency,
     LoseReply,
     Policies,
     Queue,
@@ -37,6 +38,7 @@ T = TypeVar("T")
 _Scenes = dict[Callable[[], list[Step]], float]
 
 _SCENES = 5
+_WEBHOOK_SCENES = 2
 _READERS = ("R", "S")
 _CHANNELS = {"room:A": 6, "room:D": 3, "room": 1}
 _KINDS: dict[EventKind, float] = {"old": 3, "new version": 1, "new type": 1}
@@ -44,7 +46,9 @@ _SELECTIONS: dict[Selection, float] = {"all": 2, "the oldest": 1, "the newest": 
 
 
 def replay_schedule_of(seed: int) -> Schedule:
-    return _Planner(random.Random(seed)).schedule()
+    """Every third seed has a webhook in place of the handler."""
+    planner = _WebhookPlanner if seed % 3 == 0 else _Planner
+    return planner(random.Random(seed)).schedule()
 
 
 class _Planner:
@@ -140,3 +144,36 @@ class _Planner:
 
     def _one_of(self, weights: Mapping[T, float]) -> T:
         return self._chance.choices(list(weights), list(weights.values()))[0]
+
+
+class _WebhookPlanner(_Planner):
+    def __init__(self, chance: random.Random) -> None:
+        super().__init__(chance)
+        self._has_poison = False
+        self._policies = Policies(on_dead_letter=self._policies.on_dead_letter)
+
+    def schedule(self) -> Schedule:
+        scenes: _Scenes = {self._slow_requests: 3, self._incident: 1, self._interrupted_replay: 1, self._fault: 0.5}
+        begin = [Start("S", "reader"), *self._read(), *self._incident(), *self._slow_requests()]
+        return Schedule(
+            (*begin, *self._some_of(scenes, _WEBHOOK_SCENES)),
+            shards=self._one_of({1: 1, 2: 3, 3: 1}),
+            readers=True,
+            settings={"max_attempts": self._policies.max_attempts},
+            policies=self._policies,
+            webhook=True,
+        )
+
+    def _slow_requests(self) -> list[Step]:
+        """A replay is due while live requests are open, or the other way round. A shard may move in between."""
+        live = self._some_of({self._record: 1}, 2)
+        replay: list[Step] = [Replay("consumer", self._one_of(_SELECTIONS | {"all": 6}))]
+        first, second = self._chance.sample([live, replay], 2)
+        meanwhile = self._some_of({self._restart: 2, self._fault: 1}, self._chance.randint(0, 1))
+        latency = Latency(self._one_of({2: 1, 5: 2}))
+        return [latency, *first, *self._read(), *meanwhile, *second, *self._read(), *self._read(), Latency(0)]
+
+    def _restart(self) -> list[Step]:
+        name = self._chance.choice(_READERS)
+        crash = [Kill(name)] if self._chance.random() < 0.25 else []
+        return [*crash, Start(name, "reader")]

@@ -30,7 +30,7 @@ _SECOND_LOOKUP_SECONDS = 200
 _RETRY_DELAY_SECONDS = 8
 _PERMANENT_FINDINGS = (
     "marked, but not sent", "sent, but rolled back", "consumed twice", "twice in a subscription",
-    "handled, but not declared", "replayed out of order", "not declined",
+    "handled, but not declared", "replayed out of order", "not declined", "overlapping requests",
 )  # fmt: skip
 """Findings that no later round can heal."""
 
@@ -56,6 +56,7 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
         without_threads(),
         closing(World(servers, schedule)) as world,
         noting_ignored_events(world.ledger),
+        world.backend.receiving(),
     ):
         # For the backoff between attempts.
         random.seed(0)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 MAX_ATTEMPTS = 4
+CONSUMER_LEASE_SECONDS = 10.0
 
 Role = Literal["worker", "app", "reader", "old reader"]
 """All record events. A worker also polls. A reader has a consumer and a subscription. An old reader is of the
@@ -194,6 +195,14 @@ class Handler:
 
 
 @dataclass(frozen=True)
+class Latency:
+    seconds: int
+
+    def __str__(self) -> str:
+        return f"the webhook's backend takes {self.seconds} s for each new request"
+
+
+@dataclass(frozen=True)
 class Replay:
     """Redis accepts the replay of an event with poison."""
 
@@ -215,7 +224,7 @@ class Discard:
 
 Step = (
     Record | Commit | Run | Freeze | Thaw | LoseReply | Round | Wait | Start | Kill | Stop | StopAll | RedisFault
-    | Backup | Failover | Restore | Script | Handler | Replay | Discard
+    | Backup | Failover | Restore | Script | Handler | Latency | Replay | Discard
 )  # fmt: skip
 
 
@@ -237,7 +246,8 @@ class Schedule:
     One event has been sent, and both servers have been copied. After the steps, the faults end, and the deployment runs
     with the Redis ``ends_on``. ``retention`` is that of the stream, in seconds. ``settings`` are those of all relays.
 
-    Only a consumer with ``policies`` declares types, can break, and may have dead letters.
+    Only a consumer with ``policies`` declares types, can break, and may have dead letters. With ``webhook``, it is a
+    webhook, whose backend is the handler. Of the policies, that takes only ``on_dead_letter``.
     """
 
     steps: tuple[Step, ...]
@@ -247,6 +257,7 @@ class Schedule:
     ends_on: int = 0
     settings: Mapping[str, float] = field(default_factory=dict)
     policies: Policies | None = None
+    webhook: bool = False
 
     @property
     def retention_of_rows(self) -> float:
@@ -258,6 +269,8 @@ class Schedule:
         begin = f"{running} use Redis 0. Shards: {self.shards}. Retention: {self.retention} s."
         if self.policies is not None:
             begin += f" The consumer has {self.policies}."
+        if self.webhook:
+            begin += " It is a webhook."
         first = "A has recorded and sent event 0 in room:A. Then the database and Redis 0 were copied."
         lines = (f"{number:4}. {step}" for number, step in enumerate(self.steps, 1))
         end = f"Then the faults end, and all processes {'move to' if self.ends_on else 'use'} Redis {self.ends_on}."

@@ -41,7 +41,9 @@ class Verdict:
 
     def findings(self) -> list[Finding]:
         """All findings, including allowed anomalies."""
-        found = [*self._of_rows(), *self._of_stream(), *self._of_undone_events(), *self._of_trimming()]
+        # The first finding is shrunk. An overlap ends the schedule early, so the others may be unfinished work.
+        found = list(self._of_requests())
+        found += [*self._of_rows(), *self._of_stream(), *self._of_undone_events(), *self._of_trimming()]
         if self._end.schedule.readers:
             found += self._of_consumer()
         if self._end.schedule.policies is not None:
@@ -117,6 +119,12 @@ class Verdict:
             event = self._events[number]
             if not event.is_alive:
                 yield Finding("consumed, but undone", number, self._excuses.not_listed(event))
+
+    def _of_requests(self) -> Iterator[Finding]:
+        for overlap in self._end.ledger.overlaps:
+            sender = "the same process" if overlap.is_one_process else "another process"
+            detail = f"{sender} was sending event {overlap.earlier}"
+            yield Finding("overlapping requests", overlap.later, self._excuses.overlap(overlap), detail)
 
     def _of_subscription(self, subscriber: Subscriber) -> Iterator[Finding]:
         numbers = subscriber.numbers

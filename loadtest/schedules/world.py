@@ -17,11 +17,13 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from loadtest.schedules import traps
+from loadtest.schedules.backend import Backend
 from loadtest.schedules.dead_letters import TYPES_AND_VERSIONS, FailingConsumer, operate, save_effect
 from loadtest.schedules.ledger import Ledger, LedgerEvent
 from loadtest.schedules.process import LOCK_TIMEOUT, SteppedProcess, Subscriber
 from loadtest.schedules.servers import Servers
 from loadtest.schedules.steps import (
+    CONSUMER_LEASE_SECONDS,
     MAX_ATTEMPTS,
     Backup,
     Commit,
@@ -31,6 +33,7 @@ from loadtest.schedules.steps import (
     Freeze,
     Handler,
     Kill,
+    Latency,
     LoseReply,
     Record,
     RedisFault,
@@ -81,6 +84,7 @@ class World:
         self.processes: dict[str, SteppedProcess] = {}
         self.subscribers: list[Subscriber] = []
         self.faults_ended_at = 0.0
+        self.backend = Backend(servers.database, self.ledger)
         self._clock = servers.clock
         self._consumer = FailingConsumer(servers.database, self.ledger)
         self._transactions: dict[str, _Transaction] = {}
@@ -110,7 +114,8 @@ class World:
 
         The handler is fixed, and old readers are upgraded.
         """
-        self._consumer.is_broken = False
+        self._do(Handler("is fixed"))
+        self._do(Latency(0))
         redis = self.schedule.ends_on
         self.faults_ended_at = self._clock.now()
         self.play([RedisFault(0, "is up"), RedisFault(1, "is up")])
@@ -143,7 +148,7 @@ class World:
                     if not process.is_frozen:
                         process.run_due_jobs()
             case Wait(seconds):
-                self._clock.advance(seconds)
+                self._wait(seconds)
             case Start(name, role, redis):
                 self._stop(name)
                 self._start(name, role, redis)
@@ -151,6 +156,9 @@ class World:
                 self._run_script(step)
             case Handler(what):
                 self._consumer.is_broken = what == "breaks"
+                self.backend.is_broken = what == "breaks"
+            case Latency(seconds):
+                self.backend.latency = seconds
             case Replay() | Discard():
                 self._operate(step)
             case Kill(name):
@@ -183,6 +191,11 @@ class World:
             case LoseReply(_, job, request):
                 with traps.setting(traps.LostReply(request)):
                     process.run(job)
+
+    def _wait(self, seconds: int) -> None:
+        self._clock.advance(seconds)
+        if seconds >= CONSUMER_LEASE_SECONDS:
+            self.ledger.lease_losses.append(self._clock.now())
 
     def _scan_streams(self) -> None:
         for redis in self.servers.redises:
@@ -218,6 +231,8 @@ class World:
         policies = self.schedule.policies
         if policies is None:
             process.relay.consumer("effects", stream="room")(save_effect)
+        elif self.schedule.webhook:
+            self.backend.declare(process.relay, policies)
         else:
             self._consumer.declare(process.relay, process.role, policies, process.transaction_began_at)
 
@@ -251,6 +266,7 @@ class World:
             # So that a few events fill several batches, and a few failures make a dead letter.
             batch_rows=4,
             max_attempts=MAX_ATTEMPTS,
+            consumer_lease=CONSUMER_LEASE_SECONDS,
             cleanup_share=1,
         )
 
@@ -346,6 +362,8 @@ class World:
             "forgets scripts": redis.client.script_flush,
         }
         faults[step.what]()
+        if step.what in ("comes back as its copy", "comes back empty", "restarts"):
+            self.ledger.lease_losses.append(self._clock.now())
 
     def _lose_commits(self, *, has_restarted: bool) -> None:
         for name in list(self._transactions):

@@ -1,5 +1,7 @@
 """A few seeds of ``python -m loadtest schedules --replays``, and planted faults that its verdict must find."""
 
+from unittest import mock
+
 import pytest
 
 from loadtest.schedules.replay_plan import replay_schedule_of
@@ -9,6 +11,7 @@ from loadtest.schedules.steps import (
     Discard,
     Freeze,
     Handler,
+    Latency,
     Policies,
     Record,
     RedisFault,
@@ -19,6 +22,7 @@ from loadtest.schedules.steps import (
     Wait,
 )
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay
 from zzol_relay.consumers.transactions.transaction import Transaction
 
@@ -47,6 +51,22 @@ CASES = {
     ),
     "the newer one first": after_two_dead_letters(Replay("consumer", "the newest"), Round(), on_replay="decline"),
     "a discard": after_two_dead_letters(Discard("consumer", "the oldest")),
+}
+
+
+def with_slow_webhook(*steps):
+    """Each of the two shards has a dead letter."""
+    incident = (Handler("breaks"), *LIVE, Round(), Handler("is fixed"), Latency(8))
+    options = {"shards": 2, "readers": True, "settings": {"max_attempts": 1}, "policies": Policies(), "webhook": True}
+    return Schedule((*incident, *steps), **options)
+
+
+LIVE = (Record("A", "room:A"), Record("A", "room:D"), Round())
+HANDOVER = (Start("S", "reader"), *[Round()] * 4)
+WEBHOOK_CASES = {
+    "a replay during live requests": with_slow_webhook(*HANDOVER, *LIVE, Replay("consumer"), Round()),
+    "live events during a replay": with_slow_webhook(Replay("consumer", "the newest"), Round(), *HANDOVER, *LIVE),
+    "a handover": with_slow_webhook(*LIVE, *HANDOVER),
 }
 
 
@@ -108,3 +128,15 @@ def test_a_replay_that_is_done_without_its_handler_is_found(servers, monkeypatch
 def test_a_replay_that_stays_pending_is_found(servers, monkeypatch):
     monkeypatch.setattr(DeadLetterQueue, "pending_after", lambda *_: [])
     assert "replay stuck" in kinds_found(servers, CASES["a discard"])
+
+
+@pytest.mark.parametrize("name", WEBHOOK_CASES)
+def test_the_requests_of_a_channel_never_overlap(servers, name):
+    outcome = play(servers, WEBHOOK_CASES[name])
+    assert (outcome.findings, outcome.excused) == ([], []), outcome.state
+    assert "2 done" in outcome.state
+
+
+def test_an_overlap_of_two_processes_is_found(servers, monkeypatch):
+    monkeypatch.setattr(ShardReader, "_finish_requests", mock.AsyncMock())
+    assert kinds_found(servers, WEBHOOK_CASES["a handover"]) == {"overlapping requests"}

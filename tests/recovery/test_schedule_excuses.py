@@ -6,7 +6,7 @@ import pytest
 
 from loadtest.schedules.end import End, Row
 from loadtest.schedules.excuses import Excuse
-from loadtest.schedules.ledger import Ledger
+from loadtest.schedules.ledger import Ledger, Overlap
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.servers import Entry
 from loadtest.schedules.steps import MAX_ATTEMPTS, Policies, Schedule
@@ -174,6 +174,11 @@ def replaced_again(story, is_fault):
     story.entry(event, 700)
 
 
+def lease_lost(story, is_fault):
+    story.ledger.lease_losses = [10]
+    story.ledger.overlaps = [Overlap(0, 1, at=12, is_one_process=is_fault)]
+
+
 @pytest.mark.parametrize("excuse", Excuse)
 @pytest.mark.parametrize("is_fault", [False, True])
 def test_an_excuse_covers_its_case_and_no_more(excuse, is_fault):
@@ -243,3 +248,11 @@ def test_a_declined_repair_needs_proof_that_the_event_was_ignored_by_policy(faul
     story.entry(event, 2)
     story.more["declined"] = {event.number}
     assert kinds(story) == (["not consumed"] if fault else [])
+
+
+@pytest.mark.parametrize("at", [9, 20])
+def test_a_lost_lease_excuses_no_overlap_before_it_or_a_whole_lease_later(at):
+    story = Story()
+    story.ledger.lease_losses = [10]
+    story.ledger.overlaps = [Overlap(0, 1, at, is_one_process=False)]
+    assert kinds(story) == ["overlapping requests"]
