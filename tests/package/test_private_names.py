@@ -6,13 +6,15 @@ import sys
 import threading
 from importlib.metadata import version
 from pathlib import Path
+from unittest import mock
 
 import pymysql
 import pytest
+from sqlalchemy import QueuePool, create_engine
 from sqlalchemy.orm import SessionTransaction
 
 from tests.support.databases import ON_ONE_DATABASE
-from zzol_relay import ConfigurationError
+from zzol_relay import ConfigurationError, Relay, migrate
 from zzol_relay.base.database.connections.login import with_pymysql
 from zzol_relay.base.private_access import call_before_exit
 
@@ -94,6 +96,56 @@ def test_no_connection_is_used_whose_login_has_bypassed_the_check_for_tls(engine
     monkeypatch.setattr(pymysql.Connection, "connect", connect_without_the_hook)
     with pytest.raises(ConfigurationError, match="lacks _request_authentication"):
         with_pymysql(pymysql.connect, engine.url.translate_connect_args(username="user") | {"ssl_mode": "REQUIRED"})
+
+
+WITH_MOCKS = """
+import sys
+from unittest import mock
+
+kind, *targets = sys.argv[1:]
+options = {"new": lambda *arguments, **options: None} if kind == "function" else {"autospec": True}
+mocks = [mock.patch(target, **options).start() for target in targets]
+for each in mocks:
+    each.return_value = None
+
+from zzol_relay import Relay
+
+for each in mocks:
+    each.side_effect = AssertionError
+query = "" if "pymysql.Connection" in targets else "?ssl_mode=REQUIRED"
+Relay("mysql+pymysql://game@127.0.0.1/game" + query, [])
+"""
+CLASSES = ["sqlalchemy.orm.session.Session", "pymysql.connections.Connection", "redis.connection.Connection"]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["autospec", *CLASSES, "pymysql.Connection", "sqlalchemy.pool.PoolProxiedConnection"],
+        ["autospec", *(f"{each}.__init__" for each in CLASSES)],
+        ["function", *CLASSES, "sqlalchemy.orm.ClassManager"],
+    ],
+    ids=["classes", "constructors", "functions"],
+)
+def test_the_mocks_of_an_application_are_neither_checked_nor_called(arguments):
+    command = [sys.executable, "-c", WITH_MOCKS, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=55)
+    assert done.returncode == 0, done.stderr
+
+
+def test_the_pool_of_an_engine_may_be_a_mock():
+    engine = create_engine("mysql+pymysql://game@127.0.0.1/game")
+    engine.pool = mock.create_autospec(QueuePool, instance=True)
+    engine.pool.size.return_value = 5
+    Relay(engine, [])
+
+
+def test_a_mock_of_alembics_context_is_no_migration(tmp_path):
+    engine = create_engine(f"sqlite:///{tmp_path}/game.db")
+    migrate(engine)
+    with mock.patch("alembic.op.get_context"):
+        migrate(engine)
+    engine.dispose()
 
 
 def test_python_without_its_hook_for_the_exit(monkeypatch):

@@ -30,7 +30,7 @@ from zzol_relay.base.database.early_tables import EARLY, has_early_tables
 from zzol_relay.base.database.identity import name_new_tables
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import SchemaError
-from zzol_relay.base.private_access import require
+from zzol_relay.base.private_access import is_mock, require
 
 _IN_ALEMBIC = threading.RLock()
 _LOCK_WAIT_SECONDS = 60
@@ -162,13 +162,13 @@ def _run_alembic(settings: Settings, to: str, *, output: io.StringIO | None = No
 
 def _is_in_migration(module: Any) -> bool:
     try:
-        module.get_context()
+        context = module.get_context()
     except (NameError, AttributeError):
         return False
     except Exception:
         # In env.py, before it has configured the context.
         return True
-    return True
+    return not is_mock(context)
 
 
 def _proxy_of(module: Any) -> Any:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool
 
-from zzol_relay.base.private_access import require, unsupported
+from zzol_relay.base.private_access import is_original, require, unsupported
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session, SessionTransaction
@@ -19,22 +19,27 @@ if TYPE_CHECKING:
 _LIBRARY = "SQLAlchemy"
 
 
-@functools.cache
 def check_sqlalchemy() -> None:
     """Raise ``ConfigurationError`` now for a name that a transaction would miss later."""
     from sqlalchemy.orm import ClassManager
     from sqlalchemy.orm.session import Session
 
-    session = Session()
+    if is_original("sqlalchemy", Session):
+        _check_session(Session)
+    # Rows are recognised by it. One that is not would skip the masks of its model.
+    if is_original("sqlalchemy", ClassManager) and getattr(ClassManager, "STATE_ATTR", None) != "_sa_instance_state":
+        raise unsupported(_LIBRARY, "_sa_instance_state")
+    for interface, name in ((PoolProxiedConnection, "_connection_record"), (ConnectionPoolEntry, "finalize_callback")):
+        if is_original("sqlalchemy", interface) and not any(hasattr(each, name) for each in interface.__subclasses__()):
+            raise unsupported(_LIBRARY, name)
+
+
+@functools.cache
+def _check_session(create: Callable[[], Session]) -> None:
+    session = create()
     require(_LIBRARY, session, "_flushing")
     if not hasattr(session, "binds"):
         require(_LIBRARY, session, "_Session__binds")
-    # Rows are recognised by it. One that is not would skip the masks of its model.
-    if getattr(ClassManager, "STATE_ATTR", None) != "_sa_instance_state":
-        raise unsupported(_LIBRARY, "_sa_instance_state")
-    for interface, name in ((PoolProxiedConnection, "_connection_record"), (ConnectionPoolEntry, "finalize_callback")):
-        if not any(hasattr(each, name) for each in interface.__subclasses__()):
-            raise unsupported(_LIBRARY, name)
 
 
 # Engines and pools
@@ -114,7 +119,8 @@ def count_connections(transaction: SessionTransaction | None) -> int:
 def check_commit_preparation() -> None:
     from sqlalchemy.orm import SessionTransaction
 
-    require(_LIBRARY, SessionTransaction, "_prepare_impl")
+    if is_original("sqlalchemy", SessionTransaction):
+        require(_LIBRARY, SessionTransaction, "_prepare_impl")
 
 
 def wrap_commit_preparation(transaction: SessionTransaction, decorator: Callable[[Any], Any]) -> None:

@@ -13,7 +13,7 @@ import redis.asyncio
 from redis.connection import Connection, DefaultParser
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from zzol_relay.base.private_access import require
+from zzol_relay.base.private_access import is_original, require
 from zzol_relay.base.redis.client_limit import is_client_limit
 
 _VERSION = tuple(map(int, re.findall(r"\d+", redis.__version__)[:3]))
@@ -36,9 +36,14 @@ class _ParserWithErrorCodes(DefaultParser):  # type: ignore[misc,valid-type]
         return error
 
 
-@functools.cache
 def check_redis_py() -> None:
     """Raise ``ConfigurationError`` now if ``socket_of`` would fail later."""
+    if is_original("redis", Connection):
+        _check_connection()
+
+
+@functools.cache
+def _check_connection() -> None:
     require("redis", Connection(protocol=2), "_sock")
 
 
