@@ -445,8 +445,7 @@ class ConsumerRunner:
             self._busy += 1
             waits_ended = self._waits_ended
             try:
-                may_replay = not self._stopping and self._execution.replays.is_due
-                replayed = may_replay and await self._execution.replay_next(own)
+                replayed = not self._stopping and await self._execution.replay_next(own)
             finally:
                 self._busy -= 1
                 self._batch_done.set()

@@ -1,11 +1,16 @@
 """Chooses a consumer's next replay: in the order of the dead letters' ids, and one at a time in each channel.
 
-A *round* reads the ids of all pending replays once, page by page. It skips a channel whose oldest replay waits, or is
-locked by another process. Waits end only between two rounds, or the first replays would come again and again.
+Replays run in *rounds*. A *scan* is a round that reads the ids of all pending replays, page by page. It skips a channel
+whose oldest replay waits, or is locked by another process. Waits end only between two rounds, or the first replays
+would come again and again.
+
+While many replays wait, most rounds only try those whose wait has ended. A scan follows when one of them does not wait
+again, or when the audit log shows that an operator has acted. A rare scan finds all other changes.
 """
 
 from __future__ import annotations
 
+import heapq
 import time
 import uuid
 from collections import deque
@@ -13,17 +18,27 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple
 
 from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
 
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay, Replay
 
 _UNORDERED_LANES = 64
 _MAX_BUSY_CHANNELS = 10_000
+_MAX_WAITS = 100_000
+"""Further channels are not remembered. Each scan tries their oldest replay, so it may come early."""
+_MAX_ENDED_WAITS_PER_ROUND = 1000
+"""A new replay waits for no more retries than this, unless an operator has asked for them."""
+_SMALL_QUEUE_ROWS = 200
+"""Up to this many waiting replays, each round is a scan."""
 _MAX_SKIPPED_ROWS_PER_SECOND = 20_000
-"""A round that has skipped many replays delays the next one, so that the polls of a large queue have a fixed cost."""
+_IDLE_ROWS_PER_SECOND = 100
+"""After a scan that has left 50,000 replays, the next comes in 500 s, or in 2.5 s if something has changed."""
 
 
 class _Wait(NamedTuple):
-    id: int
+    replay: PendingReplay
     event_id: uuid.UUID | None
     until: float
     reason: str
@@ -41,11 +56,16 @@ class ReplayQueue:
         self._waits: dict[str, _Wait] = {}
         self._busy_channels: set[str] = set()
         self._skipped_rows = 0
-        self._next_round_at = 0.0
-
-    @property
-    def is_due(self) -> bool:
-        return time.monotonic() >= self._next_round_at
+        self._thread = ThreadPool("replays")
+        self._is_scan = True
+        self._scanned_at = 0.0
+        self._waiting_rows = 0
+        self._found_waits: set[str] = set()
+        """The lanes whose waiting replay this round has found still pending."""
+        self._tried: PendingReplay | None = None
+        """The latest replay of this round, unless it waits again."""
+        self._has_changed = False
+        self._latest_actions: list[int] | None = None
 
     @property
     def has_waits(self) -> bool:
@@ -53,12 +73,18 @@ class ReplayQueue:
 
     def lock_next(self, connection: Connection, is_ours: Callable[[str], bool] = lambda channel: True) -> Replay | None:
         """The next replay, locked until the transaction ends. None at the end of the round."""
-        while self._page or self._read_page(connection):
+        while self._page or (self._is_scan and self._read_page(connection)):
             pending = self._page.popleft()
             if is_ours(pending.channel) and not self._must_wait(pending):
+                if self._tried not in (None, pending):
+                    self.request_scan()
+                self._tried = pending
                 if dead := self._dead_letters.lock_oldest(connection, self._consumer, pending):
                     return dead
-                if pending.is_ordered:
+                if not self._is_scan and self._dead_letters.is_pending(connection, pending):
+                    # Another process is trying it. That is no change.
+                    self._add_wait(_Wait(pending, None, time.monotonic(), ""))
+                elif pending.is_ordered:
                     self.skip(pending)
             self._skipped_rows += 1
         return None
@@ -75,31 +101,83 @@ class ReplayQueue:
 
     def delay(self, dead: Replay, seconds: float, reason: str = "") -> None:
         """Let a replay wait, and with it the later ones of its channel."""
-        self._waits[_lane_of(dead)] = _Wait(dead.id, dead.event_id, time.monotonic() + seconds, reason)
+        self._add_wait(_Wait(PendingReplay(dead.id, dead.channel), dead.event_id, time.monotonic() + seconds, reason))
+
+    def request_scan(self) -> None:
+        self._has_changed = True
 
     def reason(self) -> str:
         """The reason of any handler that has raised ``RetryLater``, or ''. Thread-safe."""
         return next((each.reason for each in self._waits.copy().values() if each.reason), "")
 
     async def end_round(self, find_due: Callable[[Collection[uuid.UUID]], Awaitable[Collection[uuid.UUID]]]) -> None:
-        """End the waits whose time is over, and those that ``find_due`` returns."""
-        due = await find_due([each.event_id for each in self._waits.values() if each.event_id is not None])
+        """Plan the next round. End the waits whose time is over, and before a scan those that ``find_due`` returns."""
         now = time.monotonic()
-        self._waits = {
-            channel: each for channel, each in self._waits.items() if each.until > now and each.event_id not in due
-        }
-        self._next_round_at = now + self._skipped_rows / _MAX_SKIPPED_ROWS_PER_SECOND
+        if self._tried is not None:
+            self.request_scan()
+        if self._is_scan:
+            self._waits = {lane: each for lane, each in self._waits.items() if lane in self._found_waits}
+            self._waiting_rows = max(self._skipped_rows, len(self._waits))
+            self._scanned_at = now
+        needs_scan = await self._needs_scan(now - self._scanned_at)
+        if needs_scan:
+            due = await find_due([each.event_id for each in self._waits.values() if each.event_id and each.until > now])
+            self._waits = {lane: each for lane, each in self._waits.items() if each.event_id not in due}
+            self._has_changed = False
+        ended = self._end_expired_waits()
+        self._page = deque(() if needs_scan else ended)
+        self._is_scan = needs_scan
+        self._tried = None
         self._skipped_rows = 0
+        self._found_waits.clear()
         self._busy_channels.clear()
         self._last_id = 0
 
     def end_waits(self) -> None:
         self._waits = {}
+        self.request_scan()
+
+    async def _needs_scan(self, seconds_since_scan: float) -> bool:
+        if self._waiting_rows <= max(_SMALL_QUEUE_ROWS, seconds_since_scan * _IDLE_ROWS_PER_SECOND):
+            return True
+        if await self._has_operator_acted():
+            self.request_scan()
+        return self._has_changed and self._waiting_rows <= seconds_since_scan * _MAX_SKIPPED_ROWS_PER_SECOND
+
+    async def _has_operator_acted(self) -> bool:
+        before = self._latest_actions
+        try:
+            self._latest_actions = await self._thread.run(self._dead_letters.latest_actions)
+        except DBAPIError as error:
+            if is_outage(error):
+                raise
+            # A process that runs no cleanup works without the privilege to read the audit log.
+            return True
+        return self._latest_actions != before
+
+    def _end_expired_waits(self) -> list[PendingReplay]:
+        now = time.monotonic()
+        expired = ((each.until, lane) for lane, each in self._waits.items() if each.until <= now)
+        longest = heapq.nsmallest(_MAX_ENDED_WAITS_PER_ROUND, expired)
+        return sorted(self._waits.pop(lane).replay for _, lane in longest)
+
+    def _add_wait(self, wait: _Wait) -> None:
+        lane = _lane_of(wait.replay)
+        if len(self._waits) >= _MAX_WAITS and lane not in self._waits:
+            self.skip(wait.replay)
+            return
+        self._waits[lane] = wait
+        self._found_waits.add(lane)
+        self._tried = None
 
     def _must_wait(self, pending: PendingReplay) -> bool:
         lane = _lane_of(pending)
         wait = self._waits.get(lane)
-        return lane in self._busy_channels or (wait is not None and wait.id <= pending.id)
+        if wait is not None and wait.replay.id == pending.id:
+            self._found_waits.add(lane)
+        # A wait does not count if its replay was discarded, or another process has finished it.
+        is_behind_wait = wait is not None and wait.replay.id <= pending.id and lane in self._found_waits
+        return is_behind_wait or lane in self._busy_channels
 
     def _read_page(self, connection: Connection) -> bool:
         if not (self._skipped_rows or self._waits or self._busy_channels):

@@ -35,6 +35,8 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.sql.error_text import storable
 
 _PAGE_ROWS = 200
+_LATEST_ACTIONS = 20
+"""More than one, because a transaction with a lower id may commit later."""
 _MAX_NEIGHBOURS = 50
 """How far ``has_newer_done`` searches where no index has the answer. A long channel would take quadratic time."""
 
@@ -211,6 +213,15 @@ class DeadLetterQueue:
         """A page of the consumer's replays, by id."""
         rows = connection.execute(self._statements.page, {"consumer": consumer, "row": last_id})
         return [PendingReplay(*row) for row in rows]
+
+    def is_pending(self, connection: Connection, replay: PendingReplay) -> bool:
+        return bool(connection.scalar(select(self._t.c.status).filter_by(id=replay.id)) == "PENDING")
+
+    def latest_actions(self) -> list[int]:
+        """The newest ids of the audit log. Each replay, retry and discard adds one in its own transaction."""
+        audit = self._db.tables.audit.c
+        newest = select(audit.id).order_by(audit.id.desc()).limit(_LATEST_ACTIONS)
+        return [row.id for row in self._db.read("inbox_replay", newest)]
 
     def lock_oldest(self, connection: Connection, consumer: str, pending: PendingReplay) -> Replay | None:
         """Lock the oldest replay in the channel of ``pending``. None if there is none, or another process has it."""

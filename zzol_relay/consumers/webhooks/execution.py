@@ -114,6 +114,7 @@ class WebhookExecution:
         self._client = WebhookClient(consumer.name, consumer.webhook, self.concurrency + 1)
         self._sender = WebhookSender(self._client, consumer.webhook.timeout)
         self._refused = RefusedInputs()
+        self._own_shards: list[int] = []
         self._busy_lanes = BusyLanes()
         self._lanes_behind_replay: set[str] = set()
         self._replay_connection = ReplayConnection(database)
@@ -149,6 +150,9 @@ class WebhookExecution:
             return results + [_unsent(batch, outage_text(error) or repr(error)) for batch in batches]
 
     async def replay_next(self, own: OwnChannels) -> bool:
+        if own.shards != self._own_shards:
+            self._own_shards = own.shards
+            self.replays.request_scan()
         dead = None
         if own.shards:
             dead = await self._on_pool(lambda connection: self.replays.lock_next(connection, own.has))
