@@ -1,11 +1,13 @@
 """A snapshot and the events after it contain each change once."""
 
 import asyncio
+import itertools
 import threading
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy import NullPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.databases import ON_ONE_DATABASE, create_user
@@ -234,6 +236,71 @@ async def test_an_event_is_skipped_only_if_every_process_ignores_it(options, seq
     other = scorer.declare(**options)
     process_of(other).beat()
     assert (await other.snapshot("room:A", lambda session: [], consumer="scores")).sequence == sequence
+
+
+@pytest.fixture
+async def joins(scorer, engine, monkeypatch):
+    """Takes snapshots after one ignored event. ``readings`` has the number of rows of each query for heartbeats."""
+    clock = SimpleNamespace(monotonic=itertools.count(step=0.01).__next__)
+    monkeypatch.setattr("zzol_relay.hub.sql.consumer_types.time", clock, raising=False)
+    scorer.send("room:A", "chat", 1)
+    relay = scorer.declare()
+    readings = []
+
+    @event.listens_for(engine, "after_cursor_execute")
+    def count(connection, cursor, statement, *rest):
+        if "relay_instance" in statement and statement.startswith("SELECT"):
+            readings.append(cursor.rowcount)
+
+    async def take(count=1):
+        return [(await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence for _ in range(count)]
+
+    return SimpleNamespace(take=take, readings=readings)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_snapshots_share_the_heartbeats_and_read_silent_ones_once(joins, engine, relay_tables):
+    with engine.begin() as connection:
+        row = connection.execute(relay_tables.instance.select()).one()._asdict()
+        row["beat_at"] -= timedelta(minutes=10)
+        connection.execute(relay_tables.instance.insert(), [row | {"instance_id": bytes([n]) * 16} for n in range(50)])
+    joins.readings.clear()
+    assert await joins.take(40) == [1] * 40
+    assert set(joins.readings[1:]) == {1}
+    assert len(joins.readings) <= 8
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("types", "sequence"), [(["chat"], 0), (["won"], 1)])
+@pytest.mark.parametrize("beats_first", [True, False])
+async def test_the_types_of_a_new_member_count_at_once(types, sequence, beats_first, joins, scorer, redis_client):
+    assert await joins.take(16) == [1] * 16
+    members = f"{key('A')}:group:scores:members"
+    ((_, lease_end),) = redis_client.zrange(members, 0, -1, withscores=True)
+    # This token sorts last, so the shard stays with its reader.
+    redis_client.zadd(members, {"z": lease_end + 50_000})
+    if not beats_first:
+        assert await joins.take() == [0]
+    process_of(scorer.declare(types=types)).beat()
+    assert await joins.take() == [sequence]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_a_user_who_cannot_read_the_members_reads_the_heartbeats_each_time(
+    scorer, engine, make_relay, redis_server, redis_client, request
+):
+    redis_client.execute_command("ACL", "SETUSER", "joins", "on", ">secret", "~*", "+@all", "-zrange")
+    request.addfinalizer(lambda: redis_client.acl_deluser("joins"))
+    url = redis_server.url.replace("://", "://joins:secret@")
+    relay = make_relay(engine, [Stream(name="room", groups=True)], redis_url=url, start=False)
+    scorer.send("room:A", "chat", 1)
+    for _ in range(10):
+        assert (await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence == 1
+    process_of(scorer.declare()).beat()
+    assert (await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence == 0
 
 
 @pytest.mark.extended

@@ -28,9 +28,9 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
-from zzol_relay.hub.redis.consumer_progress import read_entries, read_progress
+from zzol_relay.hub.redis.consumer_progress import read_entries, read_members, read_progress
 from zzol_relay.hub.redis.history import id_before
-from zzol_relay.hub.sql.consumer_types import HandledTypes, read_handled_types
+from zzol_relay.hub.sql.consumer_types import ConsumerTypes, HandledTypes
 from zzol_relay.hub.sql.snapshots import Reading, read_at_one_moment
 
 T = TypeVar("T")
@@ -47,6 +47,7 @@ class Snapshots:
         self._settings = settings
         self._share = share
         self._threads = ThreadPool("snapshot", _THREADS)
+        self._types = ConsumerTypes(tables, settings.heartbeat_interval)
 
     async def take(
         self, keys: Sequence[str], channel: str, read: Callable[[Session], Any], consumer: str | None
@@ -64,6 +65,9 @@ class Snapshots:
         # Ask Redis first: a consumer commits before it acknowledges, so the tables have all that it has acknowledged.
         with self._redis(key) as client:
             progress = await read_progress(client, key, consumer)
+            membership = None
+            if progress.pending:
+                membership = self._types.observe(key, consumer, await read_members(client, key, consumer))
 
         def read_with_types(connection: Connection) -> tuple[Reading, HandledTypes | None]:
             types = None
@@ -71,8 +75,8 @@ class Snapshots:
             def read_types_first(session: Session) -> Any:
                 """The application's function may switch the connection to another schema."""
                 nonlocal types
-                if progress.pending:
-                    types = read_handled_types(connection, self._tables, consumer, self._settings.heartbeat_interval)
+                if membership is not None:
+                    types = self._types.read(connection, membership)
                 return read(session)
 
             reading = read_at_one_moment(connection, self._tables, channel, consumer, read_types_first)

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Sequence
 from typing import NamedTuple
 
+from redis.exceptions import ResponseError
+
+from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.info import group_infos
@@ -36,6 +39,17 @@ async def read_progress(client: AsyncClient, key: str, consumer: str) -> Progres
     pending = [row[0].decode() for row in rows]
     is_complete = len(pending) < _MAX_PENDING_ENTRIES
     return Progress(group.last_read if is_complete else pending[-1], pending)
+
+
+async def read_members(client: AsyncClient, key: str, consumer: str) -> frozenset[bytes] | None:
+    """The tokens of the processes that may read the shard, from ``shard_lease.lua``. None if Redis refuses to tell."""
+    try:
+        (tokens,) = await client.run(("ZRANGE", f"{key}:group:{consumer}:members", 0, -1))
+    except BrokerError as error:
+        if isinstance(error.__cause__, ResponseError):
+            return None
+        raise
+    return frozenset(tokens)
 
 
 async def read_entries(client: AsyncClient, key: str, ids: Sequence[str]) -> AsyncGenerator[Entry, None]:

@@ -1,7 +1,14 @@
-"""Which types of events a consumer handles. The heartbeats say so, because it may run in other processes."""
+"""Which types of events a consumer handles. The heartbeats say so, because it may run in other processes.
+
+Snapshots share one reading of the heartbeats. A stale one could make a client miss an event of a type that a new
+process handles. But a process joins a shard's members in Redis before it reads there, so a change of the members ends
+the reuse.
+"""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from sqlalchemy import Connection
@@ -9,10 +16,11 @@ from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.base.deployment.sql.instances import read_instances
+from zzol_relay.base.deployment.sql.instances import Instance, heartbeat_timeout, read_instances
 
 _DENIED = (1142, 1143)
 """The user lacks the privilege for a table, or for a column."""
+_MAX_REUSE_SECONDS = 30.0
 
 
 class HandledTypes(NamedTuple):
@@ -24,22 +32,90 @@ class HandledTypes(NamedTuple):
         return f", {type_}, " not in f", {self.names}, "
 
 
-def read_handled_types(
-    connection: Connection, tables: Tables, consumer: str, heartbeat_interval: float
-) -> HandledTypes | None:
-    """The types that any live process handles. None if it may be all of them, or if the user may not read that."""
-    try:
-        instances = read_instances(connection, tables)
-    except DBAPIError as error:
-        if error_code(error) in _DENIED:
+class Membership(NamedTuple):
+    """A consumer's members in one shard. This process has seen the same ones from ``since`` to ``until``."""
+
+    consumer: str
+    tokens: frozenset[bytes]
+    since: float
+    until: float
+
+
+class _Declared(NamedTuple):
+    """What the live processes of a consumer handle together."""
+
+    processes: int
+    types: HandledTypes | None
+
+
+class _Heartbeats(NamedTuple):
+    """A reading, made no earlier than ``read_at``. All heartbeats that were older than ``max_age`` were silent."""
+
+    read_at: float
+    max_age: float
+    consumers: Mapping[str, _Declared]
+
+    def are_valid_for(self, membership: Membership) -> bool:
+        # A new member's first heartbeat may come after its join. So the readings repeat with exponential backoff.
+        stable_seconds = self.read_at - membership.since
+        return stable_seconds >= 0 and membership.until - self.read_at < min(stable_seconds, _MAX_REUSE_SECONDS)
+
+
+class ConsumerTypes:
+    """Caches the types of all consumers. Thread-safe without a lock: a lost update only costs another reading."""
+
+    def __init__(self, tables: Tables, heartbeat_interval: float) -> None:
+        self._tables = tables
+        self._interval = heartbeat_interval
+        self._memberships: dict[tuple[str, str], Membership] = {}
+        self._heartbeats: _Heartbeats | None = None
+
+    def observe(self, key: str, consumer: str, tokens: frozenset[bytes] | None) -> Membership:
+        """Record the members that a shard has now. None means that they are unknown, and counts as a change."""
+        now = time.monotonic()
+        last = self._memberships.get((key, consumer))
+        since = last.since if last is not None and last.tokens == tokens else now
+        membership = Membership(consumer, tokens or frozenset(), since, now)
+        self._memberships[key, consumer] = membership
+        return membership
+
+    def read(self, connection: Connection, membership: Membership) -> HandledTypes | None:
+        """The types that any live process handles. None if it may be all of them, or if the user may not read that.
+
+        The transaction must have begun after ``observe`` returned ``membership``.
+        """
+        heartbeats = self._heartbeats
+        if heartbeats is None or not heartbeats.are_valid_for(membership):
+            heartbeats = self._read_heartbeats(connection, heartbeats, membership.until)
+            self._heartbeats = heartbeats
+        declared = heartbeats.consumers.get(membership.consumer)
+        # A member without a heartbeat may handle any type.
+        if declared is None or declared.processes < len(membership.tokens):
             return None
-        raise
+        return declared.types
+
+    def _read_heartbeats(self, connection: Connection, last: _Heartbeats | None, read_at: float) -> _Heartbeats:
+        # A silent process stays silent until it writes again, so only the first reading needs all rows.
+        max_age = None if last is None else last.max_age + time.monotonic() - last.read_at
+        try:
+            instances = read_instances(connection, self._tables, max_age)
+        except DBAPIError as error:
+            if error_code(error) not in _DENIED:
+                raise
+            instances = []
+        live = [each for each in instances if not each.is_silent(self._interval)]
+        oldest = max((each.beat_age for each in live), default=0.0)
+        names = {name for each in live for name in each.declares("consumers")}
+        consumers = {name: _declared(live, name) for name in names}
+        return _Heartbeats(read_at, oldest + heartbeat_timeout(self._interval), consumers)
+
+
+def _declared(live: Sequence[Instance], consumer: str) -> _Declared:
+    processes = [each for each in live if consumer in each.declares("consumers")]
     found = set()
-    for instance in instances:
-        if consumer not in instance.declares("consumers") or instance.is_silent(heartbeat_interval):
-            continue
-        names = instance.reported("settings").get(f"consumers.{consumer}.types")
+    for process in processes:
+        names = process.reported("settings").get(f"consumers.{consumer}.types")
         if not isinstance(names, str) or names == "all types":
-            return None
+            return _Declared(len(processes), None)
         found.add(names)
-    return HandledTypes(", ".join(found)) if found else None
+    return _Declared(len(processes), HandledTypes(", ".join(found)))

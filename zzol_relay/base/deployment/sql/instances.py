@@ -120,9 +120,12 @@ class InstanceStore:
         return _instances(self._db.read("instances", _all(self._db.tables)))
 
 
-def read_instances(connection: Connection, tables: Tables) -> list[Instance]:
-    """Read the heartbeats of all processes, in the caller's transaction."""
-    return _instances(connection.execute(_all(tables)))
+def read_instances(connection: Connection, tables: Tables, max_age: float | None = None) -> list[Instance]:
+    """Read the heartbeats of all processes, or those of the last ``max_age`` seconds, in the caller's transaction."""
+    chosen = _all(tables)
+    if max_age is not None:
+        chosen = chosen.where(chosen.selected_columns.beat_age <= max_age)
+    return _instances(connection.execute(chosen))
 
 
 def _all(tables: Tables) -> Select[Any]:
