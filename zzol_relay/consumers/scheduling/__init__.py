@@ -7,4 +7,5 @@
 5. ``deferred_lanes``: collects the lanes that have only ignored events.
 6. ``retry_slots``: keeps retries from taking all workers. A *retry slot* is the right to use one for a retry.
 7. ``crash_isolation``: runs entries that may have crashed a process one at a time.
+8. ``own_channels``: the channels whose replays this process may send to a webhook.
 """

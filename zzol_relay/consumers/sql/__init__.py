@@ -7,4 +7,5 @@
 5. ``isolation`` and ``savepoints``: the statements around a transaction, and around each handler.
 6. ``routing``: their connection, if the handler's session has several.
 7. ``server_sessions``: kills the database session of a handler that has timed out.
+8. ``replay_connection``: holds the locks of a webhook's replay during its request.
 """
