@@ -14,8 +14,9 @@ from sqlalchemy import QueuePool, create_engine
 from sqlalchemy.orm import SessionTransaction
 
 from tests.support.databases import ON_ONE_DATABASE
-from zzol_relay import ConfigurationError, Relay, migrate
+from zzol_relay import ConfigurationError, Relay, Settings
 from zzol_relay.base.database.connections.login import with_pymysql
+from zzol_relay.base.database.migrate import head_revision, migration_sql
 from zzol_relay.base.private_access import call_before_exit
 
 pytestmark = pytest.mark.extended
@@ -140,12 +141,9 @@ def test_the_pool_of_an_engine_may_be_a_mock():
     Relay(engine, [])
 
 
-def test_a_mock_of_alembics_context_is_no_migration(tmp_path):
-    engine = create_engine(f"sqlite:///{tmp_path}/game.db")
-    migrate(engine)
+def test_a_mock_of_alembics_context_is_no_migration():
     with mock.patch("alembic.op.get_context"):
-        migrate(engine)
-    engine.dispose()
+        assert "CREATE" not in migration_sql("sqlite", Settings(), since=head_revision())
 
 
 def test_python_without_its_hook_for_the_exit(monkeypatch):
