@@ -67,6 +67,48 @@ def test_each_stall_costs_a_batch(channels, engine, worker, refuse, redis_client
     assert len(entries_in_order(redis_client)) == ROWS
 
 
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("stalls", "channels", "shards"), [(2, 1, 1), (2, 100, 1), (2, 50, 4), (6, 25, 1)])
+def test_stalls_in_a_row_move_no_backlog(stalls, channels, shards, engine, worker, refuse, facts):
+    add_backlog(engine, channels, shards)
+    batches = refuse(lambda batch, row: 3 <= batch < 3 + stalls and OutcomeKind.UNAVAILABLE)
+    drain(worker, engine)
+    assert postponed_batches(facts) <= stalls
+    assert sum(map(len, batches)) <= ROWS + stalls * BATCH
+
+
+def test_another_shard_passes_a_stalled_one_without_moving_its_backlog(engine, worker, refuse, facts):
+    add_backlog(engine, 10)
+    add_rows(engine, TABLES, Rows(10, Status.PENDING, age=30, shards=2, name="later"))
+    batches = refuse(lambda batch, row: batch in (3, 4) and OutcomeKind.UNAVAILABLE)
+    assert worker.run_once() == ROWS + 10
+    assert KEY not in {row.stream_key for row in batches[4]}
+    assert postponed_batches(facts) <= 2
+
+
+@ON_ONE_DATABASE
+def test_a_slow_first_batch_after_an_outage_moves_no_backlog(engine, worker, refuse, monkeypatch, facts):
+    add_backlog(engine, 10)
+    batches = refuse(lambda batch, row: batch in (3, 4) and OutcomeKind.UNAVAILABLE)
+    with monkeypatch.context() as outage:
+        outage.setattr(CircuitBreaker, "_try", lambda self: False)
+        assert worker.run_once() == 2 * BATCH
+        assert len(batches) == 3
+    assert worker.run_once() == ROWS - 2 * BATCH
+    assert postponed_batches(facts) <= 2
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("failing_batches", [1, 6])
+def test_batches_that_always_time_out_stop_neither_their_shard_nor_the_run(failing_batches, engine, worker, refuse):
+    add_rows(engine, TABLES, Rows(failing_batches * BATCH, Status.PENDING, age=100, each=1, shards=1, name="bad"))
+    add_rows(engine, TABLES, Rows(3 * BATCH, Status.PENDING, shards=1))
+    batches = refuse(lambda batch, row: "bad" in row.event.channel and OutcomeKind.UNAVAILABLE)
+    poller = worker._process.outbox.poller
+    assert sum(poller.run_once(lambda: len(batches) < 60) for _ in range(5)) == 3 * BATCH
+    assert len(batches) < 60
+
+
 @ON_MARIADB_11_TOO
 @pytest.mark.parametrize("channels", [1, 25])
 def test_the_drain_goes_on_after_a_first_row_that_is_refused_once(

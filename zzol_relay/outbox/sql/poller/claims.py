@@ -130,15 +130,14 @@ class ClaimStore:
         self,
         in_flight: Collection[ChannelPosition] = (),
         holds: Collection[Hold] = (),
-        silent_shards: Collection[str] = (),
     ) -> Claim:
         """Claim the next batch of due rows that may be published in order.
 
         ``in_flight`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
-        ``holds`` cover are not claimed, and those of ``silent_shards`` only in their turn.
+        ``holds`` cover are not claimed.
         """
         token = self._process[:_TOKEN_PREFIX_BYTES] + os.urandom(_TOKEN_PREFIX_BYTES)
-        return self._db.run("claim", lambda connection: self._claim(connection, token, in_flight, holds, silent_shards))
+        return self._db.run("claim", lambda connection: self._claim(connection, token, in_flight, holds))
 
     @property
     def on_dead_letter(self) -> Literal["skip", "block"]:
@@ -151,11 +150,9 @@ class ClaimStore:
         token: bytes,
         in_flight: Collection[ChannelPosition],
         holds: Collection[Hold] = (),
-        silent_shards: Collection[str] = (),
     ) -> Claim:
         if self._new_rows.is_due:
-            left_out = [*holds, *(Hold("outage", stream_key=key) for key in silent_shards)]
-            ids = self._new_rows.search(connection, left_out, self.on_dead_letter)
+            ids = self._new_rows.search(connection, holds, self.on_dead_letter)
             if rows := self._due_rows.lock_by_id(connection, ids):
                 return self._claim_new(connection, token, rows, in_flight)
         rows = self._due_rows.lock(connection, holds)
@@ -170,7 +167,7 @@ class ClaimStore:
 
         requeued: set[str] = set()
         if is_full and plan.wait:
-            waiting = {row.id for row in plan.wait if row.stream_key not in silent_shards}
+            waiting = {row.id for row in plan.wait}
             in_claim_order = [row for row in rows if row.id in waiting]
             sending = {*in_flight, *(row.position for row in send)}
             requeued = self._requeuer.requeue(connection, in_claim_order, sending, self.on_dead_letter)

@@ -13,7 +13,19 @@ from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
-from sqlalchemy import BindParameter, ColumnElement, Connection, Table, Update, and_, bindparam, func, select, update
+from sqlalchemy import (
+    BindParameter,
+    ColumnElement,
+    Connection,
+    Table,
+    Update,
+    and_,
+    bindparam,
+    func,
+    or_,
+    select,
+    update,
+)
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
@@ -33,6 +45,7 @@ _MAX_BLOCKED_CHANNELS = 32
 class Hold:
     """Rows that must wait: those of a stream, of a shard, or of a channel above the sequence ``after``.
 
+    A backoff after outages names whole ``channels`` and single ``row_ids`` instead. Its rows are never parked.
     ``reason`` is reported to observers. ``covers`` and ``applies_to`` are the same rule, in SQL and in Python.
     """
 
@@ -42,6 +55,8 @@ class Hold:
     stream_key: str = ""
     channel: str = ""
     after: int = 0
+    channels: frozenset[str] = frozenset()
+    row_ids: frozenset[int] = frozenset()
 
     @property
     def parked_at(self) -> datetime:
@@ -55,6 +70,8 @@ class Hold:
             return in_stream(c.stream_key, self.key_prefix, self.stream)
         if self.stream_key:
             return and_(c.stream_key == self.stream_key)
+        if self.channels or self.row_ids:
+            return or_(c.channel.in_(self.channels), c.id.in_(self.row_ids))
         return and_(c.channel == self.channel, func.coalesce(c.sequence, 0) > self.after)
 
     def applies_to(self, row: OutgoingEvent) -> bool:
@@ -62,6 +79,8 @@ class Hold:
             return row.stream_key.startswith(f"{self.key_prefix}:{{{self.stream}:")
         if self.stream_key:
             return row.stream_key == self.stream_key
+        if self.channels or self.row_ids:
+            return row.event.channel in self.channels or row.id in self.row_ids
         return row.event.channel == self.channel and (row.event.sequence or 0) > self.after
 
 
