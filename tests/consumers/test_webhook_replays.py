@@ -1,4 +1,4 @@
-"""A webhook's replay never runs beside another request of its channel."""
+"""A webhook's replay never runs beside another request of its channel, and its failures are reported."""
 
 import threading
 from contextlib import closing
@@ -120,3 +120,16 @@ def test_a_replay_does_not_lock_all_of_sqlite(sqlite_engine, start, backend):
     backend.go_on.set()
     wait_until(lambda: backend.of(f"orders:{A}") == [SLOW, 2])
     assert column(sqlite_engine, "SELECT status FROM zzol_inbox_dead_letter") == ["DONE"]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("status", "to_probes"), [(401, 401), (503, 503), (503, 200)])
+def test_operators_see_why_all_replays_fail(status, to_probes, engine, start, backend):
+    backend.answer = lambda events: status if events else to_probes
+    add_replays(engine, [(A, 1), (A, 2), (B, 3)])
+    relay = start(reconnect_delay=0.01, reconnect_delay_max=0.02, heartbeat_interval=0.2)
+    wait_until(lambda: any(f"HTTP {status}" in each.last_error for each in relay.retries.list()))
+    wait_until(lambda: f"HTTP {status}" in str(relay.diagnose()))
+    backend.answer = lambda events: 200
+    wait_until(lambda: len(backend.accepted) == 3 and not relay.failing() and not relay.retries.list())

@@ -131,6 +131,7 @@ class ConsumerRunner:
         """The event that has failed most often and will be tried again. Thread-safe."""
         # Entries that another process has taken over are reported there.
         failing = [failing for key, (_, failing) in self._failing.copy().items() if self._lanes.buffer.holds(*key)]
+        failing += self._execution.replays.failing()
         return max(failing, key=lambda one: one.attempts, default=None)
 
     def waiting(self) -> str:

@@ -22,10 +22,13 @@ from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import is_outage
+from zzol_relay.base.deployment.sql.heartbeat import Failing
 from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay, Replay
 
 _UNORDERED_LANES = 64
 _MAX_BUSY_CHANNELS = 10_000
+_MAX_FAILING = 100
+"""The failures of further replays are not counted. Only one of them is reported anyway."""
 _MAX_WAITS = 100_000
 """Further channels are not remembered. Each scan tries their oldest replay, so it may come early."""
 _MAX_ENDED_WAITS_PER_ROUND = 1000
@@ -57,6 +60,7 @@ class ReplayQueue:
         self._busy_channels: set[str] = set()
         self._skipped_rows = 0
         self._thread = ThreadPool("replays")
+        self._failing: dict[PendingReplay, Failing] = {}
         self._is_scan = True
         self._scanned_at = 0.0
         self._waiting_rows = 0
@@ -76,8 +80,9 @@ class ReplayQueue:
         while self._page or (self._is_scan and self._read_page(connection)):
             pending = self._page.popleft()
             if is_ours(pending.channel) and not self._must_wait(pending):
-                if self._tried not in (None, pending):
+                if self._tried is not None and self._tried != pending:
                     self.request_scan()
+                    self._failing.pop(self._tried, None)
                 self._tried = pending
                 if dead := self._dead_letters.lock_oldest(connection, self._consumer, pending):
                     return dead
@@ -103,6 +108,18 @@ class ReplayQueue:
         """Let a replay wait, and with it the later ones of its channel."""
         self._add_wait(_Wait(PendingReplay(dead.id, dead.channel), dead.event_id, time.monotonic() + seconds, reason))
 
+    def count_failure(self, dead: Replay, error: str) -> None:
+        """Count a failure that costs no attempt, for as long as the replay is repeated or delayed."""
+        replay = PendingReplay(dead.id, dead.channel)
+        before = self._failing.get(replay)
+        if before is not None or len(self._failing) < _MAX_FAILING:
+            attempts = 1 if before is None else before.attempts + 1
+            self._failing[replay] = Failing(str(dead.event_id), attempts, error)
+
+    def failing(self) -> list[Failing]:
+        """Thread-safe."""
+        return list(self._failing.copy().values())
+
     def request_scan(self) -> None:
         self._has_changed = True
 
@@ -119,6 +136,7 @@ class ReplayQueue:
             self._waits = {lane: each for lane, each in self._waits.items() if lane in self._found_waits}
             self._waiting_rows = max(self._skipped_rows, len(self._waits))
             self._scanned_at = now
+        self._failing = {replay: each for replay, each in self._failing.items() if self._is_delayed(replay)}
         needs_scan = await self._needs_scan(now - self._scanned_at)
         if needs_scan:
             due = await find_due([each.event_id for each in self._waits.values() if each.event_id and each.until > now])
@@ -169,6 +187,10 @@ class ReplayQueue:
         self._waits[lane] = wait
         self._found_waits.add(lane)
         self._tried = None
+
+    def _is_delayed(self, replay: PendingReplay) -> bool:
+        wait = self._waits.get(_lane_of(replay))
+        return wait is not None and wait.replay == replay
 
     def _must_wait(self, pending: PendingReplay) -> bool:
         lane = _lane_of(pending)

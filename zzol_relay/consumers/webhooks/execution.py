@@ -192,9 +192,10 @@ class WebhookExecution:
         if failure.cause is Cause.EVENTS:
             await self._policy.fail_replay(dead, failure.error)
             return
+        delay = max(failure.error.retry_after, self._settings.reconnect_delay_max)
+        await self._recorder.record(received_again(dead), failure.error, delay)
+        self.replays.count_failure(dead, str(failure.error))
         if failure.cause is Cause.LATER or _may_crash_backend(failure):
-            delay = max(failure.error.retry_after, self._settings.reconnect_delay_max)
-            await self._recorder.record(received_again(dead), failure.error, delay)
             self.replays.delay(dead, delay)
         else:
             self.replays.repeat(dead)
