@@ -62,6 +62,10 @@ MYSQL8_ROOT = $(abspath build/mysql-$(MYSQL))
 OLDEST_OPTIONS = -W ignore::DeprecationWarning $(PYTEST_ARGS)
 # The major versions between the oldest and the one in constraints.txt.
 REDIS_PY_VERSIONS := 6.0.0 7.0.0
+TLS_TESTS := tests/base/database/test_tls_like_the_engine.py tests/django/test_tls.py
+OLDEST_DRIVERS = $(shell $(PY) tests/support/oldest.py | grep -E '^(aiomysql|asyncmy|PyMySQL)==') mysqlclient==2.2.1
+# constraints.txt has asyncmy 0.2, which reads TLS arguments differently.
+ASYNCMY_3 := asyncmy==0.3.0
 CHECK_WHEN_IDLE := nice -n 19 $(MAKE) --no-print-directory check
 BENCH_ARGS ?= --quick
 
@@ -113,6 +117,14 @@ cat build/check.log; \
 exit $$failed
 endef
 
+# $(call with_drivers,NAME,PACKAGES,OPTIONS OF pytest) runs the TLS tests with these packages before the installed ones.
+define with_drivers
+target=$(abspath build/drivers/$(1)); \
+rm -rf "$$target"; \
+$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --target "$$target" $(2); \
+PYTHONPATH=$$target $(PY) -m pytest -q $(TLS_TESTS) $(3)
+endef
+
 .PHONY: test-rest
 test-rest: lint ## Run make check, and all tests that make test leaves out; PYTEST_ARGS=… is passed on
 	@$(call with_checks)
@@ -120,6 +132,7 @@ test-rest: lint ## Run make check, and all tests that make test leaves out; PYTE
 .PHONY: test-regular
 test-regular: lint ## Run make check, and the tests that .ci/run adds to make test on MariaDB and Redis
 	@$(call with_checks,regular,--job=regular)
+	$(call with_drivers,asyncmy,$(ASYNCMY_3),-k asyncmy)
 
 .PHONY: test-job
 test-job: $(DEV_READY) ## Run a part of the tier extended that only releases run: JOB=heavy, mysql9 or variants
@@ -148,7 +161,7 @@ test-oldest: $(OLDEST_READY) ## Run all tests with the oldest dependencies that 
 	$(OLDEST_PY) $(PYTEST) $(OLDEST_OPTIONS)
 
 .PHONY: quick-oldest
-quick-oldest: $(OLDEST_READY) ## Test the main paths with the oldest dependencies, and the errors of each older redis-py
+quick-oldest: $(OLDEST_READY) ## Test the main paths with the oldest dependencies, each older redis-py, and make test-tls
 	@VENV=$(OLDEST_VENV) loadtest/harness/prepare.sh basic
 	$(OLDEST_PY) $(PYTEST) -q -m 'not variant and not timed' --hypothesis-profile quick $(OLDEST_TESTS) $(OLDEST_OPTIONS)
 	for version in $(REDIS_PY_VERSIONS); do \
@@ -156,6 +169,16 @@ quick-oldest: $(OLDEST_READY) ## Test the main paths with the oldest dependencie
 		$(OLDEST_UV) pip install --no-deps --target "$$target" redis==$$version; \
 		PYTHONPATH=$$target $(OLDEST_PY) -m pytest -q tests/base/redis/test_redis_py_versions.py $(OLDEST_OPTIONS); \
 	done
+	@$(MAKE) --no-print-directory test-tls
+
+# The extra "async" limits PyMySQL, because aiomysql does not work with the newest.
+.PHONY: test-tls
+test-tls: $(TEST_READY) ## Compare the relay's TLS with that of each database driver, at its oldest and newest version
+	@loadtest/harness/prepare.sh basic
+	@loadtest/harness/prepare.sh mysqlclient
+	$(call with_drivers,oldest,$(OLDEST_DRIVERS))
+	$(call with_drivers,newest,asyncmy mysqlclient PyMySQL,-k 'not aiomysql')
+	$(call with_drivers,async,aiomysql asyncmy 'PyMySQL<1.2',-k 'aiomysql or asyncmy')
 
 .PHONY: test-mysql8
 test-mysql8: $(TEST_READY) ## Test claims, consumers, replays, cleanup and query plans on MySQL 8.4, or with MYSQL=8.0

@@ -55,6 +55,7 @@ from tests.support.processes import STARTUP, Child
 from tests.support.redis_kinds import make_redis
 from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixtures
 from tests.support.tls import Authority
+from tests.support.tls_matrix import certificate_servers, other_authority, tls_ways  # noqa: F401 - fixtures
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.base.background import jobs as scheduler
 from zzol_relay.base.config.settings import ENV_PREFIX

@@ -7,6 +7,7 @@
 #                              with client libraries
 #   prepare.sh basic           for make test: MariaDB, Redis and libfaketime
 #   prepare.sh basic-servers   of these, only what needs no virtual environment
+#   prepare.sh mysqlclient     only mysqlclient, with its compiler and headers
 #   prepare.sh trees           only MySQL 9 and MariaDB 11.8
 #   prepare.sh mysql8 V DIR    only MySQL of the version V, such as 8.4, from conda-forge into DIR
 #   prepare.sh clients         only Node and the client libraries
@@ -336,6 +337,8 @@ elif [ "${1:-}" = basic-servers ]; then
     has_redis || install_redis || true
     need_mariadb
     need_faketime
+elif [ "${1:-}" = mysqlclient ]; then
+    need_mysqlclient
 elif [ "${1:-}" = trees ]; then
     trees
 elif [ "${1:-}" = mysql8 ]; then

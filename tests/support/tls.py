@@ -47,11 +47,11 @@ class Authority:
         self.ca = directory / f"{name}-ca.pem"
         self.ca.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
 
-    def issue(self, name: str = "server") -> Certificate:
-        """A certificate for 127.0.0.1."""
+    def issue(self, name: str = "server", host: str = _ADDRESS) -> Certificate:
+        """A certificate for the IP address ``host``."""
         key = ec.generate_private_key(ec.SECP256R1())
         builder = self._builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), key)
-        address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(_ADDRESS))])
+        address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(host))])
         authority = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         certificate = (
             builder.add_extension(address, False).add_extension(authority, False).sign(self._key, hashes.SHA256())

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
+import importlib
+import ssl
+from collections.abc import Mapping
+from contextlib import closing, suppress
 from typing import Any
 
 import pymysql
@@ -13,7 +18,9 @@ from zzol_relay.base.private_access import require, unsupported
 
 _log = get_logger("zzol_relay.database")
 
-NO_TLS = "the URL asks for TLS, but the server does not offer it; turn it on there, or write ssl_mode=PREFERRED"
+NO_TLS = (
+    "TLS is required, but the server does not offer it; turn it on there, or in database_url use ssl_mode=PREFERRED"
+)
 _TRANSPORTS = {"aiomysql": "_writer", "asyncmy": "_transport"}
 
 
@@ -45,6 +52,32 @@ class EncryptedConnection(pymysql.Connection):
             raise pymysql.OperationalError(CR.CR_SSL_CONNECTION_ERROR, NO_TLS)
         self._has_checked_server = True
         super()._request_authentication()  # type: ignore[misc]
+
+
+def asyncmy_tls_context(arguments: Mapping[str, Any]) -> ssl.SSLContext | None:
+    """The context with which asyncmy would connect, or None for no TLS. This does not connect."""
+
+    def read() -> ssl.SSLContext | None:
+        unconnected = importlib.import_module("asyncmy.connection").Connection(**arguments)
+        require("asyncmy", unconnected, "_ssl_context")
+        context: ssl.SSLContext | None = unconnected._ssl_context
+        return context
+
+    async def read_in_loop() -> ssl.SSLContext | None:
+        return read()
+
+    # The constructor needs an event loop. asyncio.run() would remove the one that is set for this thread.
+    if _has_running_loop():
+        return read()
+    with closing(asyncio.new_event_loop()) as loop:
+        return loop.run_until_complete(read_in_loop())
+
+
+def _has_running_loop() -> bool:
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        return True
+    return False
 
 
 def set_timeouts(connection: Any, seconds: float) -> None:

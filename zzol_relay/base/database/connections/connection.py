@@ -8,7 +8,6 @@ changing credentials therefore work without further configuration.
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 import random
 import socket
@@ -18,7 +17,6 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, TypeVar
 
-import pymysql
 from sqlalchemy import Connection, Engine, Executable, create_engine, event, select
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
@@ -26,6 +24,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry, NullPool, PoolResetState
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.connections.asyncio_login import check_asyncmy, like_asyncio_driver
 from zzol_relay.base.database.connections.autocommit import TwoModePool, follow_modes, preferring
 from zzol_relay.base.database.connections.errors import (
     StaysLockedError,
@@ -64,11 +63,6 @@ _LOGIN_TIMEOUT_SECONDS = 5.0
 """Seconds for each step of a login, unless the application's engine has a ``connect_timeout``."""
 _DRIVERS = frozenset({"pymysql", "mysqldb", "aiomysql", "asyncmy"})
 """The tested drivers. Others differ in autocommit, timeouts and error numbers."""
-_SHARED_ARGUMENTS = (
-    "host", "port", "unix_socket", "user", "password", "database", "charset", "init_command", "connect_timeout", "ssl",
-    "read_default_file", "read_default_group", "server_public_key", "program_name", "bind_address", "client_flag",
-)  # fmt: skip
-"""Connect arguments that PyMySQL shares with aiomysql and asyncmy."""
 
 
 class Database:
@@ -345,6 +339,8 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     engine_arguments, engine_keywords = connect_arguments(engine)
     if uses_pymysql and engine_keywords.get("ssl_mode") in MODES[2:]:
         EncryptedConnection.check()
+    if dialect.driver == "asyncmy":
+        check_asyncmy(engine_keywords)
 
     def connect(entry: Any) -> Any:
         arguments = list(engine_arguments)
@@ -360,7 +356,7 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
             if connection is not None:
                 return connection
         if dialect.is_async:
-            return with_pymysql(pymysql.connect, _with_timeouts(_for_pymysql(keywords), "pymysql", timeout))
+            return like_asyncio_driver(dialect.driver, _with_timeouts(keywords, "pymysql", timeout))
         login = with_pymysql if dialect.driver == "pymysql" else with_mysqlclient
         return login(functools.partial(dialect.connect, *arguments), _with_timeouts(keywords, dialect.driver, timeout))
 
@@ -375,21 +371,6 @@ def _with_timeouts(keywords: dict[str, Any], driver: str, timeout: float) -> dic
     # covers the whole login with it, and cannot change the other two later.
     step = login if driver == "pymysql" else math.ceil(timeout)
     return {**keywords, "connect_timeout": math.ceil(login), "read_timeout": step, "write_timeout": step}
-
-
-def _for_pymysql(keywords: dict[str, Any]) -> dict[str, Any]:
-    """The connect arguments of an asyncio driver, for PyMySQL."""
-    given = dict(keywords)
-    if "db" in given:
-        given["database"] = given.pop("db")
-    if given.get("password_creator") is not None:
-        given["password"] = given["password_creator"]()
-        if inspect.isawaitable(given["password"]):
-            raise ConfigurationError(
-                "password_creator of this AsyncEngine is asynchronous, which the relay's threads cannot wait for;"
-                " give the relay a synchronous engine"
-            )
-    return {name: given[name] for name in _SHARED_ARGUMENTS if given.get(name) is not None}
 
 
 def is_in_memory(url: URL) -> bool:

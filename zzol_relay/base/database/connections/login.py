@@ -5,6 +5,7 @@ Both drivers go on without TLS if the server does not offer it, and PyMySQL has 
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -25,6 +26,11 @@ _HINTS = {
     "mismatch": "its certificate is for another name; use that name as the host, or write ssl_mode=VERIFY_CA",
     "CERTIFICATE_VERIFY_FAILED": "name the file of its authority in the URL: ssl_ca=/path/to/ca.pem",
 }
+_ENGINE_HINTS = {
+    "mismatch": "its certificate is for another name; use that name as the host",
+    "CERTIFICATE_VERIFY_FAILED": "name the file of its authority in your engine's TLS arguments",
+}
+_TLS_NAME = re.compile("(^|_|use|require)(ssl|tls)", re.IGNORECASE)
 
 
 def tls_context(mode: str, files: Mapping[str, Any]) -> ssl.SSLContext:
@@ -51,10 +57,14 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
     """Call ``connect``, which takes the arguments of PyMySQL."""
     keywords = dict(keywords)
     mode = keywords.pop("ssl_mode", None)
+    if mode is not None and mode not in MODES:
+        raise ConfigurationError(f"engine: ssl_mode must be one of {', '.join(MODES)}")
     if mode == "DISABLED":
         keywords["ssl_disabled"] = True
     elif mode is not None:
         files = {**keywords.get("ssl", {}), "key_password": keywords.pop("ssl_key_password", "")}
+        # With ssl_ca or the like, PyMySQL would drop the context.
+        refuse_tls_arguments(keywords, "beside ssl_mode")
         try:
             keywords["ssl"] = tls_context(mode, files)
         except OSError as error:
@@ -67,7 +77,8 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
     try:
         return _with_password(connect, keywords)
     except pymysql.OperationalError as error:
-        for mark, hint in _HINTS.items():
+        hints = _ENGINE_HINTS if mode is None else _HINTS
+        for mark, hint in hints.items():
             if mark in str(error) and len(error.args) == 2:
                 raise pymysql.OperationalError(error.args[0], f"{error.args[1]}; {hint}") from None
         raise
@@ -89,6 +100,24 @@ def with_mysqlclient(connect: Callable[..., Any], keywords: dict[str, Any]) -> A
     return connection
 
 
+def refuse_tls_arguments(keywords: Mapping[str, Any], where: str) -> None:
+    """Raise ``ConfigurationError`` if an argument other than ``ssl`` asks for something about TLS."""
+    for name, value in keywords.items():
+        if name != "ssl" and _TLS_NAME.search(name) and value:
+            raise ConfigurationError(
+                f"engine: the relay cannot apply the TLS argument {name} {where};"
+                ' use only connect_args={"ssl": ssl.create_default_context(cafile=...)}'
+            )
+
+
+def read_ssl_switch(value: bool | str) -> bool:
+    """Whether ``ssl`` turns TLS on. It is a text if it comes from the engine's URL."""
+    try:
+        return boolean(value or False)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"engine: ssl: {error}") from None
+
+
 def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
     """Correct the arguments of an application's engine that PyMySQL would misread."""
     with suppress(ConfigurationError):
@@ -96,7 +125,7 @@ def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
             del keywords["ssl_disabled"]
             warn("engine", "ssl_disabled=false turns TLS off for your own connections; remove it")
     if isinstance(keywords.get("ssl"), bool | str):
-        wanted = boolean(keywords.pop("ssl") or False)
+        wanted = read_ssl_switch(keywords.pop("ssl"))
         keywords |= {"ssl": tls_context("REQUIRED", {})} if wanted else {}
 
 
