@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, Table, Update, select, update
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
@@ -50,7 +50,7 @@ class PendingReplayStore(ConsumerDeadLetterStore):
         replays = {row.id: row.replays for row in connection.execute(lock) if row.status == Status.PENDING}
         # Another operator may have replayed a letter again since we read it.
         locked = [letter for letter in letters if replays.get(letter.id) == letter.replays]
-        connection.execute(update(self._t).where(c.id.in_(self._ids(locked))).values(self._values(action)))
+        connection.execute(_update_by_key(self._t).where(c.id.in_(self._ids(locked))).values(self._values(action)))
         for consumer in sorted({letter.consumer for letter in locked}):
             self._end_retries(connection, consumer, [letter for letter in locked if letter.consumer == consumer])
         return locked
@@ -63,7 +63,7 @@ class PendingReplayStore(ConsumerDeadLetterStore):
         discarded = {"outcome": "discarded", "processed_at": connection.scalar(select(utc_now()))}
         of_events = (inbox.c.consumer == consumer, inbox.c.event_id.in_(list(by_event)))
         is_open = inbox.c.outcome.in_(("stale", "dead", "declined"))
-        connection.execute(update(inbox).where(*of_events, is_open).values(discarded))
+        connection.execute(_update_by_key(inbox).where(*of_events, is_open).values(discarded))
 
         # A dead letter can outlive its row in the inbox.
         known = {bytes(event_id) for event_id in connection.scalars(select(inbox.c.event_id).where(*of_events))}
@@ -78,3 +78,11 @@ class PendingReplayStore(ConsumerDeadLetterStore):
         # A consumer polls next_at, and then continues with the later replays of the channel.
         waiting = update(failure).where(failure.c.consumer == consumer, failure.c.event_id.in_(list(by_event)))
         connection.execute(waiting.values(next_at=utc_now()))
+
+
+def _update_by_key(table: Table) -> Update:
+    """Without the hint, MariaDB 11 scans a small table, and waits for the rows that a handler has locked."""
+    statement = update(table)
+    for dialect in ("mysql", "mariadb"):
+        statement = statement.with_hint("FORCE INDEX (PRIMARY)", dialect_name=dialect)
+    return statement
