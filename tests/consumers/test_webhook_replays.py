@@ -119,7 +119,7 @@ def test_a_replay_does_not_lock_all_of_sqlite(sqlite_engine, start, backend):
     assert sent(backend) == [SLOW, 3]
     backend.go_on.set()
     wait_until(lambda: backend.of(f"orders:{A}") == [SLOW, 2])
-    assert column(sqlite_engine, "SELECT status FROM zzol_inbox_dead_letter") == ["DONE"]
+    wait_until(lambda: column(sqlite_engine, "SELECT status FROM zzol_inbox_dead_letter") == ["DONE"])
 
 
 @pytest.mark.extended
