@@ -14,7 +14,7 @@ import pymysql
 from pymysql.constants import CLIENT, CR
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.private_access import require, unsupported
+from zzol_relay.base.private_access import is_original, require, unsupported
 
 _log = get_logger("zzol_relay.database")
 
@@ -24,9 +24,15 @@ NO_TLS = (
 _TRANSPORTS = {"aiomysql": "_writer", "asyncmy": "_transport"}
 
 
-@functools.cache
 def check_pymysql() -> None:
     """Raise ``ConfigurationError`` now for a name that a connection would miss later."""
+    # If a mock was in place when this module was imported, its subclass is a mock too.
+    if is_original("pymysql", getattr(EncryptedConnection, "__base__", None)):
+        _check_connection()
+
+
+@functools.cache
+def _check_connection() -> None:
     unconnected = EncryptedConnection(defer_connect=True, ssl_disabled=True)
     require("PyMySQL", unconnected, "_sock", "_read_timeout", "_write_timeout", "_execute_command", "_read_packet")
 
@@ -36,7 +42,8 @@ class EncryptedConnection(pymysql.Connection):
 
     @staticmethod
     def check() -> None:
-        require("PyMySQL", pymysql.connections.Connection, "_request_authentication")
+        if is_original("pymysql", pymysql.connections.Connection):
+            require("PyMySQL", pymysql.connections.Connection, "_request_authentication")
 
     def connect(self, sock: Any = None) -> None:
         self.check()
