@@ -22,7 +22,7 @@ When the poller runs, and what it takes:
 2. ``waker``: notifies it that rows are due.
 3. ``holds``: decides which rows wait: those of paused streams, broken shards and blocked channels.
    ``outage_backoff`` keeps a shard or an event that times out from delaying the others.
-4. ``rescue``: takes back the claims of dead pollers.
+4. ``stale_lease_recovery``: takes back the claims of dead pollers.
 
 ``outbox`` makes all of these, and lists their jobs. ``scheduled`` moves delayed events to the outbox when they are due.
 

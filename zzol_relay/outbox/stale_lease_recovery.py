@@ -1,4 +1,7 @@
-"""Releases the claims of pollers that have died."""
+"""Takes back the claims of pollers that have died or hang, and corrects leases after the clock was set back.
+
+Its job is named ``recovery`` in metrics and logs. The package ``recovery`` is unrelated: it is for lost data.
+"""
 
 from __future__ import annotations
 
