@@ -11,8 +11,8 @@ from tests.support.outbox import STREAMS, before_sending, execute
 from tests.support.procedures import commit_one
 from tests.support.streams import values
 from zzol_relay import sql_api
-from zzol_relay.outbox.sql.poller import claim_query
 from zzol_relay.outbox.sql.poller.parking import PARKED_FROM
+from zzol_relay.outbox.sql.poller.scheduling import due_rows
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 def clock(monkeypatch):
     """The clock of the poller's searches. It stands still unless the test moves it."""
     clock = SimpleNamespace(now=time.monotonic())
-    monkeypatch.setattr(claim_query, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(due_rows, "time", SimpleNamespace(monotonic=lambda: clock.now))
     return clock
 
 

@@ -21,7 +21,7 @@ When the poller runs, and what it takes:
 1. ``poller_lease``: chooses the one process that polls.
 2. ``waker``: notifies it that rows are due.
 3. ``holds``: decides which rows wait: those of paused streams, broken shards and blocked channels.
-   ``outage_backoff`` keeps a shard or an event that times out from delaying the others.
+   ``outbox/sql/poller/scheduling`` chooses among the others.
 4. ``stale_lease_recovery``: takes back the claims of dead pollers.
 
 ``outbox`` makes all of these, and lists their jobs. ``scheduled`` moves delayed events to the outbox when they are due.

@@ -100,7 +100,7 @@ class Holds:
             if problem is None:
                 _log.warning("a shard accepts writes again", extra={"stream_key": key})
                 self.broken = {other: error for other, error in self.broken.items() if other != key}
-                self._claims.search_from_start()
+                self._claims.scheduler.search_from_start()
             elif problem.kind is OutcomeKind.SHARD:
                 self._observe(ShardUnusable(key, problem.detail))
 
@@ -112,7 +112,7 @@ class Holds:
         self._blocked = self._parking.blocked_channels(self._settings.batch_rows) if blocks else frozenset()
         unblocked = before - self._blocked
         if unblocked or time.monotonic() < self._purged_at:
-            self._claims.search_from_start()
+            self._claims.scheduler.search_from_start()
         if time.monotonic() < self._throttled_until:
             return
         searched = 0.0
@@ -126,7 +126,7 @@ class Holds:
                     searched += time.monotonic() - started
                     break
                 # Slow full scans are throttled. Force one, so that the parked rows do not make us miss a late commit.
-                self._claims.search_from_start()
+                self._claims.scheduler.search_from_start()
                 self._purged_at = time.monotonic() + _PURGE_LAG_SECONDS
                 self._observe(LoopSucceeded("parking", time.monotonic() - started))
                 started = time.monotonic()

@@ -1,150 +1,154 @@
-"""Locks the rows that have been due for longest.
+"""The claim: lock due rows with ``SKIP LOCKED``, prove their order, and mark them ``IN_PROGRESS``.
 
-During a long transaction elsewhere, such as a nightly dump, the server keeps the index entries of all rows that were
-published since. A search from the start of the index reads all of them. Most searches therefore start where the last
-one found its first row, and the longer a full search takes, the fewer there are. A locking read that finds nothing
-costs MariaDB 25 times as much as a plain one. So a plain read comes first, unless the last search or the wake query has
-found rows.
+Read ``ClaimQuery.claim``. Whichever rows the scheduler suggests, it claims only those that are pending, due, not held,
+and next in their channels.
 """
 
 from __future__ import annotations
 
-import itertools
-import time
+import dataclasses
+import functools
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, bindparam, case, func, null, select
+from sqlalchemy import ColumnElement, Connection, bindparam, case, func, null, select, update
 
-from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import Event
-from zzol_relay.base.retry_policy import throttle_delay
-from zzol_relay.outbox.ordering import OutgoingEvent
-from zzol_relay.outbox.sql.poller.parking import PARKED_UNTIL, Hold
+from zzol_relay.base.retry_policy import batch_limit
+from zzol_relay.outbox.ordering import BatchPlan, ChannelPosition, OutgoingEvent, plan_batch
+from zzol_relay.outbox.sql.poller.parking import Hold, update_by_id
+from zzol_relay.outbox.sql.poller.predecessor_query import predecessors_of_locked, probably_sent
+from zzol_relay.outbox.sql.poller.scheduling.interface import Candidates, ClaimRequest, LockedBatch, Scheduler
 from zzol_relay.outbox.sql.prepared import IDS, PreparedSql
 
-_OVERLAP_SECONDS = 2.0
-"""Seconds by which searches overlap, to find rows of transactions that commit late."""
-_FULL_LOOKBACK_SECONDS = 10 * 365 * 86400.0
-_FULL_SEARCH_SHARE = 0.02
-"""The share of time that full searches may take. They find rows of transactions longer than ``_OVERLAP_SECONDS``."""
-_MAX_FULL_SEARCH_INTERVAL_SECONDS = 60.0
-_PARKED_CHECK_INTERVAL_SECONDS = 2.0
-"""Seconds between two checks for parked rows while other rows are waiting to be sent. It is only a fallback: when a
-hold ends, ``search_from_start`` is called."""
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Claim:
+    """The rows of one claim, which no other poller may publish while ``token`` is valid.
+
+    ``waiting`` are the events that have to wait for the event before them. ``more``: claim again at once, there may be
+    other rows.
+
+    ``probably_sent`` has the event ids of unconfirmed predecessors, by channel and sequence: the process that inserted
+    them has probably sent them, but not yet marked their rows. Their successors may be sent only if Redis has them.
+    """
+
+    token: bytes
+    rows: Sequence[OutgoingEvent]
+    waiting: tuple[uuid.UUID, ...]
+    more: bool
+    probably_sent: Mapping[ChannelPosition, uuid.UUID] = dataclasses.field(default_factory=dict)
+    has_requeued: bool = False
+    """Postponed rows were moved back to the front of the queue."""
 
 
-class DueRows:
-    """Finds the rows for the claims of one poller."""
+class ClaimQuery:
+    """``current_shard_key`` returns the shard that an event belongs to now, given the one that its row names."""
 
-    def __init__(self, tables: Tables, batch: int, inline_bytes: int) -> None:
-        """Larger payloads than ``inline_bytes`` are not read together with their rows."""
+    def __init__(self, tables: Tables, settings: Settings, current_shard_key: Callable[[Event, str], str]) -> None:
         t = self._t = tables.outbox
-        pending = t.c.status == Status.PENDING.value
+        self._tables = tables
+        self._settings = settings
+        self._current_shard_key = current_shard_key
+        self._prepared = functools.lru_cache(4)(self._prepare)
+        # Small payloads are read with the claim. Large ones are read later: 500 rows of 256 KiB would take 128 MB.
+        inline_bytes = max(1024, settings.batch_bytes // settings.batch_rows)
+        is_pending = t.c.status == Status.PENDING.value
 
-        def queries(*due: ColumnElement[bool]) -> tuple[PreparedSql, PreparedSql]:
-            rows = select_outgoing(t, inline_bytes).where(pending, *due).limit(batch).with_for_update(skip_locked=True)
-            any_row = select(t.c.id).where(pending, *due).limit(1)
-            return PreparedSql(tables.by_due(any_row)), PreparedSql(tables.by_due(rows))
-
-        self._due = queries(
-            t.c.due_at <= utc_now(), t.c.due_at >= utc_after(bindparam("from", 0)), t.c.due_at > PARKED_UNTIL
+        self._lock_due = (
+            select_outgoing(t, inline_bytes)
+            .where(is_pending, t.c.due_at <= utc_now())
+            .limit(settings.batch_rows)
+            .with_for_update(skip_locked=True)
         )
-        self._parked = queries(t.c.due_at <= PARKED_UNTIL)
-        by_id = select_outgoing(t, inline_bytes).where(t.c.id.in_(IDS), pending, t.c.due_at <= utc_now())
-        self._lock_by_id = tables.by_id(by_id.with_for_update(skip_locked=True))
-        self._batch = batch
-        self._none_due_before = 0.0
-        self._search_all = True
-        self._next_full_search = 0.0
-        self.has_resumed_rows = False
-        """Whether rows were found that are parked and no longer held."""
-        self._resumed_go_first = False
-        self._next_parked_check = 0.0
-        self._expects_rows = False
-
-    def expect_rows(self) -> None:
-        """Rows are due, so the next search may lock at once. Thread-safe."""
-        self._expects_rows = True
-
-    def search_from_start(self) -> None:
-        """Make the next search a full one. Thread-safe."""
-        self._search_all = True
-
-    def lock(self, connection: Connection, holds: Collection[Hold] = ()) -> list[OutgoingEvent]:
-        """Lock up to a batch of due rows that none of ``holds`` covers.
-
-        Rows that were parked alternate with the others, so that a stream's backlog does not delay all other streams.
-        """
-        free = [~hold.covers(self._t) for hold in holds]
-        no_longer_held = [*free, *(self._t.c.due_at != hold.parked_at for hold in holds)]
-        self._resumed_go_first = self.has_resumed_rows and not self._resumed_go_first
-        if self._resumed_go_first:
-            rows = self._lock(connection, self._parked, no_longer_held, {})
-            if rows:
-                return rows
-            self.has_resumed_rows = self._resumed_go_first = False
-        started = time.monotonic()
-        was_asked_for = self._search_all
-        full = was_asked_for or started >= self._next_full_search
-        self._search_all = False
-        lookback = {
-            "from": -round(
-                1e6 * (_FULL_LOOKBACK_SECONDS if full else started - self._none_due_before + _OVERLAP_SECONDS)
+        self._mark_claimed = PreparedSql(
+            update_by_id(t)
+            .where(t.c.id.in_(IDS), is_pending)
+            .values(
+                status=Status.IN_PROGRESS.value,
+                claim_token=bindparam("token", b""),
+                due_at=from_now(settings.claim_lease),
             )
-        }
-        rows = self._lock(connection, self._due, free, lookback)
-        # No row is due before it was created.
-        self._none_due_before = started - (rows[0].age if rows else 0.0)
-        if full:
-            if was_asked_for or not rows or started >= self._next_parked_check:
-                self.has_resumed_rows = (
-                    connection.execute(self._parked[0].statement.where(*no_longer_held)).first() is not None
-                )
-                self._next_parked_check = started + _PARKED_CHECK_INTERVAL_SECONDS
-            ended = time.monotonic()
-            delay = throttle_delay(ended - started, _FULL_SEARCH_SHARE, max_delay=_MAX_FULL_SEARCH_INTERVAL_SECONDS)
-            self._next_full_search = ended + delay
-        if not rows and self.has_resumed_rows:
-            self._resumed_go_first = True
-            rows = self._lock(connection, self._parked, no_longer_held, {})
-            self.has_resumed_rows = bool(rows)
+        )
+
+    def claim(self, connection: Connection, request: ClaimRequest, scheduler: Scheduler) -> Claim:
+        """Claim one batch, in the caller's transaction at READ COMMITTED."""
+        # Lock, with ``_lock_due``. It skips the rows that another poller has locked.
+        rows: list[OutgoingEvent] = []
+        for candidates in scheduler.candidates(connection, request):
+            if rows := self._lock(connection, candidates, request.holds):
+                break
+        scheduler.after_lock(connection, rows)
+
+        # Prove the order. This needs a second statement, because the first may have seen an older state.
+        predecessors = predecessors_of_locked(connection, self._t, rows, request.in_flight)
+        unmarked = probably_sent(rows, predecessors) if rows and candidates.may_follow_unmarked else {}
+        plan = plan_batch(
+            rows,
+            {id_: each.status for id_, each in predecessors.items()},
+            request.policy,
+            max_bytes=self._settings.batch_bytes,
+            limit=lambda attempts: batch_limit(attempts, self._settings.batch_rows, self._settings.max_attempts),
+            in_flight=request.in_flight,
+            probably_sent=unmarked,
+        )
+
+        # Mark the proven rows, with ``_mark_claimed``. The others stay PENDING.
+        claimed = self._mark(connection, plan, request.token)
+        rest = scheduler.reschedule(connection, request, LockedBatch(rows, predecessors, plan))
+        return Claim(
+            token=request.token,
+            rows=claimed,
+            probably_sent=unmarked,
+            waiting=tuple(row.event_id for row in rest.postponed),
+            more=rest.more,
+            has_requeued=rest.has_requeued,
+        )
+
+    def _lock(self, connection: Connection, candidates: Candidates, holds: Collection[Hold]) -> list[OutgoingEvent]:
+        if candidates.is_prepared and not holds:
+            found = self._prepared(candidates.where).execute(connection, candidates.values).all()
+            return [to_outgoing(*row) for row in found]
+        lock = self._lock_due.where(candidates.where, *(~hold.covers(self._t) for hold in holds))
+        if not candidates.ids:
+            return [to_outgoing(*row) for row in connection.execute(self._tables.by_due(lock), candidates.values)]
+        found = connection.execute(self._tables.by_id(lock.where(self._t.c.id.in_(IDS))), {"ids": candidates.ids}).all()
+        positions = {id_: position for position, id_ in enumerate(candidates.ids)}
+        return sorted((to_outgoing(*row) for row in found), key=lambda row: positions[row.id])
+
+    def _prepare(self, where: ColumnElement[bool]) -> PreparedSql:
+        return PreparedSql(self._tables.by_due(self._lock_due.where(where)))
+
+    def _mark(self, connection: Connection, plan: BatchPlan, token: bytes) -> Sequence[OutgoingEvent]:
+        for row, mode in plan.send:
+            row.mode = mode
+        rows = tuple(row for row, _ in plan.send)
+        if rows:
+            self._mark_claimed.execute(connection, {"ids": [row.id for row in rows], "token": token})
+            self._reassign_shards(connection, rows)
         return rows
 
-    def lock_by_id(self, connection: Connection, ids: Sequence[int]) -> list[OutgoingEvent]:
-        """Lock those of the rows that are still due. They keep the order of ``ids``."""
-        rows = connection.execute(self._lock_by_id, {"ids": ids}).all() if ids else []
-        positions = {id_: position for position, id_ in enumerate(ids)}
-        return sorted(itertools.starmap(to_outgoing, rows), key=lambda row: positions[row.id])
-
-    def _lock(
-        self,
-        connection: Connection,
-        queries: tuple[PreparedSql, PreparedSql],
-        only: Sequence[ColumnElement[bool]],
-        values: dict[str, int],
-    ) -> list[OutgoingEvent]:
-        if not only:
-            return self._lock_any(connection, *queries, values)
-        any_row, lock = (query.statement.where(*only) for query in queries)
-        # Many held rows may not be parked yet. Step over them once, and without locks.
-        ids = connection.execute(any_row.limit(self._batch), values).scalars().all()
-        if not ids:
-            return []
-        return self.lock_by_id(connection, ids) or [to_outgoing(*row) for row in connection.execute(lock, values)]
-
-    def _lock_any(
-        self, connection: Connection, any_row: PreparedSql, lock: PreparedSql, values: dict[str, int]
-    ) -> list[OutgoingEvent]:
-        is_worth_locking = self._expects_rows or any_row.execute(connection, values).first() is not None
-        found = lock.execute(connection, values).all() if is_worth_locking else []
-        self._expects_rows = bool(found)
-        return [to_outgoing(*row) for row in found]
+    def _reassign_shards(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
+        """Correct the rows that were recorded for another number of shards."""
+        moved = {}
+        for row in rows:
+            key = self._current_shard_key(row.event, row.stream_key)
+            if key != row.stream_key:
+                # Entry ids mean nothing in another shard.
+                moved[row.id] = key
+                row.stream_key = key
+                row.former_entry_ids = ""
+        if moved:
+            t = self._t
+            values = {"stream_key": case(moved, value=t.c.id), "former_entry_ids": None}
+            connection.execute(update(t).where(t.c.id.in_(moved)).values(values))
 
 
 def select_outgoing(t: Any, inline_bytes: int) -> Any:

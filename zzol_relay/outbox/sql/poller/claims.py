@@ -16,7 +16,7 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
-from sqlalchemy import Connection, bindparam, case, func, select, update
+from sqlalchemy import Connection, case, func, select, update
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
@@ -26,47 +26,23 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport
-from zzol_relay.base.retry_policy import batch_limit, is_last_attempt
-from zzol_relay.outbox.ordering import BatchPlan, ChannelPosition, OutgoingEvent, plan_batch
-from zzol_relay.outbox.sql.poller.claim_query import DueRows
+from zzol_relay.base.retry_policy import is_last_attempt
+from zzol_relay.outbox.ordering import ChannelPosition, OutgoingEvent
+from zzol_relay.outbox.sql.poller.claim_query import Claim, ClaimQuery
 from zzol_relay.outbox.sql.poller.clock import rewind
-from zzol_relay.outbox.sql.poller.new_rows import NewRows
-from zzol_relay.outbox.sql.poller.parking import Hold
+from zzol_relay.outbox.sql.poller.parking import Hold, update_by_id
 from zzol_relay.outbox.sql.poller.predecessor_query import (
     Predecessor,
-    postpone,
-    predecessors_of_locked,
     predecessors_of_recorded,
-    probably_sent,
 )
-from zzol_relay.outbox.sql.poller.requeue import Requeuer
-from zzol_relay.outbox.sql.prepared import IDS, PreparedSql
+from zzol_relay.outbox.sql.poller.scheduling.interface import ClaimRequest, Scheduler
+from zzol_relay.outbox.sql.poller.scheduling.scheduler import FairScheduler
 
 _POLLER_DIED = "its poller died or hung"
 _TOKEN_PREFIX_BYTES = 8
 """This many bytes of a claim's token come from the process. The others are random."""
 _BY_ID = "FORCE INDEX (PRIMARY)"
 """Otherwise MySQL may find the rows of an UPDATE by their status, and read those of other claims too."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Claim:
-    """The rows of one claim, which no other poller may publish while ``token`` is valid.
-
-    ``waiting`` are the events that have to wait for the event before them. ``more``: claim again at once, there may be
-    other rows.
-
-    ``probably_sent`` has the event ids of unconfirmed predecessors, by channel and sequence: the process that inserted
-    them has probably sent them, but not yet marked their rows. Their successors may be sent only if Redis has them.
-    """
-
-    token: bytes
-    rows: Sequence[OutgoingEvent]
-    waiting: tuple[uuid.UUID, ...]
-    more: bool
-    probably_sent: Mapping[ChannelPosition, uuid.UUID] = dataclasses.field(default_factory=dict)
-    has_requeued: bool = False
-    """Postponed rows were moved back to the front of the queue."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,147 +71,27 @@ class ClaimStore:
         process: bytes,
         current_shard_key: Callable[[Event, str], str] = lambda event, key: key,
     ) -> None:
-        """The tokens of all claims begin like the id of this ``process``, so that others can take them over.
-
-        ``current_shard_key`` returns the shard that an event belongs to now, given the one that its row names.
-        """
-        self._current_shard_key = current_shard_key
+        """The tokens of all claims begin like the id of this ``process``, so that others can take them over."""
         self._db = database
         self._settings = settings
         self._process = process
-        # Small payloads are read with the claim. Large ones are read later: 500 rows of 256 KiB would take 128 MB.
-        inline_bytes = max(1024, settings.batch_bytes // settings.batch_rows)
-        self._due_rows = DueRows(database.tables, settings.batch_rows, inline_bytes)
-        self._new_rows = NewRows(database.tables, settings.batch_rows)
-        self._requeuer = Requeuer(database.tables)
+        self._query = ClaimQuery(database.tables, settings, current_shard_key)
+        self.scheduler: Scheduler = FairScheduler(database.tables, settings)
 
         t = self._t = database.tables.outbox
         self._table_name = database.engine.dialect.identifier_preparer.format_table(t)
-        self._by_id = update(t).with_hint(_BY_ID, dialect_name="mysql").with_hint(_BY_ID, dialect_name="mariadb")
-        pending = self._by_id.where(t.c.id.in_(IDS), t.c.status == Status.PENDING.value)
-        claimed = pending.values(
-            status=Status.IN_PROGRESS.value, claim_token=bindparam("token", b""), due_at=from_now(settings.claim_lease)
-        )
-        self._mark_claimed = PreparedSql(claimed)
+        self._by_id = update_by_id(t)
 
-    def search_from_start(self) -> None:
-        """Make the next claim search all due rows, also those that have been due for long."""
-        self._due_rows.search_from_start()
-
-    def expect_rows(self) -> None:
-        """Let the next claim skip its non-locking read, because the waker's frequent query has just found due rows."""
-        self._due_rows.expect_rows()
-
-    def claim(
-        self,
-        in_flight: Collection[ChannelPosition] = (),
-        holds: Collection[Hold] = (),
-    ) -> Claim:
-        """Claim the next batch of due rows that may be published in order.
-
-        ``in_flight`` are the positions of the last batch, if it is still being sent. See ``plan_batch``. Rows that
-        ``holds`` cover are not claimed.
-        """
+    def claim(self, in_flight: Collection[ChannelPosition] = (), holds: Collection[Hold] = ()) -> Claim:
+        """Claim the next batch of due rows that may be published in order, with a new token."""
         token = self._process[:_TOKEN_PREFIX_BYTES] + os.urandom(_TOKEN_PREFIX_BYTES)
-        return self._db.run("claim", lambda connection: self._claim(connection, token, in_flight, holds))
+        request = ClaimRequest(token, self.on_dead_letter, in_flight, holds)
+        return self._db.run("claim", lambda connection: self._query.claim(connection, request, self.scheduler))
 
     @property
     def on_dead_letter(self) -> Literal["skip", "block"]:
         """The dead-letter policy in effect in this process."""
         return self._db.effective_settings.on_dead_letter(self._settings)
-
-    def _claim(
-        self,
-        connection: Connection,
-        token: bytes,
-        in_flight: Collection[ChannelPosition],
-        holds: Collection[Hold] = (),
-    ) -> Claim:
-        if self._new_rows.is_due:
-            ids = self._new_rows.search(connection, holds, self.on_dead_letter)
-            if rows := self._due_rows.lock_by_id(connection, ids):
-                return self._claim_new(connection, token, rows, in_flight)
-        rows = self._due_rows.lock(connection, holds)
-        is_full = len(rows) == self._settings.batch_rows
-        self._new_rows.after_main_claim(connection, rows)
-        if not rows:
-            return Claim(token, (), (), False)
-        predecessors = predecessors_of_locked(connection, self._t, rows, in_flight)
-        unconfirmed = probably_sent(rows, predecessors)
-        plan = self._claim_proven(connection, token, rows, predecessors, in_flight, unconfirmed)
-        send = tuple(row for row, _ in plan.send)
-
-        requeued: set[str] = set()
-        if is_full and plan.wait:
-            waiting = {row.id for row in plan.wait}
-            in_claim_order = [row for row in rows if row.id in waiting]
-            sending = {*in_flight, *(row.position for row in send)}
-            requeued = self._requeuer.requeue(connection, in_claim_order, sending, self.on_dead_letter)
-        postponed = [row for row in plan.wait if row.event.channel not in requeued]
-        postpone(connection, self._t, postponed, predecessors, self._settings)
-        return Claim(
-            token,
-            send,
-            waiting=tuple(row.event_id for row in postponed),
-            more=is_full or bool(plan.leave) or self._due_rows.has_resumed_rows,
-            probably_sent=unconfirmed,
-            has_requeued=bool(requeued),
-        )
-
-    def _claim_new(
-        self,
-        connection: Connection,
-        token: bytes,
-        rows: Sequence[OutgoingEvent],
-        in_flight: Collection[ChannelPosition],
-    ) -> Claim:
-        """Claim rows of the second cursor. Those that have to wait keep their place."""
-        predecessors = predecessors_of_locked(connection, self._t, rows, in_flight)
-        plan = self._claim_proven(connection, token, rows, predecessors, in_flight, ())
-        self._new_rows.after_own_claim(plan)
-        return Claim(token, tuple(row for row, _ in plan.send), waiting=(), more=True)
-
-    def _claim_proven(
-        self,
-        connection: Connection,
-        token: bytes,
-        rows: Sequence[OutgoingEvent],
-        predecessors: Mapping[int, Predecessor],
-        in_flight: Collection[ChannelPosition],
-        unconfirmed: Collection[ChannelPosition],
-    ) -> BatchPlan:
-        """Plan a batch from the locked ``rows``, and write the claim to those that it sends."""
-        plan = plan_batch(
-            rows,
-            {id_: each.status for id_, each in predecessors.items()},
-            self.on_dead_letter,
-            max_bytes=self._settings.batch_bytes,
-            limit=lambda attempts: batch_limit(attempts, self._settings.batch_rows, self._settings.max_attempts),
-            in_flight=in_flight,
-            probably_sent=unconfirmed,
-        )
-        for row, mode in plan.send:
-            row.mode = mode
-        send = tuple(row for row, _ in plan.send)
-        if send:
-            self._mark_claimed.execute(connection, {"ids": [row.id for row in send], "token": token})
-            self._reassign_shards(connection, send)
-        return plan
-
-    def _reassign_shards(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
-        """Correct the rows that were recorded for another number of shards."""
-        moved = {}
-        for row in rows:
-            key = self._current_shard_key(row.event, row.stream_key)
-            if key != row.stream_key:
-                # Entry ids mean nothing in another shard.
-                moved[row.id] = key
-                row.stream_key = key
-                row.former_entry_ids = ""
-        if moved:
-            t = self._t
-            values = {"stream_key": case(moved, value=t.c.id), "former_entry_ids": None}
-            connection.execute(update(t).where(t.c.id.in_(moved)).values(values))
 
     def predecessors(self, rows: Sequence[OutgoingEvent]) -> dict[uuid.UUID, Predecessor | None]:
         """Read the predecessor of each newly committed event, by event id. Omits events whose own rows are gone."""
@@ -325,7 +181,7 @@ class ClaimStore:
             values["last_error"] = error[:MAX_ERROR]
         kept = self._update("give_back", token, ids, expected_status, values)
         if in_front:
-            self.search_from_start()
+            self.scheduler.search_from_start()
         return kept
 
     def release_all(self) -> None:
@@ -402,13 +258,13 @@ class ClaimStore:
 
         failed = self._db.run("recover", work)
         if failed:
-            self.search_from_start()
+            self.scheduler.search_from_start()
         return failed
 
     def rewind(self, *, clock_went_back: bool) -> Iterator[int]:
         """Correct due times after the database's clock was set back. Yields the row count of each batch."""
         for count in rewind(self._db, self._settings.claim_lease, clock_went_back=clock_went_back):
-            self.search_from_start()
+            self.scheduler.search_from_start()
             yield count
 
     def _claimed_by(self, process: bytes) -> Any:

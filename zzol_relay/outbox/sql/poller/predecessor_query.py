@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import math
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -17,8 +16,7 @@ import orjson
 from sqlalchemy import ColumnElement, Connection, FromClause, Table, func, select, update
 
 from zzol_relay.base.batches import batched
-from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
+from zzol_relay.base.database.dialect import seconds_since, utc_now
 from zzol_relay.base.database.row_status import SETTLED, Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.outbox.mark_throttle import MARK_INTERVAL_SECONDS
@@ -28,10 +26,6 @@ from zzol_relay.outbox.sql.prepared import IDS, PreparedSql
 _MAX_ROWS_MADE_DUE = 5000
 """The maximum number of waiting rows that one transaction makes due."""
 _MAX_IDS_PER_UPDATE = 500
-_DELAY_STEP_SECONDS = 0.05
-"""Delays are rounded up to steps of 50 ms, so that a few statements postpone many rows."""
-_SHORT_STEP_SECONDS = 0.005
-"""The same for delays below 50 ms."""
 _MAX_MARK_LAG_SECONDS = MARK_INTERVAL_SECONDS + 0.25
 """If the event before an older row is still not marked, it is unlikely to have been sent."""
 
@@ -54,7 +48,7 @@ class Predecessor:
         return self.owned and self.due_in > 0
 
 
-_LOCKED = Predecessor(Status.PENDING, owned=False, due_in=0.0, event_id=uuid.UUID(int=0))
+LOCKED = Predecessor(Status.PENDING, owned=False, due_in=0.0, event_id=uuid.UUID(int=0))
 
 
 def predecessors_of_recorded(
@@ -133,7 +127,7 @@ def predecessors_of_locked(
             continue
         if row.previous_position in locked:
             # We hold its lock too, so it is still what the claim has read.
-            found[row.id] = _LOCKED
+            found[row.id] = LOCKED
         else:
             others.append(row.id)
     return found | read_predecessors(connection, outbox, others)
@@ -153,41 +147,6 @@ def probably_sent(
         if is_with_its_recorder and row.age < _MAX_MARK_LAG_SECONDS:
             found[row.previous_position] = predecessors[row.id].event_id
     return found
-
-
-def short_wait(row: OutgoingEvent, settings: Settings) -> float:
-    """Seconds to wait for a pending event, which may be published at any moment. The newer the row, the shorter."""
-    return min(settings.predecessor_wait, max(_SHORT_STEP_SECONDS, row.age / 4))
-
-
-def postpone(
-    connection: Connection,
-    outbox: Table,
-    rows: Sequence[OutgoingEvent],
-    predecessors: Mapping[int, Predecessor],
-    settings: Settings,
-) -> None:
-    """Give locked rows that have to wait for their predecessor a later ``due_at``.
-
-    ``rows`` are in sequence order within each channel. A row waits at least as long as its predecessor. With a fixed
-    short delay, rows blocked by a dead letter would be claimed and postponed five times per second.
-    """
-    delays: dict[ChannelPosition, float] = {}
-    by_delay: dict[float, list[int]] = {}
-    for row in rows:
-        before = predecessors.get(row.id, _LOCKED)
-        wait = short_wait(row, settings) if before.status is Status.PENDING else settings.predecessor_wait
-        delay = max(wait, delays.get(row.previous_position, 0.0))
-        if before.status is Status.DEAD_LETTER:
-            delay = max(delay, settings.retry_delay_max)
-        elif before.status is Status.PENDING and not before.owned:
-            delay = max(delay, before.due_in)
-        delays[row.position] = delay
-        step = _SHORT_STEP_SECONDS if delay < _DELAY_STEP_SECONDS else _DELAY_STEP_SECONDS
-        by_delay.setdefault(math.ceil(delay / step) * step, []).append(row.id)
-    for delay, ids in by_delay.items():
-        waiting = update(outbox).where(outbox.c.id.in_(ids), outbox.c.status == Status.PENDING.value)
-        connection.execute(waiting.values(due_at=from_now(delay)))
 
 
 def make_successors_due(connection: Connection, outbox: Table, positions: Collection[ChannelPosition]) -> None:
