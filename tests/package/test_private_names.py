@@ -113,8 +113,7 @@ from zzol_relay import Relay
 
 for each in mocks:
     each.side_effect = AssertionError
-query = "" if "pymysql.Connection" in targets else "?ssl_mode=REQUIRED"
-Relay("mysql+pymysql://game@127.0.0.1/game" + query, [])
+Relay("mysql+pymysql://game@127.0.0.1/game?ssl_mode=REQUIRED", [])
 """
 CLASSES = ["sqlalchemy.orm.session.Session", "pymysql.connections.Connection", "redis.connection.Connection"]
 

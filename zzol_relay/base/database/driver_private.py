@@ -37,16 +37,17 @@ def _check_connection() -> None:
     require("PyMySQL", unconnected, "_sock", "_read_timeout", "_write_timeout", "_execute_command", "_read_packet")
 
 
+def check_encrypted_login() -> None:
+    """Raise ``ConfigurationError`` if PyMySQL lacks the method that ``EncryptedConnection`` overrides."""
+    if is_original("pymysql", pymysql.connections.Connection):
+        require("PyMySQL", pymysql.connections.Connection, "_request_authentication")
+
+
 class EncryptedConnection(pymysql.Connection):
     """Refuses a server without TLS, before anything about the password is sent."""
 
-    @staticmethod
-    def check() -> None:
-        if is_original("pymysql", pymysql.connections.Connection):
-            require("PyMySQL", pymysql.connections.Connection, "_request_authentication")
-
     def connect(self, sock: Any = None) -> None:
-        self.check()
+        check_encrypted_login()
         self._has_checked_server = False
         super().connect(sock)
         if not self._has_checked_server:

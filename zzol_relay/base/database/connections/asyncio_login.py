@@ -14,7 +14,7 @@ from typing import Any
 import pymysql
 
 from zzol_relay.base.database.connections.login import read_ssl_switch, refuse_tls_arguments, with_pymysql
-from zzol_relay.base.database.driver_private import EncryptedConnection, asyncmy_tls_context
+from zzol_relay.base.database.driver_private import EncryptedConnection, asyncmy_tls_context, check_encrypted_login
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.private_access import is_mock
 
@@ -31,7 +31,7 @@ _SHARED_ARGUMENTS = (
 def check_asyncmy(keywords: Mapping[str, Any]) -> None:
     """Raise ``ConfigurationError`` now for a private name that a login with these arguments would miss."""
     if _tls_arguments(keywords) and not is_mock(importlib.import_module("asyncmy.connection").Connection):
-        EncryptedConnection.check()
+        check_encrypted_login()
         asyncmy_tls_context({})
 
 

@@ -41,7 +41,7 @@ from zzol_relay.base.database.connections.outage_tracker import OutageTracker
 from zzol_relay.base.database.connections.sockets import close_inherited, open_privately
 from zzol_relay.base.database.connections.url import read_url
 from zzol_relay.base.database.dialect import SQLITE_FUNCTIONS, utc_now
-from zzol_relay.base.database.driver_private import EncryptedConnection, check_pymysql, set_timeouts, socket_of
+from zzol_relay.base.database.driver_private import check_encrypted_login, check_pymysql, set_timeouts, socket_of
 from zzol_relay.base.database.early_tables import CONVERT_FIRST, has_early_tables
 from zzol_relay.base.database.sqlalchemy_private import check_sqlalchemy, connect_arguments, creator_call, own_creator
 from zzol_relay.base.database.tables import Tables
@@ -338,7 +338,7 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
         return creator_call(engine)
     engine_arguments, engine_keywords = connect_arguments(engine)
     if uses_pymysql and engine_keywords.get("ssl_mode") in MODES[2:]:
-        EncryptedConnection.check()
+        check_encrypted_login()
     if dialect.driver == "asyncmy":
         check_asyncmy(engine_keywords)
 
