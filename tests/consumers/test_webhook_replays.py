@@ -133,3 +133,20 @@ def test_operators_see_why_all_replays_fail(status, to_probes, engine, start, ba
     wait_until(lambda: f"HTTP {status}" in str(relay.diagnose()))
     backend.answer = lambda events: 200
     wait_until(lambda: len(backend.accepted) == 3 and not relay.failing() and not relay.retries.list())
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_replay_does_not_lock_sqlite_while_it_waits_for_redis(sqlite_engine, start, backend, monkeypatch):
+    confirm_lease = ShardReader.confirm_lease
+    in_transaction = []
+
+    def confirm(shard):
+        in_transaction.append(runner(relay)._execution._replay_connection._connection.in_transaction())
+        return confirm_lease(shard)
+
+    monkeypatch.setattr(ShardReader, "confirm_lease", confirm)
+    relay = start(sqlite_engine)
+    add_replays(sqlite_engine, [(A, 2)])
+    wait_until(lambda: backend.accepted)
+    assert set(in_transaction) == {False}

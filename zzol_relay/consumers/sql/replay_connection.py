@@ -42,8 +42,7 @@ class ReplayConnection:
     async def hold_during(self, request: Callable[[], Awaitable[T]]) -> T:
         """Keep the transaction open. It is rolled back if the connection fails, and the request continues."""
         if self._database.is_sqlite:
-            # Its only lock would stop all writers, perhaps the backend too.
-            await self.rollback()
+            # It has no open transaction, and a ping would begin one.
             return await request()
         pings = asyncio.create_task(self._keep_alive(), name="zzol-relay-webhook-replay")
         try:

@@ -401,6 +401,9 @@ class WebhookExecution:
             # Another process may read the channel on its new shard already.
             self.replays.skip(dead)
             return None
+        if self._database.is_sqlite:
+            # Its only lock would stop all writers while we wait for Redis, the event loop and the backend.
+            connection.rollback()
         return steps.handlers.events[0]
 
     def _commit_replay(self, dead: Replay, connection: Connection) -> None:
