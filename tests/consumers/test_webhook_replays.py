@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 
 SLOW = 1
 """The data of an event whose request lasts until ``backend.go_on`` is set."""
-A, B, *_ = (name for name in "ABCDEFGH" if shard_of(f"orders:{name}", 2) == 1)
+A, B, C, *_ = (name for name in "ABCDEFGH" if shard_of(f"orders:{name}", 2) == 1)
 """Channels of the shard that a second process takes over."""
 
 
@@ -150,3 +150,27 @@ def test_a_replay_does_not_lock_sqlite_while_it_waits_for_redis(sqlite_engine, s
     add_replays(sqlite_engine, [(A, 2)])
     wait_until(lambda: backend.accepted)
     assert set(in_transaction) == {False}
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_live_event_gets_its_turn_between_replays_while_all_workers_are_busy(engine, start, backend):
+    may_end = {10: threading.Event(), 3: threading.Event()}
+
+    def answer(events):
+        for number in may_end.keys() & {event["data"] for event in events}:
+            may_end[number].wait(MAX_WAIT)
+        return 200
+
+    backend.answer = answer
+    add_replays(engine, [(A, 10), (A, 11), (C, 12)])
+    relay = start(consumer_concurrency=1)
+    wait_until(lambda: 10 in sent(backend))
+    relay.publish_sync(order(A, 2))
+    relay.publish_sync(order(B, 3))
+    wait_until(lambda: 3 in sent(backend))
+    may_end[10].set()
+    wait_until(lambda: 12 in sent(backend))
+    may_end[3].set()
+    wait_until(lambda: len(backend.accepted) == 5)
+    assert backend.of(f"orders:{A}") == [10, 2, 11]

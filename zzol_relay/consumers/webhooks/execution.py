@@ -115,8 +115,7 @@ class WebhookExecution:
         self._sender = WebhookSender(self._client, consumer.webhook.timeout)
         self._refused = RefusedInputs()
         self._own_shards: list[int] = []
-        self._busy_lanes = BusyLanes()
-        self._lanes_behind_replay: set[str] = set()
+        self._busy_lanes = BusyLanes(context.lanes)
         self._replay_connection = ReplayConnection(database)
 
     @property
@@ -137,9 +136,7 @@ class WebhookExecution:
         (first,) = taken.lane_batches
         gathered = self._gather(first)
         batches = [batch for batch in gathered if batch.lane != self._busy_lanes.reserved]
-        held = [batch for batch in gathered if batch.lane == self._busy_lanes.reserved]
-        self._lanes_behind_replay.update(batch.lane for batch in held)
-        results = [LaneResult(batch, FailureKind.HELD, alone=batch.alone, limit=batch.limit) for batch in held]
+        results = [self._busy_lanes.hold(batch) for batch in gathered if batch.lane == self._busy_lanes.reserved]
         if not batches:
             return results
         try:
@@ -160,17 +157,17 @@ class WebhookExecution:
             self._replay_connection.close()
             await self.replays.end_round(self._recorder.due)
             return False
+        lane = lane_of(self._consumer.stream.name, received_again(dead))
+        if not await self._busy_lanes.wait_for_turn(lane):
+            self.replays.skip(dead)
+            return True
         try:
-            async with self._busy_lanes.reserve(lane_of(self._consumer.stream.name, received_again(dead))):
+            async with self._busy_lanes.reserve(lane):
                 failure = await self._send_replay(dead, own)
                 await self._replay_connection.rollback()
         except BaseException:
             self._replay_connection.close()
             raise
-        finally:
-            if self._lanes_behind_replay:
-                self._lanes.retry_now(self._lanes_behind_replay)
-                self._lanes_behind_replay = set()
         if failure is not None:
             await self._after_failed_replay(dead, failure)
         return True
