@@ -54,8 +54,6 @@ from zzol_relay.operations.process_health import Health, RelayStatus
 from zzol_relay.operations.republish import Republished
 from zzol_relay.operations.sql.retries import Retry
 from zzol_relay.operations.sql.statistics import Backlog
-from zzol_relay.outbox import pending_emits as _pending_emits  # noqa: F401 - adds listeners; see sessions
-from zzol_relay.outbox import routed_sessions as _routed_sessions  # noqa: F401 - adds listeners; see sessions
 from zzol_relay.outbox import sessions as _sessions  # noqa: F401 - adds listeners, which cannot wait for a Relay
 from zzol_relay.outbox.sql.writer import OutboxRecord
 from zzol_relay.recovery.failover.sql.undone_list import UndoneEvent

@@ -7,7 +7,7 @@ An event's path from ``record()`` to its stream, file by file:
    channel such as ``room:None``, and ``loop_locks`` refuses a lock that would deadlock an event loop.
 2. ``transactions``: finds out whether that transaction was committed. ``sessions`` tells it how a Session has ended,
    and ``routed_sessions`` refuses one that has written your data on another connection. ``missing_commit`` warns of one
-   that records after its last commit. Both track statements with ``writes``. ``pending_emits`` serves the emitters.
+   that records after its last commit. Both track statements with ``writes``.
 3. ``after_commit``: publishes the event right then, and has its row marked as published a moment later. ``waiters``
    lets the commit wait for that.
 4. ``poller``: claims the rows that are left, and publishes them in batches. ``ordering`` says which may go, and

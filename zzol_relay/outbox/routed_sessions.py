@@ -17,7 +17,6 @@ from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.base.log import get_logger
@@ -27,13 +26,11 @@ from zzol_relay.outbox.writes import ANY_DATA, WriteTracker, Written
 
 _log = get_logger("zzol_relay.recorder")
 
-_KEY = "zzol_relay_connections"
-
 _warned: WeakSet[Engine] = WeakSet()
 
 
-class _Connections:
-    """The connections of one transaction of a Session."""
+class RoutingCheck:
+    """Watches the connections of one transaction of a Session."""
 
     def __init__(self) -> None:
         self.watched: dict[Connection, WriteTracker] = {}
@@ -93,23 +90,3 @@ class _Connections:
 
 def _address(watched: WriteTracker) -> str:
     return mask_url(str(watched.connection.engine.url))
-
-
-def track_earlier_writes(session: Session, connection: Connection) -> None:
-    """The application has given this connection to the Session, and may have written on it before."""
-    if _KEY in session.info and connection in session.info[_KEY].watched:
-        session.info[_KEY].watched[connection].was_used_before = True
-
-
-@event.listens_for(Session, "after_begin")
-def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    is_routed = getattr(session.get_bind, "__func__", None) is not Session.get_bind
-    # A two-phase commit saves all connections or none.
-    if is_routed and not session.twophase:
-        session.info.setdefault(_KEY, _Connections()).watch(connection)
-
-
-@event.listens_for(Session, "after_transaction_end")
-def _after_transaction_end(session: Session, transaction: SessionTransaction) -> None:
-    if _KEY in session.info and transaction.parent is None:
-        session.info.pop(_KEY).end()

@@ -1,8 +1,13 @@
-"""Records an emitter's commands in a Session. ``outbox/pending_emits.py`` follows them to its commit."""
+"""Records an emitter's commands in a Session.
+
+If the Session is closed without a commit or a rollback, it warns. In tests, the commit itself delivers the commands.
+"""
 
 from __future__ import annotations
 
+import functools
 import uuid
+from collections.abc import Callable
 
 import msgspec
 from sqlalchemy.orm import Session
@@ -11,12 +16,20 @@ from zzol_relay.app import Relay
 from zzol_relay.app.adapters import DEFAULT_KEY
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.event import Event
-from zzol_relay.outbox.pending_emits import track_emit
+from zzol_relay.base.log import get_logger
+from zzol_relay.outbox.sessions import call_at_end
 from zzol_relay.socketio.commands import Command
 from zzol_relay.socketio.local_delivery import Prepare
 from zzol_relay.socketio.recipients import has_room_made_from_none, warn_if_unflushed
 
 Key = str | int | uuid.UUID | None
+
+_log = get_logger("zzol_relay.adapter")
+
+_MAX_WARNED_NAMES = 1000
+"""Further names get no warning. An application may build its names from data."""
+
+_warned_names: set[str] = set()
 
 
 def record_command(
@@ -44,4 +57,22 @@ def record_command(
         relay.record_at_commit(session, outgoing)
     else:
         deliver = local(relay, outgoing, session)
-    track_emit(session, name, deliver)
+    call_at_end(session, functools.partial(_at_end, name, deliver))
+
+
+def _at_end(name: str, deliver: Callable[[], object] | None, committed: bool) -> None:
+    if not committed:
+        _warn(name)
+    elif deliver is not None:
+        deliver()
+
+
+def _warn(name: str) -> None:
+    if name in _warned_names or len(_warned_names) >= _MAX_WARNED_NAMES:
+        return
+    _warned_names.add(name)
+    _log.warning(
+        "a Session was closed without a commit, so its emit is not sent; call the emitter before session.commit(),"
+        " or keep Socket.IO's own call if nothing is saved. If the request has failed, this is harmless",
+        extra={"event_name": name},
+    )

@@ -9,9 +9,8 @@ rollback. A handler shares only if its writes are all that it leaves behind:
 | or its connection was changed: ``info``, an attribute, a listener, an option | That handler is the last. |
 | was changed by a handler that failed, so that a commit would show it | Everything is rolled back. |
 
-Recording an event writes to ``info``, and sets an attribute of the connection. So a handler that has recorded is the
-last, also if it used another session on that connection, and no other handler waits for a row lock while its channel is
-locked.
+A handler that has recorded an event is the last, so no other handler waits for a row lock while its channel is locked.
+That also holds if it used another session on that connection, because recording sets an attribute of the connection.
 """
 
 from __future__ import annotations
@@ -28,6 +27,7 @@ from sqlalchemy.orm import Session, SessionEvents
 
 from zzol_relay.base.database.listeners import has_foreign
 from zzol_relay.base.database.sqlalchemy_private import count_connections
+from zzol_relay.outbox.sessions import has_work_at_end
 
 _AROUND_TRANSACTION = operator.attrgetter(
     "after_transaction_create",
@@ -78,7 +78,8 @@ class Sharing:
         if not self._is_possible or self._session.info or self._may_have_changed_connection_info():
             return False
         return (
-            self._count_listeners() == self._first_listeners
+            not has_work_at_end(self._session)
+            and self._count_listeners() == self._first_listeners
             and self._connection_state() == self._first_connection_state
             and self._attributes() == self._first_attributes
         )
