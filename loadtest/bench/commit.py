@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 
 from loadtest.bench import commit_async
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
+from loadtest.bench.commit_without_events import call_ratios
 from loadtest.bench.commit_work import (
     COUNT_UP,
     SHARDS,
@@ -273,6 +274,9 @@ def _run(services: Services, options: Options) -> Findings:
         "ratio_to_zzol": Aim(median_ratio(p50["relay"], p50["zzol"]), "at most", 1.1),
         "throughput_ratio_to_zzol": Aim(median_ratio(rates["relay"], rates["zzol"]), "at least", 0.6),
     }
+    without_events = call_ratios()
+    figures["no_event_routed_calls_ratio"] = without_events.pop("routed")
+    aims["no_event_calls_ratio"] = Aim(max(without_events.values()), "at most", 1.25)
     if "django_relay" in variants:
         aims["django_ratio_to_outbox_row"] = Aim(
             median_ratio(p50["django_relay"], p50["django_outbox_row"]), "at most", 2.0

@@ -54,7 +54,7 @@ def class_listeners() -> dict[str, int]:
 
 @pytest.mark.extended
 def test_relays_add_no_listeners_of_their_own(engine, make_relay):
-    """The first event adds three to the class ``Session``. They do nothing for sessions that record nothing."""
+    """Only the import adds listeners to the class ``Session``."""
 
     def use(relay: Relay) -> None:
         with Session(engine) as bystander, Session(engine) as session:

@@ -4,7 +4,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -39,6 +39,8 @@ def request(relay, session, steps):
     actions = {
         "add": lambda: session.add(Move()),
         "sql": lambda: session.connection().execute(INSERT),
+        "many": lambda: session.execute(text("INSERT INTO move (id) VALUES (:id)"), [{"id": None}] * 2),
+        "bare": lambda: session.connection().exec_driver_sql(INSERT.text, execution_options={"no_parameters": True}),
         "read": lambda: session.get(Move, 1),
         "record": lambda: relay.record(session, "room:A", "moved", "secret"),
         "record_at_commit": lambda: relay.record_at_commit(session, "room:A", "moved", "secret"),
@@ -102,6 +104,8 @@ def test_other_requests_do_not_warn(autoflush, relay, engine, caplog):
         "add commit add record",
         "add commit record add",
         "add commit sql record",
+        "add commit many record",
+        "add commit bare record",
         "add commit record sql",
         "add commit savepoint record undo",
     ):
@@ -133,6 +137,18 @@ def test_a_request_whose_write_fails_does_not_warn(relay, engine, caplog):
         relay.record(session, "room:A", "moved")
         with pytest.raises(IntegrityError):
             session.execute(text("INSERT INTO move (id) VALUES (1)"))
+    assert WARNING not in caplog.text
+
+
+def test_a_write_that_a_listener_runs_itself_does_not_warn(relay, engine, make_engine, caplog):
+    own = make_engine(engine.url)
+
+    @event.listens_for(own, "do_executemany")
+    def execute(cursor, statement, parameters, context):
+        cursor.executemany(statement, parameters)
+        return True
+
+    request(relay, Session(own), "commit many record")
     assert WARNING not in caplog.text
 
 

@@ -2,7 +2,10 @@
 
 A failed request also closes its Session without a rollback, and frameworks have handled its exception by then. So the
 warning needs all of these: the Session has committed before, its last transaction has written only events, and nobody
-has asked for a commit or a rollback. Only transactions that follow a commit pay for tracking their statements.
+has asked for a commit or a rollback.
+
+The statements before ``record()`` count too, so each transaction after a commit is watched. A listener of its
+connection would nearly double the cost of a small transaction. So we listen to the engine's dialect, once.
 """
 
 from __future__ import annotations
@@ -11,15 +14,22 @@ import dataclasses
 import sys
 from collections.abc import Collection
 from typing import Any
+from weakref import WeakSet
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Dialect
 from sqlalchemy.orm import Session
 
+from zzol_relay.base.database.connections.pools import listen_in_use
 from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.log import get_logger
 from zzol_relay.outbox.writes import WriteTracker, Written
 
 _log = get_logger("zzol_relay.recorder")
+
+_WRITES = "_zzol_relay_writes"
+"""An attribute of a watched ``Connection``, with its ``WriteTracker``."""
+
+_STATEMENT_EVENTS = ("do_execute", "do_executemany", "do_execute_no_params")
 
 _MAX_WARNED_TYPES = 1000
 """Further types get no warning. An application may build its types from data."""
@@ -28,6 +38,7 @@ CANCELLATION = "cancel()"
 """Stands for the type of a cancelled event, which is not known."""
 
 _warned_types: set[str] = set()
+_listening: WeakSet[Dialect] = WeakSet()
 
 
 @dataclasses.dataclass(eq=False)
@@ -43,8 +54,13 @@ class MissingCommitCheck:
         is_given = connection is session.bind or connection in session_binds(session).values()
         if is_given or connection in self.trackers:
             return
-        self.trackers[connection] = WriteTracker(connection)
-        event.listen(connection, "before_cursor_execute", self._before_statement)
+        if _WRITES in connection.__dict__:
+            # Another Session owns it.
+            self.is_ruled_out = True
+            return
+        if connection.dialect not in _listening:
+            _listen(connection.dialect)
+        self.trackers[connection] = connection.__dict__[_WRITES] = WriteTracker(connection)
 
     def track_unflushed_changes(self, session: Session) -> None:
         """Call this when the Session records. Without autoflush, its ORM changes have caused no statement yet."""
@@ -54,24 +70,36 @@ class MissingCommitCheck:
     def end(self, lost_types: Collection[str]) -> None:
         """``lost_types`` are those of the events for which the application has called neither commit nor rollback."""
         for connection in self.trackers:
-            if not connection.closed:
-                event.remove(connection, "before_cursor_execute", self._before_statement)
+            del connection.__dict__[_WRITES]
         if lost_types and self._has_lost_only_events() and sys.exception() is None:
             for event_type in sorted(lost_types):
                 _warn(event_type)
-        # Break the reference cycle through the connection's listener.
-        self.trackers.clear()
-
-    def _before_statement(
-        self, connection: Connection, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
-    ) -> None:
-        self.trackers[connection].track(statement, context)
 
     def _has_lost_only_events(self) -> bool:
         # An outer transaction may still commit them.
         if self.is_ruled_out or any(each.in_transaction() for each in self.trackers):
             return False
+        if not all(_sees_all_statements(each.dialect) for each in self.trackers):
+            return False
         return {each.written for each in self.trackers.values() if each.written} == {Written.EVENTS}
+
+
+def _listen(dialect: Dialect) -> None:
+    _listening.add(dialect)
+    for name in _STATEMENT_EVENTS:
+        listen_in_use(dialect, name, _before_statement)
+
+
+def _sees_all_statements(dialect: Dialect) -> bool:
+    """A listener before ours may run a statement itself. Then SQLAlchemy does not call ours."""
+    first_listeners = [next(iter(getattr(dialect.dispatch, name)), None) for name in _STATEMENT_EVENTS]
+    return all(each is _before_statement for each in first_listeners)
+
+
+def _before_statement(cursor: Any, statement: str, *arguments: Any) -> None:
+    context = arguments[-1]
+    if context is not None and (tracker := context.root_connection.__dict__.get(_WRITES)):
+        tracker.track(statement, context)
 
 
 def _warn(event_type: str) -> None:

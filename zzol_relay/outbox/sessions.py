@@ -108,8 +108,9 @@ def _check_late(tracker: _Tracker) -> None:
 
 
 # These listen to all Sessions, because it costs 150 µs to add listeners to a Session of its own. So transactions
-# without events pay for them too. ``import zzol_relay`` adds the listeners, because a Session that is committing allows
-# no new ones, and the first ``Relay()`` may be made in the middle of a commit.
+# without events pay for them too, and ``tests/outbox/test_cost_without_events.py`` limits their function calls.
+# ``import zzol_relay`` adds the listeners, because a Session that is committing allows no new ones, and the first
+# ``Relay()`` may be made in the middle of a commit.
 # SQLAlchemy also calls them when a savepoint begins or ends.
 
 

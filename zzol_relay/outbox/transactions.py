@@ -229,6 +229,8 @@ def recorded_on(connection: Connection) -> dict[object, OpenTransaction]:
 
 def is_recording(connection: Connection) -> bool:
     """Whether the statement that runs on this connection is one of ours."""
+    if _RECORDED not in connection.__dict__:
+        return False
     return any(recorded.is_running_statements for recorded in recorded_on(connection).values())
 
 
