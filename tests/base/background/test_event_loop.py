@@ -214,3 +214,24 @@ print(asyncio.get_event_loop() is own)
 def test_a_handler_gets_the_loop_that_the_application_shares_with_it(order, run_child):
     shares_idle_loop = order == "preloaded"
     assert run_child(LOOP_OF_THE_APPLICATION, order).output() == ["True", "True", "True", str(shares_idle_loop), "True"]
+
+
+PATCHED_LATE = """
+import asyncio, sys, threading, zzol_relay
+from zzol_relay.base.background.event_loop import call_beside_loop, call_with_loop, new_event_loop
+
+is_loaded = lambda: "zzol_relay.base.background.greenlet_loops" in sys.modules
+zzol_relay.Relay("sqlite:////never/opened.db")
+ordinary = new_event_loop()
+print(call_beside_loop(ordinary, is_loaded), call_with_loop(is_loaded))
+
+from gevent import monkey; monkey.patch_all(ssl=False)
+loop = new_event_loop()
+threading.Thread(target=loop.run_forever, daemon=True).start()
+print(call_beside_loop(ordinary, is_loaded), call_with_loop(asyncio.get_running_loop) is loop)
+"""
+
+
+@pytest.mark.extended
+def test_the_loops_for_greenlets_are_loaded_only_after_monkey_patching(run_child):
+    assert run_child(PATCHED_LATE).output() == ["False False", "True True"]

@@ -6,7 +6,7 @@
 4. ``threads``: runs one call that may hang on a thread of its own.
 5. ``thread_pool``: runs blocking calls for asyncio code, outside the application's executor.
 6. ``liveness``: knows when each loop last made progress.
-7. ``event_loop``: creates the event loop of a background thread, also under gevent.
+7. ``event_loop``: creates the event loop of a background thread. Under gevent, it loads ``greenlet_loops``.
 
 These are all loops, with their default periods. Their names are those in logs, metrics and ``health()``.
 
