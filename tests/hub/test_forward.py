@@ -203,7 +203,7 @@ async def test_a_busy_hub_gathers_inputs_and_holds_up_no_other_event(serve, play
     server = await serve(publish=Forward())
     (wire,) = await players(server, 1, "A")
     monkeypatch.setattr("zzol_relay.direct.redis.pipeline._LINGER_SECONDS", 600)
-    monkeypatch.setattr("zzol_relay.direct.loop_load.LoopLoad.is_busy", lambda load, now: True)
+    monkeypatch.setattr("zzol_relay.direct.redis.pipeline.LoopLoad.is_busy", lambda load, now: True)
     for number in range(5):
         send(wire, tap(number))
         await asyncio.sleep(0)

@@ -9,7 +9,7 @@ from tests.hub.test_crowds import connect  # noqa: F401
 from tests.hub.test_forward import answers, pipelines, players, send, serve, stored, tap  # noqa: F401
 from tests.support.hub import add
 from tests.support.waiting import until
-from zzol_relay.direct.loop_load import LoopLoad
+from zzol_relay.direct.redis.pipeline import LoopLoad
 from zzol_relay.hub import Forward
 
 # ruff: noqa: F811

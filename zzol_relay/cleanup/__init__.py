@@ -1,11 +1,11 @@
 """Deletes old rows once a day, so that the relay's tables do not grow for ever.
 
 1. ``job``: when the cleanup runs, and in which process. An hourly job makes up for a run that was missed.
-2. ``cleanup/sql/store.py``: a method for each table, which selects the rows to delete.
+2. ``cleanup/sql/store.py``: a method for each table, which selects the rows to delete. Its ``OldRows`` walks through
+   the tables where all streams keep their rows equally long.
 3. ``cleanup/sql/sweep.py``: walks through the two large tables without reading the rows that stay.
-4. ``cleanup/sql/old_rows.py``: walks through the other tables, where all streams keep their rows equally long.
-5. ``cleanup/sql/by_key.py``: deletes the rows that they have found, and locks no others.
-6. ``pace``: the cleanup's duty cycle, for ``status``. ``cleanup/sql/pace.py`` stores it.
+4. ``cleanup/sql/by_key.py``: deletes the rows that they have found, and locks no others.
+5. ``pace``: the cleanup's duty cycle, for ``status``. ``cleanup/sql/pace.py`` stores it.
 
 **Design decisions.**
 

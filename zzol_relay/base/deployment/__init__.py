@@ -1,7 +1,7 @@
 """The state that the processes of a deployment share. A deployment is all processes that share the relay's tables.
 
 1. ``pauses``: what a pause is, and which ones a process has to respect.
-2. ``layouts``: how many shards each stream has now. ``direct_keys`` chooses the shards of direct events, also while the
+2. ``layouts``: how many shards each stream has now. It chooses the shards of direct events, also while the
    database is unavailable.
 3. ``sql``: the heartbeats, the streams and the pauses in the database.
 4. ``redis``: the shared state in Redis.

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -29,7 +30,6 @@ from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.telemetry import DirectFailed, DirectPublished, Observer
 from zzol_relay.direct.circuit_breaker import DirectCircuitBreaker
-from zzol_relay.direct.loop_load import LoopLoad
 from zzol_relay.direct.redis.commands import DirectCommands, PreparedEvent, refusal
 
 _log = get_logger("zzol_relay.direct")
@@ -50,6 +50,10 @@ _LINGER_SECONDS = 0.004
 earliest. A round trip to Redis, and the read that follows it, cost more than the event. Sharing them saves a fifth of
 the CPU time, and adds up to 3 ms to the median latency. A loop with time to spare does not make that trade."""
 _MIN_TIMER_SECONDS = 0.001
+_LOAD_WINDOW_SECONDS = 0.1
+"""The sampling window. In a shorter one, a few inputs that happen to come together would look like load."""
+_BUSY_CPU_SHARE = 0.75
+"""The CPU utilization from which the loop counts as busy."""
 
 _Reason = Literal["full", "circuit", "closed", "unavailable", "refused", "uncertain"]
 
@@ -499,3 +503,29 @@ class DirectPipeline:
             )
         if count:
             self._observe(DirectFailed(reason, count, dropped))
+
+
+class LoopLoad:
+    """Compares the CPU time of the calling thread with the time that passes. It needs no timer.
+
+    A loop that has worked for 80 of the last 100 ms is busy. If batching brings that down to 65 ms, it tries the next
+    100 ms without. That does no harm, and nothing else shows whether the load has passed.
+    """
+
+    work_clock = staticmethod(time.thread_time)
+
+    def __init__(self) -> None:
+        self._is_busy = False
+        self._window_began = -math.inf
+        self._worked_before = 0.0
+
+    def is_busy(self, now: float) -> bool:
+        """Whether the loop was busy in the last window. ``now`` is the ``time.monotonic()``."""
+        length = now - self._window_began
+        if length >= _LOAD_WINDOW_SECONDS:
+            worked = self.work_clock()
+            share = (worked - self._worked_before) / length
+            self._is_busy = share >= _BUSY_CPU_SHARE
+            self._window_began = now
+            self._worked_before = worked
+        return self._is_busy

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import ipaddress
 import socket
+import ssl
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import redis.asyncio
 from hiredis import Reader, pack_command
@@ -24,7 +26,6 @@ from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.connections.cluster import ClusterNodes
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved, is_outage
 from zzol_relay.base.redis.connections.failovers import FailoverWatch
-from zzol_relay.base.redis.connections.lookups import connect_to
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import Primary, primary_of
 from zzol_relay.base.redis.connections.url import Address, read_url
@@ -35,6 +36,11 @@ Command = tuple[Any, ...]
 TIMEOUT_GRACE_SECONDS = 0.01
 """Seconds between a timeout and giving up. If the event loop was blocked, the reply may be waiting in the socket, and
 uvloop runs timers before it reads."""
+
+ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
+
+_lookup_threads = ThreadPool("lookup", 8)
+"""They resolve host names. asyncio would use the event loop's default executor, which is the application's."""
 
 
 class Connector:
@@ -79,7 +85,7 @@ class Connector:
             else:
                 host, port = address or (options.host, options.port)
                 tls = options.ssl_context.get() if hasattr(options, "ssl_context") else None
-                transport, connection = await connect_to(host, port, protocol, tls)
+                transport, connection = await _connect_to(host, port, protocol, tls)
                 if self._primary is not None:
                     connection.replaced = functools.partial(self._primary.has_left, (host, port))
                 if options.socket_keepalive:
@@ -407,3 +413,30 @@ def checked(replies: list[Any]) -> list[Any]:
                 raise reply
             replies[index] = None
     return replies
+
+
+async def _connect_to(
+    host: str, port: int, protocol: Callable[[], ProtocolT], tls: ssl.SSLContext | None
+) -> tuple[asyncio.Transport, ProtocolT]:
+    """Like ``loop.create_connection``. It tries each address of the host, and raises the ``OSError`` of the last."""
+    loop = asyncio.get_running_loop()
+    failure = OSError(f"{host} has no address")
+    for address in await _addresses(host, port):
+        try:
+            return await loop.create_connection(protocol, address, port, ssl=tls, server_hostname=host if tls else None)
+        except ssl.SSLError:
+            # The server has answered. The refusal of another address would hide what is wrong.
+            raise
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+async def _addresses(host: str, port: int) -> list[str]:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        found = await _lookup_threads.run(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+        # This keeps the interface of a link-local address.
+        return [socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, address in found]
+    return [host]
