@@ -54,8 +54,8 @@ OLDEST_TESTS := $(patsubst %,tests/%.py, \
 # Claims, consumers, replays, cleanup and query plans depend most on the server's locks and its optimizer.
 MYSQL8_TESTS := $(patsubst %,tests/%.py, \
 	base/database/test_growth base/database/test_plans cleanup/test_cleanup cleanup/test_statements_and_locks \
-	consumers/test_consumers consumers/test_dead_letters consumers/test_lone_events consumers/test_replay_rules \
-	consumers/test_replays operations/test_dead_letters outbox/test_backlog outbox/test_poller)
+	consumers/test_consumers dead_letters/test_of_consumers consumers/test_lone_events consumers/test_replay_rules \
+	consumers/test_replays dead_letters/test_of_the_outbox outbox/test_backlog outbox/test_poller)
 MYSQL := 8.4
 MYSQL8_ROOT = $(abspath build/mysql-$(MYSQL))
 # Old versions of one package may warn of new versions of another.

@@ -10,8 +10,6 @@ from zzol_relay import tracing as tracing
 from zzol_relay.app import Relay
 from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.database.audit import AuditEntry
-from zzol_relay.base.database.failures.error_groups import ErrorGroup
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.errors import (
@@ -44,8 +42,10 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.telemetry import Observer, TelemetryEvent
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.consumers.state_machine import StateMachine
+from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
 from zzol_relay.hub.sql.positions import Position
 from zzol_relay.migrations import migrate
 from zzol_relay.operations.diagnosis import Finding
@@ -56,7 +56,6 @@ from zzol_relay.operations.sql.retries import Retry
 from zzol_relay.operations.sql.statistics import Backlog
 from zzol_relay.outbox import sessions as _sessions  # noqa: F401 - adds listeners, which cannot wait for a Relay
 from zzol_relay.outbox.sql.writer import OutboxRecord
-from zzol_relay.recovery.failover.sql.undone_list import UndoneEvent
 from zzol_relay.subscriptions.shard import SubscriptionState
 from zzol_relay.subscriptions.subscription import Listener, Subscription
 from zzol_relay.version import __version__

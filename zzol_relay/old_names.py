@@ -10,7 +10,6 @@ The hub is loaded on its first use, so its classes are adapted ``when_defined``.
 
 from zzol_relay.app import Relay
 from zzol_relay.base import telemetry
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList
 from zzol_relay.base.early.lazy_adapters import (
     add_arguments,
     add_factory,
@@ -23,8 +22,9 @@ from zzol_relay.base.errors import SequenceError
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
-from zzol_relay.operations.dead_letters import DeadLetters
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.dead_letters.api import DeadLetters
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, FailureList
 from zzol_relay.operations.find import Events
 from zzol_relay.operations.process_health import RelayStatus
 from zzol_relay.outbox.sql.writer import OutboxRecord

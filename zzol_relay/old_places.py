@@ -1,4 +1,4 @@
-"""The modules in which release 1.1 defined the classes that programs can hold: events, errors, settings and results.
+"""The modules in which earlier releases defined the classes that programs can hold: events, errors, settings, results.
 
 A pickle names each class by its module, and so do tracebacks and error trackers. So these classes keep that module as
 their ``__module__``, and its name leads to today's file. A pickle then loads in both directions, for example between
@@ -16,6 +16,7 @@ from types import ModuleType
 import zzol_relay.core  # noqa: F401 - the one old package that is still a folder
 
 _CURRENT_MODULES = {
+    # As in release 1.1.
     "core.delivery.lifecycle": "base.database.row_status",
     "core.delivery.pauses": "base.deployment.pauses",
     "core.entries.client_info": "base.events.client_info",
@@ -23,12 +24,12 @@ _CURRENT_MODULES = {
     "core.errors": "base.errors",
     "core.events": "base.events.event",
     "core.telemetry": "base.telemetry",
-    "database.consumers.dead_letters": "consumers.sql.dead_letters",
+    "database.consumers.dead_letters": "consumers.sql.dead_letter_queue",
     "database.operations.audit": "base.database.audit",
-    "database.operations.failures.error_groups": "base.database.failures.error_groups",
-    "database.operations.failures.failure_list": "base.database.failures.failure_list",
+    "database.operations.failures.error_groups": "dead_letters.sql.error_groups",
+    "database.operations.failures.failure_list": "dead_letters.sql.failure_list",
     "database.operations.failures.retries": "operations.sql.retries",
-    "database.operations.failures.undone": "recovery.failover.sql.undone_list",
+    "database.operations.failures.undone": "operations.sql.undone",
     "database.operations.statistics": "operations.sql.statistics",
     "database.outbox.positions": "hub.sql.positions",
     "database.outbox.writer": "outbox.sql.writer",
@@ -39,6 +40,12 @@ _CURRENT_MODULES = {
     "streams.formats": "base.redis.formats",
     "streams.live.shard": "subscriptions.shard",
     "streams.live.subscription": "subscriptions.subscription",
+    # As in release 1.6.
+    "base.database.failures.error_causes": "dead_letters.sql.error_causes",
+    "base.database.failures.failed_attempts": "base.database.failed_attempts",
+    "consumers.sql.dead_letter_list": "dead_letters.sql.consumer_list",
+    "operations.dead_letters": "dead_letters.api",
+    "outbox.sql.dead_letters": "dead_letters.sql.outbox_list",
 }
 
 

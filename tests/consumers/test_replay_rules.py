@@ -14,7 +14,7 @@ from tests.support.outbox import column, execute, make_dead
 from tests.support.rows import COUNTERS
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, PausedError, RetryLater
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.core.telemetry import ConsumerDeadLettered
 
 pytestmark = pytest.mark.usefixtures("relay_tables")

@@ -9,7 +9,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, RetryLater
 from zzol_relay.consumers.failures import replay_queue
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 
 pytestmark = [pytest.mark.extended, ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 

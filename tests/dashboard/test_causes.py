@@ -12,7 +12,7 @@ from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import TABLES, add_consumer_dead_letter, column, execute, make_dead, record
 from tests.support.waiting import wait_until
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
+from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]

@@ -38,7 +38,7 @@ def replay_all(admin: Any, number: int) -> str:
 
 
 def test_failures_beyond_the_first_page_are_counted_and_listed(producer, engine, admin, visit, monkeypatch):
-    monkeypatch.setattr("zzol_relay.base.database.failures.failure_list.BATCH", 35)
+    monkeypatch.setattr("zzol_relay.dead_letters.sql.failure_list.BATCH", 35)
     events = record(producer, engine, "A", 120)
     make_dead(engine)
     place = replay_all(admin, 120)
@@ -57,7 +57,7 @@ def test_failures_beyond_the_first_page_are_counted_and_listed(producer, engine,
 
 @pytest.mark.extended
 def test_a_job_is_not_done_until_each_batch_was_counted(producer, engine, admin, monkeypatch):
-    monkeypatch.setattr("zzol_relay.base.database.failures.failure_list.BATCH", 1)
+    monkeypatch.setattr("zzol_relay.dead_letters.sql.failure_list.BATCH", 1)
     monkeypatch.setattr("zzol_relay.operations.job_results._BATCHES_PER_REFRESH", 0)
     record(producer, engine, "A", 3)
     make_dead(engine)

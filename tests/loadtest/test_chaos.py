@@ -20,7 +20,7 @@ from loadtest.chaos.verdict import verify
 from loadtest.cli import app
 from tests.loadtest.planted_faults import FAULTS, plant
 from zzol_relay import Settings
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
+from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
 pytestmark = [pytest.mark.load, pytest.mark.release]

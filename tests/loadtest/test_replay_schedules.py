@@ -23,7 +23,7 @@ from loadtest.schedules.steps import (
 )
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.shard_reader import ShardReader
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue, PendingReplay
 from zzol_relay.consumers.transactions.transaction import Transaction
 
 pytestmark = [pytest.mark.load, pytest.mark.slow]

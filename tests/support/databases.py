@@ -26,7 +26,7 @@ ON_MARIADB_11_TOO = pytest.mark.third_server
 FILES_ON_MARIADB_11 = frozenset({
     "cli/test_check", "consumers/test_consumers", "base/database/test_derived_pool", "base/database/test_migrations",
     "base/database/test_plans", "outbox/test_procedures", "outbox/test_procedures_install",
-    "operations/test_dead_letters", "outbox/test_caught_deadlocks", "recovery/test_schedules",
+    "dead_letters/test_of_the_outbox", "outbox/test_caught_deadlocks", "recovery/test_schedules",
     "outbox/test_recording", "outbox/scheduled/test_scheduled",
 })  # fmt: skip
 """The same for all tests of these files."""

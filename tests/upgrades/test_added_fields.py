@@ -5,7 +5,7 @@ from datetime import datetime
 
 import pytest
 
-from zzol_relay.base.database.failures.error_groups import ErrorGroup
+from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
 from zzol_relay.operations.event_history import EventHistory
 from zzol_relay.operations.sql.statistics import Backlog
 

@@ -11,7 +11,7 @@ import typer
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.cli.context import make_relay, options_of
 from zzol_relay.cli.pause import Actor
-from zzol_relay.operations.dead_letters import process_user
+from zzol_relay.dead_letters.api import process_user
 from zzol_relay.recovery.failover.sql.store import TimelineStore
 
 

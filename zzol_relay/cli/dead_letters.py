@@ -13,7 +13,6 @@ import typer
 
 from zzol_relay.app import Relay
 from zzol_relay.base.database.audit import AuditEntry
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.dead_letter_hints import (
@@ -50,7 +49,8 @@ from zzol_relay.cli.output import (
 )
 from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pending, point_to_pending
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
 from zzol_relay.operations.formatting import format_time
 from zzol_relay.outbox.sql.writer import OutboxRecord
 

@@ -14,7 +14,7 @@ from zzol_relay.base.effective_settings.sql import SettingsStore
 from zzol_relay.cli.context import open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.pause import Actor
-from zzol_relay.operations.dead_letters import process_user
+from zzol_relay.dead_letters.api import process_user
 
 
 def forget_per_user(

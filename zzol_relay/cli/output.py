@@ -14,13 +14,13 @@ from typing import Any
 
 import orjson
 
-from zzol_relay.base.database.failures.error_groups import ErrorGroup
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.events.data import format_data
+from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
 from zzol_relay.operations.event_history import DirectEvent
 from zzol_relay.operations.formatting import format_relative
+from zzol_relay.operations.sql.undone import UndoneEvent
 from zzol_relay.outbox.sql.writer import OutboxRecord
-from zzol_relay.recovery.failover.sql.undone_list import UndoneEvent
 
 MAX_GROUPS = 20
 _UTC = orjson.OPT_NAIVE_UTC | orjson.OPT_UTC_Z

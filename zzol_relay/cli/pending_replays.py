@@ -11,12 +11,12 @@ from typer.core import TyperCommand
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.cli.context import confirm
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_note, progress
-from zzol_relay.operations.dead_letters import process_user
-from zzol_relay.operations.sql.pending_replays import PendingReplayStore
+from zzol_relay.dead_letters.api import process_user
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
+from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
 
 Pending = Annotated[
     bool, typer.Option("--pending", help="Discard replays that wait for their consumer, instead of dead letters.")

@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError
 from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
 from zzol_relay.operations.formatting import format_relative
 
 _DISCARD_HELP = (

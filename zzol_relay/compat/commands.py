@@ -10,7 +10,6 @@ from typing import Annotated, Any
 
 import typer
 
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.cli import dead_letters as today
 from zzol_relay.cli import program
 from zzol_relay.cli.context import Json, Yes, open_relay, options_of
@@ -37,7 +36,8 @@ from zzol_relay.compat.deprecation import deprecated
 from zzol_relay.compat.filters import joined_aggregate
 from zzol_relay.compat.finding import OldEvents
 from zzol_relay.compat.settings_table import settings_table
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
 from zzol_relay.operations.formatting import format_duration, format_time
 from zzol_relay.outbox.sql.writer import OutboxRecord
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from zzol_relay.base.database.audit import AuditEntry
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.compat.deprecation import deprecated
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter as DeadEntry
-from zzol_relay.operations.dead_letters import DeadLetters, Progress
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter as DeadEntry
+from zzol_relay.dead_letters.api import DeadLetters, Progress
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
 from zzol_relay.operations.sql.find_events import EventFinder
 
 __all__ = ["DeadEntry", "InboxDeadLetters", "OldDeadLetters", "OldRelay", "move", "show"]

@@ -23,7 +23,7 @@ from zzol_relay.base.database.connections.connection import connector
 from zzol_relay.base.database.connections.limits import limit_handlers
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.url import backend_of
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
+from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.base.deployment.sql.heartbeat import DeclaredConsumer, Failing, Heartbeat, HeldChannels
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
@@ -45,7 +45,7 @@ from zzol_relay.consumers.runner import BatchExecutor, ConsumerRunner
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
 from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import Shard
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.consumers.sql.inbox import Inbox
 from zzol_relay.consumers.transactions.stores import ConsumerStores

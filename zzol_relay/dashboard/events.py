@@ -12,9 +12,9 @@ from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
-from zzol_relay.consumers.sql.dead_letter_list import ConsumerDeadLetterStore
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.operations.disagreements import settings_among
 from zzol_relay.operations.find import Found
 from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number

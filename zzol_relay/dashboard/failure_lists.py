@@ -20,17 +20,6 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.base.database.failures.error_causes import CauseSummary
-from zzol_relay.base.database.failures.error_groups import FIRST_KEYLESS_ID
-from zzol_relay.base.database.failures.failure_list import (
-    MAX_REPLAYS,
-    CauseFilter,
-    DeadLetterFilter,
-    ListCursor,
-    Order,
-    Page,
-    PreviewCount,
-)
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
@@ -40,6 +29,17 @@ from zzol_relay.dashboard.jobs import Busy
 from zzol_relay.dashboard.messages import fold
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.payloads import Payloads
+from zzol_relay.dead_letters.sql.error_causes import CauseSummary
+from zzol_relay.dead_letters.sql.error_groups import FIRST_KEYLESS_ID
+from zzol_relay.dead_letters.sql.failure_list import (
+    MAX_REPLAYS,
+    CauseFilter,
+    DeadLetterFilter,
+    ListCursor,
+    Order,
+    Page,
+    PreviewCount,
+)
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time

@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from zzol_relay.base.database.failures.failed_attempts import RETRYING
+from zzol_relay.base.database.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.failure_lists import CONSUMERS, EVENTS, RETRIES, UNDONE, ListPages

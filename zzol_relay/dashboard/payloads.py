@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter, FailureList, ListCursor, Order
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, FailureList, ListCursor, Order
 
 _PREVIEW_CHARACTERS = 160
 _MAX_SEARCHED_BYTES = 16 * 2**20

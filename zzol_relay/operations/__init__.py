@@ -4,7 +4,7 @@ A ``Sample`` is a status snapshot of the deployment, and a *finding* is a diagno
 *silent* if its heartbeat is stale. To *move* a row is to replay, retry or discard it.
 
 1. ``operator``: makes the tools, such as ``relay.retries``.
-2. The tools: ``retries``, ``dead_letters``, ``undone``, ``pauses``, ``republish``, ``clients``, and ``find`` with its
+2. The tools: ``retries``, ``undone``, ``pauses``, ``republish``, ``clients``, and ``find`` with its
    ``event_history``. ``job_results`` counts the outcomes of a bulk replay, retry or discard.
 3. ``process_health``: whether this process is live and ready.
 4. ``sampler`` reads the state of all processes into a ``sample``, with ``trends``, ``last_hour`` and ``neighbours``.
@@ -15,7 +15,8 @@ A ``Sample`` is a status snapshot of the deployment, and a *finding* is a diagno
 7. ``formatting``: human-readable times and counts.
 8. ``sql`` and ``redis``: the queries that only operators need.
 
-This layer is above the features, and may import them. A change of a stream's shards is the feature ``reshard``.
+This layer is above the features, and may import them. A change of a stream's shards is the feature ``reshard``, and
+``dead_letters`` is a feature too.
 
 Reads are limited, so that they stay cheap in an incident. Counts of outbox rows and undone events stop at 100,001. An
 ``unchecked:`` warning appears beyond 20,000 retries, 1,000 waiting events, 1,000 processes, or 200 blocking dead

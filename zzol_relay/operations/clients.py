@@ -12,12 +12,12 @@ from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.events.event import Event, validate_text
 from zzol_relay.base.events.event_defaults import complete
 from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.dead_letters.api import process_user
 from zzol_relay.direct.redis.publisher import SyncDirectPublisher
 from zzol_relay.hub.redis.announcements import Disconnect
 from zzol_relay.hub.redis.directory import HubDirectory
 from zzol_relay.hub.redis.registry import HubReport
 from zzol_relay.hub.wire.codes import CloseCode
-from zzol_relay.operations.dead_letters import process_user
 from zzol_relay.operations.pauses import Pauses
 
 

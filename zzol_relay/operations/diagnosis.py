@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.failures.failed_attempts import WAITS_FOR_RELEASE, Wait, WaitingEvent
+from zzol_relay.base.database.failed_attempts import WAITS_FOR_RELEASE, Wait, WaitingEvent
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
 from zzol_relay.base.deployment.sql.instances import MAX_INSTANCES, Instance

@@ -9,17 +9,17 @@ from datetime import datetime
 from typing import Literal
 
 from zzol_relay.base.database.audit import AuditEntry
-from zzol_relay.base.database.failures.failed_attempts import RETRYING
+from zzol_relay.base.database.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.events.entry_ids import added_at
 from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.operations.sql.find_events import Delivered
 from zzol_relay.operations.sql.retries import Retry
+from zzol_relay.operations.sql.undone import UNDONE, UndoneEvent
 from zzol_relay.outbox.sql.poller.parking import PARKED_UNTIL
 from zzol_relay.outbox.sql.writer import OutboxRecord
-from zzol_relay.recovery.failover.sql.undone_list import UNDONE, UndoneEvent
 
 Tone = Literal["", "good", "bad", "next"]
 

@@ -10,7 +10,7 @@ from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.deployment.sql.pauses import PauseStore
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
-from zzol_relay.operations.dead_letters import process_user
+from zzol_relay.dead_letters.api import process_user
 
 OwnNames = Callable[[PauseKind], Iterable[str]]
 """The consumers or the streams of this process. The database learns of them only with its first heartbeat."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from builtins import list as list_of
 from collections.abc import Sequence
 
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.base.log import get_logger
-from zzol_relay.operations.dead_letters import FailedEvents, Progress
+from zzol_relay.dead_letters.api import FailedEvents, Progress
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
 from zzol_relay.operations.sql.retries import Retry, RetryStore
 
 _log = get_logger("zzol_relay")

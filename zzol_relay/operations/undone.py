@@ -6,10 +6,10 @@ from builtins import list as list_of
 from collections.abc import Sequence
 
 from zzol_relay.base.database.audit import AuditStore
-from zzol_relay.base.database.failures.failure_list import DeadLetterFilter
 from zzol_relay.base.errors import DeadLetterError
-from zzol_relay.operations.dead_letters import FailedEvents, Progress
-from zzol_relay.recovery.failover.sql.undone_list import UndoneEvent, UndoneEventStore
+from zzol_relay.dead_letters.api import FailedEvents, Progress
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
+from zzol_relay.operations.sql.undone import UndoneEvent, UndoneEventStore
 
 
 class UndoneEvents:

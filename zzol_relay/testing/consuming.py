@@ -18,7 +18,7 @@ from zzol_relay.base.telemetry import (
     TelemetryEvent,
 )
 from zzol_relay.consumers.redis.group import Group
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.publishing import count_unpublished
 

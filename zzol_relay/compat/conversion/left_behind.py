@@ -25,7 +25,7 @@ from zzol_relay.base.requirements.server_requirements import Check
 from zzol_relay.compat.conversion.old_entries import as_today
 from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
 from zzol_relay.compat.conversion.shards import by_name
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 
 _ERROR = "left behind in a shard of 676a3a6 when its tables were dropped"
 _BATCH = 100

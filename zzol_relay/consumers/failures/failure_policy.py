@@ -28,7 +28,7 @@ from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_u
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.handler_calls import OutOfOrderError
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
-from zzol_relay.consumers.sql.dead_letters import Replay
+from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.timeouts import HandlerTimeoutError
 from zzol_relay.consumers.transactions.transaction import Transaction, received_again

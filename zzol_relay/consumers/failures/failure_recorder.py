@@ -8,13 +8,13 @@ from collections.abc import Collection
 
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import is_missing_table, is_outage, log_failure
-from zzol_relay.base.database.failures.failed_attempts import WAITS_FOR_RELEASE, FailedAttempt, Wait
+from zzol_relay.base.database.failed_attempts import WAITS_FOR_RELEASE, FailedAttempt, Wait
 from zzol_relay.base.errors import BrokerUnavailableError, RetryLater
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import ErrorReport, report_error, text_of, without_data
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.consumers.sql.dead_letters import Replay
+from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import decode_or_none
 

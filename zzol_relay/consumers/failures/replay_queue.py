@@ -23,7 +23,7 @@ from sqlalchemy.exc import DBAPIError
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.deployment.sql.heartbeat import Failing
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue, PendingReplay, Replay
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue, PendingReplay, Replay
 
 _UNORDERED_LANES = 64
 _MAX_BUSY_CHANNELS = 10_000

@@ -17,7 +17,7 @@ from zzol_relay.consumers.failures.failure_recorder import FailureRecorder, is_u
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan, SpanOf
-from zzol_relay.consumers.sql.dead_letters import Replay
+from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.transactions.adapter import TransactionAdapter
 from zzol_relay.consumers.transactions.stores import ConsumerStores

@@ -11,7 +11,7 @@ from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.redis.group import Group
-from zzol_relay.consumers.sql.dead_letters import Replay
+from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 
 _log = get_logger("zzol_relay.consumer")

@@ -1,7 +1,7 @@
 """The SQL of consumers.
 
 1. ``inbox``: which events a consumer has handled. ``lone_event`` is its fast path.
-2. ``dead_letters``: those that it could not handle. ``dead_letter_list`` shows them to operators.
+2. ``dead_letter_queue``: those that it could not handle. The package ``dead_letters`` shows them to operators.
 3. ``groups``: which consumer groups exist, in case Redis loses them.
 4. ``bookmarks``: its committed offsets, from which it reads again after a lossy failover.
 5. ``isolation`` and ``savepoints``: the statements around a transaction, and around each handler.

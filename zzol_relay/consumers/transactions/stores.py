@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
+from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.consumers.data_loss.safeguards import Safeguards
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
-from zzol_relay.consumers.sql.dead_letters import DeadLetterQueue
+from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
 
 

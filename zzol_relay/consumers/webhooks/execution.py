@@ -44,7 +44,7 @@ from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.scheduling.lanes import lane_of
 from zzol_relay.consumers.scheduling.own_channels import OwnChannels
-from zzol_relay.consumers.sql.dead_letters import PendingReplay, Replay
+from zzol_relay.consumers.sql.dead_letter_queue import PendingReplay, Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError, LaneProgress
 from zzol_relay.consumers.sql.replay_connection import ReplayConnection
 from zzol_relay.consumers.transactions.stores import ConsumerStores

@@ -16,7 +16,7 @@ from sqlalchemy import Row, func, or_, select
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter, to_dead_letter
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter, to_dead_letter
 from zzol_relay.operations.sql.statistics import CAP
 from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
 

@@ -12,7 +12,7 @@ from sqlalchemy import Select, case, func, select
 
 from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.failures.failed_attempts import RETRYING, outcome_columns
+from zzol_relay.base.database.failed_attempts import RETRYING, outcome_columns
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 

@@ -18,15 +18,15 @@ from sqlalchemy.exc import IntegrityError
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
-from zzol_relay.base.database.failures.failed_attempts import (
+from zzol_relay.base.database.failed_attempts import (
     RETRYING,
     is_retrying,
     outcome_columns,
     waits_for_release_or_outage,
 )
-from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList, ListSchema
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
+from zzol_relay.dead_letters.sql.failure_list import Action, DeadLetterFilter, FailureList, ListSchema
 from zzol_relay.outbox.ordering import predecessor_done
 from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due, read_predecessors
 

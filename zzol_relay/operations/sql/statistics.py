@@ -16,7 +16,7 @@ from sqlalchemy import Connection, func, select
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import seconds_since
-from zzol_relay.base.database.failures.failed_attempts import Wait, WaitingEvent, is_retrying, read_waiting
+from zzol_relay.base.database.failed_attempts import Wait, WaitingEvent, is_retrying, read_waiting
 from zzol_relay.base.database.row_status import SETTLED, UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import RedisRole
@@ -24,7 +24,7 @@ from zzol_relay.base.deployment.sql.instances import Instance, read_instances
 from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.cleanup.pace import Load, pace_in
 from zzol_relay.operations.sql.replay_activity import is_replaying, read_replay_ages
-from zzol_relay.recovery.failover.sql.undone_list import UNDONE
+from zzol_relay.operations.sql.undone import UNDONE
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired, read_loss, read_repaired
 
 CAP = 100_000

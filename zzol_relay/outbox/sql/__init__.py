@@ -6,7 +6,6 @@
    and ``procedure_script`` prints the SQL for that. ``procedure_grants`` has what a restore does to them.
 3. ``wake_query`` and ``binlog``: notice rows that no process publishes after their commit.
 4. ``poller``: claims rows, and marks them as published or failed.
-5. ``dead_letters``: lists, replays and discards the rows that have failed permanently.
 
 ``prepared`` compiles the statements of the hot path only once.
 """

@@ -20,8 +20,8 @@ from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore
 from zzol_relay.base.errors import BrokerUnavailableError, RelayError
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.loadtest.sql.dead_letters import last_dead_letters
 from zzol_relay.loadtest.sql.inbox import has_handled_an_event
+from zzol_relay.loadtest.sql.last_errors import last_dead_letters
 from zzol_relay.loadtest.sql.timers import seconds_since_last_timer
 from zzol_relay.operations.redis.diagnostics import Inspector
 from zzol_relay.operations.sql.statistics import StatisticsStore

@@ -21,7 +21,7 @@ from sqlalchemy import Connection, case, func, select, update
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
+from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.events.event import Event

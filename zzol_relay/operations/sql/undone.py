@@ -13,9 +13,9 @@ from sqlalchemy import ColumnElement, Row, select
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
-from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList, ListCursor, ListSchema
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
+from zzol_relay.dead_letters.sql.failure_list import Action, DeadLetterFilter, FailureList, ListCursor, ListSchema
 
 UNDONE = "UNDONE"
 _SHOWN = (UNDONE, Status.DISCARDED.value)

@@ -1,6 +1,6 @@
 """Dead letters as operators see them: events that could not be published.
 
-``base/database/failures/failure_list.py`` has the queries. The class here says what is special about the outbox.
+``dead_letters/sql/failure_list.py`` has the queries. The class here says what is special about the outbox.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from sqlalchemy import Connection, Row, select
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.failures.failure_list import Action, FailureList, ListSchema
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
+from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListSchema
 from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due
 from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
 

@@ -1,6 +1,6 @@
 """The dead letters of consumers: stored by the consumer, and handled again after an operator replays them.
 
-``dead_letter_list`` has what operators do with them.
+``dead_letters/sql/consumer_list.py`` has what operators do with them.
 """
 
 from __future__ import annotations

@@ -8,9 +8,9 @@ from sqlalchemy import create_engine
 
 from tests.support.outbox import STREAMS, TABLES, add_consumer_dead_letter
 from zzol_relay import DeadLetterFilter, migrate
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempt, record_attempts
-from zzol_relay.base.database.failures.failure_list import CauseFilter
+from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
+from zzol_relay.dead_letters.sql.failure_list import CauseFilter
 
 KEYS = ("ABCD", "a", "all", "E1", "7", "x.*(\\E", "방😀", "a:b", str(uuid.UUID(int=2**127 - 1)))
 

@@ -20,7 +20,7 @@ from zzol_relay import (
     Status,
     Stream,
 )
-from zzol_relay.base.database.failures import failure_list as store
+from zzol_relay.dead_letters.sql import failure_list as store
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

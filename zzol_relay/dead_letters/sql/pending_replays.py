@@ -13,10 +13,10 @@ from sqlalchemy import Connection, Table, Update, select, update
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
-from zzol_relay.base.database.failures.failure_list import Action
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.consumers.sql.dead_letter_list import ConsumerDeadLetterStore
-from zzol_relay.consumers.sql.dead_letters import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
+from zzol_relay.dead_letters.sql.failure_list import Action
 
 
 class PendingReplayStore(ConsumerDeadLetterStore):

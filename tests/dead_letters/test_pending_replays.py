@@ -13,7 +13,7 @@ from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, RetryLater
-from zzol_relay.base.database.failures.failed_attempts import FailedAttempts
+from zzol_relay.base.database.failed_attempts import FailedAttempts
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -1,6 +1,6 @@
 """The queries that all lists of failed events share: filter, page, count, group by error, and act in batches.
 
-The lists are in ``dead_letters``, ``retries`` and ``undone``.
+The lists are ``outbox_list`` and ``consumer_list``, and in ``operations/sql`` also ``retries`` and ``undone``.
 """
 
 from __future__ import annotations
@@ -36,20 +36,20 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
-from zzol_relay.base.database.failures.error_causes import CauseSummary, cause_id, describe_cause, read_causes
-from zzol_relay.base.database.failures.error_groups import (
+from zzol_relay.base.database.failed_attempts import RETRYING
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import in_stream
+from zzol_relay.base.errors import ConfigurationError, DeadLetterError
+from zzol_relay.base.events.event import validate_channel
+from zzol_relay.base.log import get_logger
+from zzol_relay.dead_letters.sql.error_causes import CauseSummary, cause_id, describe_cause, read_causes
+from zzol_relay.dead_letters.sql.error_groups import (
     ErrorGroup,
     count_events,
     in_group,
     read_groups,
     select_buckets,
 )
-from zzol_relay.base.database.failures.failed_attempts import RETRYING
-from zzol_relay.base.database.row_status import Status
-from zzol_relay.base.database.tables import in_stream
-from zzol_relay.base.errors import ConfigurationError, DeadLetterError
-from zzol_relay.base.events.event import validate_channel
-from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay")
 

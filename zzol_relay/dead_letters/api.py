@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
-from zzol_relay.base.database.failures.error_groups import ErrorGroup
-from zzol_relay.base.database.failures.failure_list import Action, DeadLetterFilter, FailureList
 from zzol_relay.base.errors import DeadLetterError
+from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
+from zzol_relay.dead_letters.sql.failure_list import Action, DeadLetterFilter, FailureList
 
 Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)
