@@ -131,6 +131,7 @@ def test_operators_see_why_all_replays_fail(status, to_probes, engine, start, ba
     relay = start(reconnect_delay=0.01, reconnect_delay_max=0.02, heartbeat_interval=0.2)
     wait_until(lambda: any(f"HTTP {status}" in each.last_error for each in relay.retries.list()))
     wait_until(lambda: f"HTTP {status}" in str(relay.diagnose()))
+    assert "needs no pause" in str(relay.diagnose())
     backend.answer = lambda events: 200
     wait_until(lambda: len(backend.accepted) == 3 and not relay.failing() and not relay.retries.list())
 

@@ -10,7 +10,8 @@ import orjson
 import pytest
 
 from tests.support.consumers import KEY as ORDERS_KEY
-from tests.support.consumers import add_entry
+from tests.support.consumers import add_entry, order, write
+from tests.support.consumers import record as record_orders
 from tests.support.dashboard import READONLY, TOKEN, Answer, Visitor
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute, make_dead, record
@@ -186,6 +187,28 @@ def test_hidden_payloads_stay_hidden_in_entries_that_are_not_valid_events(start_
         assert ("DE02" in visitor.get("/consumer-dead-letters").text) is (options == {})
         for id in ids:
             assert ("DE02" in visitor.get(f"/consumer-dead-letters/{id}").text) is (options == {}), (id, options)
+
+
+@pytest.mark.extended
+def test_a_declined_replay_is_not_advised_again(start_consumer, engine, effects, visit):
+    def handle(session: Any, event: Any) -> None:
+        assert event.data != 1
+        write(session, event)
+
+    relay = start_consumer(handle, declare={"on_replay": "decline"}, max_attempts=1)
+    first, _ = record_orders(relay, engine, [order("A", 1), order("A", 2)])
+    effects.wait_for(1)
+    number = relay.consumer_dead_letters.list()[0].id
+    visitor = visit(relay)
+    visitor.log_in()
+    paths = (f"/consumer-dead-letters/{number}", f"/events/{first.event_id}")
+    assert all("Fix the handler" in visitor.get(path).text for path in paths)
+    relay.consumer_dead_letters.replay([number])
+    wait_until(relay.consumer_dead_letters.count)
+    for path in paths:
+        page = visitor.get(path).text
+        assert "by hand" in page
+        assert "Fix the handler" not in page
 
 
 @pytest.mark.extended

@@ -98,6 +98,7 @@ def test_a_discard_begins_with_the_newest_and_skips_a_running_handler(engine, st
     wait_until(lambda: statuses(engine) == ["DONE"] + 502 * ["DISCARDED"])
     assert effects.of("A") == [1]
     assert [each.affected for each in relay.dead_letters.audit()] == [2, 500]
+    assert "and 2 more selected, 1 of them skipped" in run("dead-letters audit").out
 
 
 @pytest.mark.parametrize("policy", ["skip", "block"])
@@ -184,5 +185,21 @@ def test_the_timeline_has_a_decline(engine, start_consumer, effects, run):
     assert relay.consumer_dead_letters.replay(DeadLetterFilter()) == 1
     wait_until(relay.consumer_dead_letters.count)
     assert "billing declined the replay" in run(f"find {first.event_id}").out
+    assert "by hand" in finding(relay, "consumer-dead-letters").advice
     relay.consumer_dead_letters.discard(DeadLetterFilter())
     assert "billing had declined an earlier replay" in run(f"find {first.event_id}").out
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_the_timeline_ends_with_a_replay_that_waits(engine, start_consumer, run):
+    relay = start_consumer(lambda session, event: 1 / 0, max_attempts=1)
+    (event,) = record(relay, engine, [order("A", 1)])
+    wait_until(relay.consumer_dead_letters.count)
+    relay.stop()
+    run("dead-letters replay --all --consumers --yes")
+    timeline = run(f"find {event.event_id}").out
+    assert timeline.endswith("The replay waits for billing\n")
+    assert "declined" not in timeline
+    run(f"{DISCARD} --all --consumers")
+    assert "replay waits" not in run(f"find {event.event_id}").out

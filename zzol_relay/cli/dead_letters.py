@@ -338,6 +338,8 @@ def _audit_row(entry: AuditEntry) -> tuple[object, ...]:
         # Only those that have changed.
         ids = event_ids
     what = f"{ids[0]} and {len(ids) - 1} more" if len(ids) > 1 else str(ids[0]) if ids else ""
+    if detail.get("pending") and entry.affected < len(ids):
+        what += f" selected, {len(ids) - entry.affected} of them skipped"
     if detail:
         what = f"{orjson.dumps(detail).decode()} {what}".strip()
     return format_time(entry.at), entry.actor, entry.action, entry.affected, what

@@ -57,7 +57,7 @@ class ReplayWaiter:
             ids = self._tracker.ids(Outcome.FAILED, offset=0, limit=_MAX_LISTED_FAILURES)
             more = f" and {failed - len(ids):,} more" if failed > len(ids) else ""
             print_note(
-                f"failed again: {', '.join(map(str, ids))}{more}."
+                f"the ids of those that failed again: {', '.join(map(str, ids))}{more}."
                 f" The dashboard lists them at /jobs/{self.tag}?only=failed"
             )
         if waiting:

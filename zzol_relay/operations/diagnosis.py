@@ -395,8 +395,9 @@ def _retries(sample: Sample) -> Iterator[Finding]:
             "retries", "warning" if total >= _MIN_REPORTED_FAILURES else "notice",
             f"Events that have failed and will be tried again: {at_least}{total:,}"
             f" ({', '.join(sorted(name or 'publishing' for name in retrying))}).",
-            "Read their errors. If the fix takes time, pause the consumer or the stream, so that they do not become"
-            " dead letters.",
+            "Read their errors. An outage, such as a webhook's backend that refuses every request, uses up no attempts"
+            " and needs no pause. If another error takes time to fix, pause the consumer or the stream, so that the"
+            " events do not become dead letters.",
             link="retries",
         )  # fmt: skip
 
@@ -768,8 +769,10 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
         yield Finding(
             "consumer-dead-letters", "warning",
             f"Consumer dead letters: {format_count(sum(dead.values()))} ({', '.join(sorted(dead))}).",
-            "Open them, read the error, and fix the handler or its data. Then replay them.",
-                link="consumer-dead-letters",
+            "Open them, read the error, and fix the handler or its data. Then replay them. If the error is"
+            " 'declined', a replay does not help: make the change by hand if you still need it, and discard the"
+            " dead letter.",
+            link="consumer-dead-letters",
         )  # fmt: skip
     for name, number in sorted(dead.items()):
         if _consumer_blocks(sample, name):

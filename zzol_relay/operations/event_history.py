@@ -98,7 +98,7 @@ class EventHistory:
     complete: bool
     undone: list[UndoneEvent] = dataclasses.field(default_factory=list)
     audit_complete: bool = True
-    _declined: list[ConsumerDeadLetter] = dataclasses.field(default_factory=list, repr=False, compare=False)
+    _replayed: list[ConsumerDeadLetter] = dataclasses.field(default_factory=list, repr=False, compare=False)
 
     def steps(self) -> list[Step]:
         """Return the history as steps in chronological order."""
@@ -112,7 +112,7 @@ class EventHistory:
             what, tone = _OUTCOMES.get(each.outcome, (each.outcome, ""))
             reason = f": {each.reason}" if each.reason else ""
             steps.append(Step(each.at, f"{each.consumer} {what}{reason}", tone))
-        steps += [_decline(letter) for letter in self._declined]
+        steps += [step for letter in self._replayed for step in _replay(letter)]
         steps += [
             Step(each.created_at, f"Caused {each.event_type} in {each.channel}", "", each) for each in self.caused
         ]
@@ -183,6 +183,13 @@ def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
             )
         else:
             yield Step(record.due_at, "The poller may publish it", "next")
+
+
+def _replay(letter: ConsumerDeadLetter) -> Iterator[Step]:
+    if (letter.last_error or "").startswith("declined: later events"):
+        yield _decline(letter)
+    if letter.status == Status.PENDING:
+        yield Step(letter.updated_at, f"The replay waits for {letter.consumer}", "next")
 
 
 def _decline(letter: ConsumerDeadLetter) -> Step:

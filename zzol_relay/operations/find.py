@@ -152,7 +152,7 @@ class Events:
             complete=complete,
             undone=undone,
             audit_complete=self._audit.reaches_back(record.created_at, audited),
-            _declined=self._finder.declined(event_id, record.channel, given_up),
+            _replayed=self._finder.replayed(event_id, record.channel, given_up),
         )
 
     def _find_direct(self, event_id: uuid.UUID, entry_id: str, seconds: float) -> DirectEvent | None:

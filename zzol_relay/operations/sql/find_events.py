@@ -111,14 +111,14 @@ class EventFinder:
         rows = self._read(chosen.where(c.consumer.in_(consumers), c.event_id == event_id.bytes))
         return [Delivered(row.consumer, row.outcome, row.reason, row.processed_at) for row in rows]
 
-    def declined(self, event_id: uuid.UUID, channel: str, consumers: Sequence[str]) -> list[ConsumerDeadLetter]:
-        """The event's dead letters whose replay these consumers have declined. The inbox does not record that."""
+    def replayed(self, event_id: uuid.UUID, channel: str, consumers: Sequence[str]) -> list[ConsumerDeadLetter]:
+        """The event's replayed dead letters of these consumers. The inbox records neither a wait nor a decline."""
         if not consumers:
             return []
         c = self._db.tables.inbox_dead_letter.c
         chosen = select(*(column for column in c if column.name != "fields"))
         chosen = chosen.where(c.consumer.in_(consumers), c.channel == channel, c.event_id == event_id.bytes)
-        rows = self._read(chosen.where(c.replays > 0, c.last_error.startswith("declined: later events")))
+        rows = self._read(chosen.where(c.replays > 0))
         return [to_dead_letter(row, payload=False) for row in rows]
 
     def dead_letters_of_entry(self, text: str) -> list[ConsumerDeadLetter]:
