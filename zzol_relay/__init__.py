@@ -54,6 +54,7 @@ from zzol_relay.operations.process_health import Health, RelayStatus
 from zzol_relay.operations.republish import Republished
 from zzol_relay.operations.sql.retries import Retry
 from zzol_relay.operations.sql.statistics import Backlog
+from zzol_relay.operations.sql.undone import UndoneEvent
 from zzol_relay.outbox import sessions as _sessions  # noqa: F401 - adds listeners, which cannot wait for a Relay
 from zzol_relay.outbox.sql.writer import OutboxRecord
 from zzol_relay.subscriptions.shard import SubscriptionState
