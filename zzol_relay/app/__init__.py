@@ -13,6 +13,21 @@
 
 The outbox runs in threads. The hub, subscriptions and projections run on the application's event loop. So recording
 works in any server, with or without asyncio.
+
+To add a feature:
+
+1. Make a folder beside ``outbox``, with its design note in ``__init__.py``. Tables go into ``base/database/tables.py``,
+   with a migration.
+2. If it has jobs, problems or something to report, derive a class from ``Part``. Override only what you need.
+3. Construct it in ``Process._build``, which runs again after a fork, and add it to ``_parts``. Pass it the
+   ``ProcessContext`` of ``base/context.py``. If it must call the process back, use the protocols there.
+4. If it must be started or stopped, write that into ``Process._start_threads`` and ``Process._stop_parts``. The order
+   matters: consumers stop first, so that their events are still published. Then long jobs are interrupted, the outbox
+   sends what is queued, and the jobs end. The process deregisters, and the connections close last.
+5. Give users a method of ``Relay``.
+6. Add the folder to the import contracts in ``pyproject.toml``: to the layers, and to the list of features. Name each
+   import of another feature there, with its reason.
+7. Put its tests into a folder of the same name in ``tests``, and add it to the map in ``DESIGN.md``.
 """
 
 from zzol_relay.app.relay import Relay

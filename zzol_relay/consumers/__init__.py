@@ -10,20 +10,29 @@ An entry's path from Redis to the commit of your handler:
 2. ``shard_reader``: reads the entries of one shard. Only one process reads a shard at a time.
 3. ``scheduling``: puts each entry into its lane (a channel's queue), and forms batches from the ready lanes.
 4. ``runner``: takes a batch, has it handled, and passes its entries to ``acknowledgements`` after the commit.
-5. ``execution``: the batch's transaction, from top to bottom.
+   ``ConsumerRunner.start`` starts the tasks, and ``ConsumerRunner._work`` is the main loop.
+5. ``execution``: ``Execution._transact`` is the batch's transaction, from top to bottom.
 6. ``transactions``: deduplicates and orders the events inside that transaction.
 7. ``handler_calls``: calls your handler, with a session from ``sessions``. ``timeouts`` cancels it if it is too slow.
 
 Beside that path:
 
 - ``failures``: retries, dead letters and their replays.
-- ``data_loss``: recovers after the database or Redis has lost data.
+- ``data_loss``: recovers after the database or Redis has lost data. At first, skip it, each call of its
+  ``safeguards``, and all that mentions a shard's generation.
 - ``monitoring``: timings, spans and warnings.
 - ``webhooks``: consumers that send their events to a URL.
 - ``sql`` has the inbox and the dead letters, and ``redis`` has the groups and their leases.
 - ``state_machine``: a helper for your handlers.
 - ``undeclared_groups``: trims streams that have groups, but no consumer of the relay.
 - ``datetimes``: lets consumers run in tests with freezegun.
+
+**An event is not lost,** because its entry stays pending until after the commit. If the process dies before that, the
+database rolls back, and the next holder of the shard's lease takes the entry over.
+
+**It is not applied twice,** because its inbox row commits with your handler's changes. A transaction reads the inbox
+only after it has locked the lane's checkpoint, so it sees what any other process has committed for that lane. If a
+process loses its lease while its handler runs, the next one lets that lane wait, and goes on with the others.
 
 **An outage costs no attempt.** ``base/database/connections/errors.py`` lists what counts as one. A full Redis
 stops no consumer.
@@ -37,4 +46,13 @@ it fails in a new process before its backoff has ended.
 stores that id in the database, because a write to Redis would not be a part of the handler's transaction.
 
 ``docs/guides/consumers.md`` has the rules that users see: for shared transactions, timeouts and gaps.
+
+Terms:
+
+- lane: the queue of one channel's entries in this process. Events without a key are spread over 64 lanes.
+- lane batch: the next entries of one lane. A *batch* is the lane batches that share one transaction.
+- worker: one of ``consumer_concurrency`` tasks that run transactions. It is not the command ``zzol-relay worker``.
+- inbox: the table with the outcome of each handled event.
+- checkpoint: the last handled sequence of a lane. Its row is also the lane's lock.
+- pending: delivered by Redis, and not yet acknowledged by the consumer.
 """

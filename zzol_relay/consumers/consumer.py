@@ -1,4 +1,14 @@
-"""The declaration of a consumer: its name, stream, handler and policies."""
+"""The declaration of a consumer: its name, stream, handler and policies.
+
+To add an option, follow ``on_replay``:
+
+1. Add it to ``Consumer``, and check its value in ``__post_init__``.
+2. Take it, and explain it, in ``Relay.consumer`` and in ``django/consumers.py``. Webhooks have ``Relay.webhook`` and
+   ``server/webhooks.py``.
+3. Apply it. ``transactions/plan.py`` and ``transactions/sequence_check.py`` decide which events are handled,
+   ``failures/failure_policy.py`` what follows a failure, and ``shard_reader.py`` what is read.
+4. If all processes should agree on it, add it to ``operations/compared_settings.py``.
+"""
 
 from __future__ import annotations
 

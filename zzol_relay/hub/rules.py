@@ -1,4 +1,9 @@
-"""What clients may do in each stream, and which stream a channel's name means."""
+"""What clients may do in each stream, and which stream a channel's name means.
+
+A new rule is a field of ``Rules``. Give ``ServedStream`` in ``server/config.py`` the same field, for the file of
+``zzol-relay serve``. Apply it in ``hub/commands.py`` or ``hub/membership.py`` if it concerns a client's commands, and
+in ``hub/rooms`` if it concerns what clients get.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ The batching policy:
 2. The channels of a batch wait for each other, so a batch has only one under light load, and while handlers are slow
    or need their own commit.
 3. A consumer waits for more events only if it has ``linger``, or ignores them all: see ``deferred_lanes``.
+4. No further lane of a batch begins after 50 ms, after a failure, or after a handler that needs its own commit
+   (``Execution._may_share``). The remaining lanes go back to the front of the queue.
 
 A batch costs three statements, however many channels it has.
 """

@@ -1,7 +1,5 @@
 """The steps inside a consumer's transaction, which give each event its effect once and in order.
 
-The *inbox* is the table of handled event ids, for deduplication.
-
 1. ``adapter``: begins and commits the transaction, on a thread or in a greenlet.
 2. ``transaction``: locks the checkpoints, reads the inbox, follows the plan, and writes both. It uses the ``stores``.
 3. ``plan``: decides which events are applied, ignored, or wait for an earlier one. ``sequence_check`` has its rules.

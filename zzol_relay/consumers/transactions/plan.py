@@ -1,8 +1,6 @@
 """Plans what a consumer does with the next events of a lane, from the inbox state. No I/O.
 
 The plan assumes that each handler succeeds. A transaction follows it until one fails, or until its time is over.
-
-A lane's *checkpoint* is the last sequence that the consumer has handled in it.
 """
 
 from __future__ import annotations
