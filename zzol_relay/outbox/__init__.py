@@ -11,7 +11,7 @@ An event's path from ``record()`` to its stream, file by file:
 3. ``after_commit``: publishes the event right then, and has its row marked as published a moment later. ``waiters``
    lets the commit wait for that.
 4. ``poller``: claims the rows that are left, and publishes them in batches. ``ordering`` says which may go, and
-   ``outbox/sql/poller/claims.py`` changes the rows.
+   ``outbox/sql/poller/claim_query.py`` is the claim itself.
 5. ``delivery``: sends events to Redis and marks their rows, for both of them. It returns a ``delivery_result``.
 6. ``outbox/redis/publisher.py``: calls ``outbox/redis/publish.lua``, which adds each event once and in order.
 7. ``circuit_breaker``: suspends both while Redis is unavailable.

@@ -27,7 +27,8 @@ class Mode(StrEnum):
     NEXT = "next"
     """Publish if the event before it was the last one published in its channel."""
     HEAD = "head"
-    """Publish if no later event of the channel was published. The database has proven that no earlier one waits."""
+    """Publish if Redis has the channel up to ``follows``, and no later event. The database has proven that no earlier
+    one waits."""
     REPLAY = "replay"
     """An operator sends the event again. It need not be in order."""
     RESTORE = "restore"

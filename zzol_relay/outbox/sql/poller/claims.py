@@ -237,7 +237,7 @@ class ClaimStore:
         chosen: Any = self._db.tables.by_due(select(t.c.id, t.c.retry_count).where(*which))
 
         if not self._db.read("recover", chosen.limit(1)):
-            # A locking read that finds nothing is expensive; see ``claim_query``.
+            # A locking read that finds nothing is expensive; see ``scheduling/due_rows.py``.
             return []
 
         def work(connection: Connection) -> list[FailedAttempt]:
