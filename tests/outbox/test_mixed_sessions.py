@@ -8,9 +8,11 @@ from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
+from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, TABLES
 from tests.support.outbox import column, execute
 from zzol_relay import RecordingError
+from zzol_relay.embedded import DatabaseServer
+from zzol_relay.outbox.sql.sequences import Sequences
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -126,3 +128,32 @@ async def test_an_outer_transaction_holds_the_channel_after_the_commit_of_its_se
             commit(producer, engine)
     commit(producer, engine)
     assert types(engine) == ["async", "sync"]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.slow
+async def test_a_server_that_rolls_back_at_a_lock_timeout_keeps_the_waiters_data(make_engine, make_relay, monkeypatch):
+    try_lock = Sequences.try_lock
+
+    def commit_after_first_attempt(*arguments):
+        is_locked = try_lock(*arguments)
+        holder.commit()
+        return is_locked
+
+    with DatabaseServer(kind="mariadb", options=["innodb-rollback-on-timeout"]) as server:
+        own = make_engine(server.url)
+        TABLES.metadata.create_all(own)
+        execute(own, "CREATE TABLE move (id INT PRIMARY KEY)")
+        relay = make_relay(own, worker=False, mode="polling", start=False)
+        with Session(own) as holder, Session(own) as waiter, waiter.begin():
+            relay.record(holder, "room:A", "first")
+            with pytest.raises(RecordingError, match="another Session"):
+                commit(relay, own)
+            monkeypatch.setattr(Sequences, "try_lock", commit_after_first_attempt)
+            waiter.execute(text("INSERT INTO move VALUES (1)"))
+            relay.record(waiter, "room:A", "second")
+        assert types(own) == ["first", "second"]
+        assert column(own, "SELECT id FROM move") == [1]
+        relay.stop()
+        own.dispose()

@@ -84,9 +84,12 @@ class Sequences:
     def try_lock(self, connection: Connection, channel: str) -> bool:
         """Lock the channel, unless another transaction holds it. Not for SQLite."""
         table = connection.dialect.identifier_preparer.format_table(self._counters)
-        statement = f"{on_latest(connection)}SELECT last_sequence FROM {table} WHERE channel = %s FOR UPDATE NOWAIT"
+        statement = f"{on_latest(connection)}SELECT last_sequence FROM {table} WHERE channel = %s FOR UPDATE"
+        if connection.exec_driver_sql("SELECT @@innodb_rollback_on_timeout").scalar():
+            # A failed NOWAIT would undo the application's transaction. Here a channel without a row counts as held.
+            return connection.exec_driver_sql(f"{statement} SKIP LOCKED", (channel,)).first() is not None
         try:
-            connection.exec_driver_sql(statement, (channel,)).close()
+            connection.exec_driver_sql(f"{statement} NOWAIT", (channel,)).close()
         except DBAPIError as error:
             if is_lock_timeout(error) or error_code(error) == _LOCKED_ON_MYSQL:
                 return False
