@@ -125,3 +125,13 @@ def test_events_reach_the_relay_from_a_session_in_another_database(
         own.dispose()
         tenant.dispose()
         database_server.drop_database(tenant.url.database)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_record_at_commit_ignores_a_translation_of_the_relays_own_database(engine, producer):
+    translating = engine.execution_options(schema_translate_map={engine.url.database: "tenant"})
+    with Session(translating) as session, session.begin():
+        producer.record_at_commit(session, "room:A", "t")
+        session.execute(text("SELECT 1"))
+    assert column(engine, "SELECT event_type FROM zzol_outbox_event") == ["t"]

@@ -105,6 +105,7 @@ def _unchecked(connection: Connection) -> str:
 def _event_ids(connection: Connection, find: Select[bytes], row_ids: Sequence[int]) -> set[uuid.UUID]:
     event_ids: set[uuid.UUID] = set()
     for some in batched(row_ids, _MAX_IDS):
-        found = connection.scalars(find, {"ids": some})
+        # The INSERT and the DELETE are sent as text, so the application's map does not apply to them either.
+        found = connection.scalars(find, {"ids": some}, execution_options={"schema_translate_map": None})
         event_ids.update(uuid.UUID(bytes=bytes(event_id)) for event_id in found)
     return event_ids
