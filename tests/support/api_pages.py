@@ -44,15 +44,15 @@ _EVERY_DAY = {
 """The methods that the class ``Relay`` begins with, and what each is for."""
 
 _TOOLS = {
-    "relay.retries": "retries.Retries",
-    "relay.dead_letters": "dead_letters.DeadLetters",
-    "relay.undone_events": "undone.UndoneEvents",
-    "relay.pauses": "pauses.Pauses",
-    "relay.events": "find.Events",
-    "relay.clients": "clients.Clients",
-    "relay.republish": "republish.Republisher",
+    "relay.retries": "operations.retries.Retries",
+    "relay.dead_letters": "dead_letters.api.DeadLetters",
+    "relay.undone_events": "operations.undone.UndoneEvents",
+    "relay.pauses": "operations.pauses.Pauses",
+    "relay.events": "operations.find.Events",
+    "relay.clients": "operations.clients.Clients",
+    "relay.republish": "operations.republish.Republisher",
 }
-"""The attributes of a relay, and their classes below ``zzol_relay.operations``."""
+"""The attributes of a relay, and their classes below ``zzol_relay``."""
 
 _FIELDS_ELSEWHERE = {"Settings": "settings-of-a-relay", "Limits": "limits-of-the-hub"}
 """docs/reference/settings.md explains their fields, under these headings."""
@@ -111,7 +111,7 @@ def _tools() -> str:
         "A relay has these as attributes. `relay.consumer_dead_letters` has the methods of `relay.dead_letters`.",
     ]
     for attribute, path in _TOOLS.items():
-        module, _, name = f"zzol_relay.operations.{path}".rpartition(".")
+        module, _, name = f"zzol_relay.{path}".rpartition(".")
         tool = find(module, name)
         parts += [f"### {attribute}", _code(f"class {name}"), _markdown(tool.docstring)]
         parts += _methods(tool, attribute, level=4)
