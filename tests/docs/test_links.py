@@ -95,7 +95,9 @@ def can_be_found(path: str, heading: str | None) -> bool:
     return f"{path}#{heading}" in moved or exists(page, heading) or (page.exists() and heading in old_anchors(page))
 
 
-@pytest.mark.parametrize("commit", ["67d8c99", "de7ad2b", "6119e17", "3b558b3"], ids=["1.3", "1.4", "1.5", "1.6"])
+@pytest.mark.parametrize(
+    "commit", ["67d8c99", "de7ad2b", "6119e17", "3b558b3", "b073249"], ids=["1.3", "1.4", "1.5", "1.6", "1.7"]
+)
 def test_what_an_installed_release_names_still_exists(commit, tmp_path):
     """Teams keep the alerts, runbooks and files that ``init`` of a release has written, and read its errors."""
     if not check_out(commit, tmp_path):
