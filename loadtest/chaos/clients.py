@@ -33,6 +33,7 @@ from websockets.exceptions import WebSocketException
 from loadtest.chaos.http_bridge import http_bridge
 from loadtest.chaos.pages import PAGES, Page
 from loadtest.chaos.players import PLAYERS, Player
+from loadtest.chaos.sdk_client import SdkClient
 from loadtest.chaos.shared import (
     BUSY_ROOMS,
     CALM,
@@ -162,7 +163,7 @@ async def _run_client(
     position = await asyncio.to_thread(_position, engine, durable)
     await wait(rng.uniform(0.0, 1.0))
     token = TOKENS.issue(f"client-{number}", channels=listeners, lifetime=86_400) if number in _BY_SERVER else ""
-    client = centrifuge.Client(url, _ServerListener(listeners), token=token, max_reconnect_delay=_MAX_DELAY, proxy=None)
+    client = SdkClient(url, _ServerListener(listeners), token=token, max_reconnect_delay=_MAX_DELAY, proxy=None)
     for channel, listener in () if token else listeners.items():
         state = get_state if channel == durable and number % 3 else None
         await client.new_subscription(channel, listener, max_resubscribe_delay=_MAX_DELAY, get_state=state).subscribe()
