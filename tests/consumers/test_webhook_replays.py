@@ -6,13 +6,14 @@ from contextlib import closing
 import pytest
 
 from tests.support.backend import SECRET, Backend
-from tests.support.consumers import FAST, add_replays, order
-from tests.support.databases import ON_ONE_DATABASE
+from tests.support.consumers import FAST, add_numbers, add_replays, hold, order
+from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import column
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.redis.keys import shard_of
 from zzol_relay.consumers.shard_reader import ShardReader
+from zzol_relay.embedded import DatabaseServer
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -175,3 +176,25 @@ def test_a_live_event_gets_its_turn_between_replays_while_all_workers_are_busy(e
     may_end[3].set()
     wait_until(lambda: len(backend.accepted) == 5)
     assert backend.of(f"orders:{A}") == [10, 2, 11]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.slow
+def test_a_locked_channel_stops_no_other_if_a_lock_timeout_rolls_back(make_engine, start, backend, redis_client):
+    backend.go_on.set()
+    channels = [name for name in "ABCDEFGH" if shard_of(f"orders:{name}", 2) == 0]
+    locked, *others = channels
+    with DatabaseServer(kind="mariadb", options=["innodb-rollback-on-timeout"]) as server:
+        own = make_engine(server.url)
+        TABLES.metadata.create_all(own)
+        with own.connect().execution_options(isolation_level="READ COMMITTED") as replay:
+            hold(replay, locked)
+            for channel in channels:
+                add_numbers(redis_client, channel, [1, 2])
+            relay = start(own, max_attempts=1)
+            wait_until(lambda: all(backend.of(f"orders:{channel}") == [1, 2] for channel in others))
+            assert backend.of(f"orders:{locked}") == []
+        wait_until(lambda: backend.of(f"orders:{locked}") == [1, 2])
+        relay.stop()
+        own.dispose()
