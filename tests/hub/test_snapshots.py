@@ -177,12 +177,17 @@ async def test_the_snapshot_of_a_consumer(direct, engine, make_relay, redis_clie
 
 
 @pytest.fixture
-def scorer(engine, relay_tables, make_relay, redis_client, monkeypatch):
+def consumer_name():
+    return ""
+
+
+@pytest.fixture
+def scorer(engine, relay_tables, make_relay, redis_client, monkeypatch, consumer_name):
     """A relay whose consumer defers ignored events for ever, and never finishes the others."""
     monkeypatch.setattr("zzol_relay.consumers.scheduling.deferred_lanes.DEFER_SECONDS", 3600)
 
     def declare(**options):
-        relay = make_relay(engine, [Stream(name="room", groups=True)], start=False)
+        relay = make_relay(engine, [Stream(name="room", groups=True)], start=False, consumer_name=consumer_name)
 
         @relay.consumer("scores", stream="room", **options)
         def keep(session, event):
@@ -285,6 +290,16 @@ async def test_the_types_of_a_new_member_count_at_once(types, sequence, beats_fi
         assert await joins.take() == [0]
     process_of(scorer.declare(types=types)).beat()
     assert await joins.take() == [sequence]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("consumer_name", ["fixed", "web:1"])
+async def test_the_types_of_a_process_that_waits_for_its_name_count_at_once(joins, scorer):
+    assert await joins.take(16) == [1] * 16
+    with scorer.declare(types=["chat"]) as successor:
+        process_of(successor).beat()
+        assert await joins.take() == [0]
 
 
 @pytest.mark.extended
