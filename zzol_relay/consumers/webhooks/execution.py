@@ -247,7 +247,13 @@ class WebhookExecution:
 
     async def _deliver(self, batches: list[LaneBatch]) -> list[LaneResult]:
         began = time.monotonic()
-        parts = await self._on_pool(functools.partial(self._select, batches))
+        try:
+            parts = await self._on_pool(functools.partial(self._select, batches))
+        except LaneHeldError:
+            # The server has rolled back, and any of the lanes may be the held one. With a limit, each goes separately.
+            kind = FailureKind.HELD if len(batches) == 1 else None
+            limit = self._settings.consumer_batch
+            return [LaneResult(batch, kind, alone=batch.alone, limit=batch.limit or limit) for batch in batches]
         results = [await self._after_invalid(part.result.batch, part.invalid) for part in parts if part.invalid]
         parts = [part for part in parts if not part.invalid]
         sent = [part for part in parts if part.events]
