@@ -285,7 +285,7 @@ async def test_the_types_of_a_new_member_count_at_once(types, sequence, beats_fi
     members = f"{key('A')}:group:scores:members"
     ((_, lease_end),) = redis_client.zrange(members, 0, -1, withscores=True)
     # This token sorts last, so the shard stays with its reader.
-    redis_client.zadd(members, {"z": lease_end + 50_000})
+    redis_client.zadd(members, {"z-auto": lease_end + 50_000})
     if not beats_first:
         assert await joins.take() == [0]
     process_of(scorer.declare(types=types)).beat()

@@ -22,6 +22,7 @@ from zzol_relay.base.context import DeploymentCache
 from zzol_relay.base.deployment.sql.heartbeat import Failing, HeldChannels
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.redis.keys import AUTO_NAMED_SUFFIX
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
@@ -96,6 +97,8 @@ class ConsumerRunner:
         self._watching = asyncio.Lock()
         # Tokens sort by age: the oldest member keeps its shards when others join.
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
+        if not context.settings.consumer_name:
+            token += AUTO_NAMED_SUFFIX
         self._shards = tuple(ShardReader(context, shard, token, self._linger, flow=self) for shard in shards)
         self._batch_done = asyncio.Event()
         self._to_refill = {key: asyncio.Event() for key in self._groups}

@@ -19,6 +19,9 @@ from redis.crc import key_slot
 
 T = TypeVar("T")
 
+AUTO_NAMED_SUFFIX = "-auto"
+"""Ends the token of a consumer group's member that has no ``consumer_name``. No successor has to wait for its name."""
+
 _STREAM_KEY = re.compile(r"(?P<prefix>[^{}]+):\{(?P<stream>[^{}]+):(?P<shard>\d+)(\.\d+)?\}\Z")
 _CELLS = 64
 """A shard's slot is within this fraction of all slots from the ideal position."""

@@ -2,7 +2,7 @@
 
 Snapshots share one reading of the heartbeats. A stale one could make a client miss an event of a type that a new
 process handles. But a process joins a shard's members in Redis before it reads there, so a change of the members ends
-the reuse.
+the reuse. A process that waits for a member's ``consumer_name`` has not joined yet, so such a member rules out reuse.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.instances import Instance, heartbeat_timeout, read_instances
+from zzol_relay.base.redis.keys import AUTO_NAMED_SUFFIX
 
 _DENIED = (1142, 1143)
 """The user lacks the privilege for a table, or for a column."""
@@ -74,7 +75,8 @@ class ConsumerTypes:
         """Record the members that a shard has now. None means that they are unknown, and counts as a change."""
         now = time.monotonic()
         last = self._memberships.get((key, consumer))
-        since = last.since if last is not None and last.tokens == tokens else now
+        is_auto_named = all(token.endswith(AUTO_NAMED_SUFFIX.encode()) for token in tokens or ())
+        since = last.since if is_auto_named and last is not None and last.tokens == tokens else now
         membership = Membership(consumer, tokens or frozenset(), since, now)
         self._memberships[key, consumer] = membership
         return membership
