@@ -145,6 +145,8 @@ class _Watch:
                 # The reply to COMMIT may be unread, and Django would go on using the connection.
                 self._wrapper.close()
             raise
+        finally:
+            self._forget_locks()
         if self._recorded is not None and self._wrapper.vendor == "sqlite":
             running_relay(self._wrapper.alias)
         self._report(outer=False)
@@ -162,7 +164,12 @@ class _Watch:
     def _rollback(self) -> None:
         self._wrapper.validate_no_atomic_block()
         self._end()
+        self._forget_locks()
         self._wrapper.rollback()
+
+    def _forget_locks(self) -> None:
+        if self._recorded is not None:
+            self._recorded.held_channels.release()
 
     def _begin_block(self) -> Any:
         # The block before this one has ended unnoticed if it had no savepoint.

@@ -5,6 +5,7 @@ An event's path from ``record()`` to its stream, file by file:
 1. ``recorder``: checks the event. ``outbox/sql/writer.py`` adds its row in your transaction, with a number from
    ``outbox/sql/sequences.py``. ``repeated_ids`` explains an id that was used before. ``unflushed_keys`` warns of a
    channel such as ``room:None``, and ``loop_locks`` refuses a lock that would deadlock an event loop.
+   ``lock_waits`` warns of a channel that stays locked while others wait.
 2. ``transactions``: finds out whether that transaction was committed. ``sessions`` tells it how a Session has ended,
    and ``routed_sessions`` refuses one that has written your data on another connection. ``missing_commit`` warns of one
    that records after its last commit. Both track statements with ``writes``.

@@ -15,16 +15,19 @@ from weakref import WeakKeyDictionary, WeakSet
 from sqlalchemy import Connection
 
 from zzol_relay.base.background.event_loop import has_greenlets_for_threads
+from zzol_relay.base.database.driver_private import has_unsent_bytes
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.base.log import get_logger
+from zzol_relay.outbox.sql.session_activity import is_active, session_id
 
 _log = get_logger("zzol_relay.recorder")
 
-_RETRY_INTERVAL_SECONDS = 0.05
-_ASYNC_HOLDER_TIMEOUT_SECONDS = 0.1
-"""The holder's ROLLBACK may be on its way to the server, and that needs no loop."""
-_SYNC_HOLDER_TIMEOUT_SECONDS = 1.0
-"""Its task may have passed that Session to a thread, which can commit while the loop is blocked."""
+_ATTEMPT_TIMEOUT_SECONDS = 0.1
+"""Each attempt waits on the server, which grants a free lock at once, and detects ordinary deadlocks."""
+_IDLE_HOLDER_TIMEOUT_SECONDS = 1.0
+"""The holder's task may have passed its Session to a thread, which can commit while the loop is blocked."""
+_ACTIVE_HOLDER_TIMEOUT_SECONDS = 10.0
+"""While that thread runs statements. One of them may itself wait for a transaction of this loop."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -41,14 +44,15 @@ _loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Loop] = WeakKeyDictionary(
 class LoopLocks:
     """The channels of one transaction, if it runs on an event loop. One instance per transaction.
 
-    ``try_lock(connection, channel)`` locks a channel without waiting, and returns whether it could.
+    ``try_lock(connection, channel, timeout)`` locks a channel, and returns whether it could in that time.
     """
 
-    def __init__(self, connection: Connection, try_lock: Callable[[Connection, str], bool]) -> None:
+    def __init__(self, connection: Connection, try_lock: Callable[[Connection, str, float], bool]) -> None:
         self._connection = connection
         self._try_lock = try_lock
         self._is_async = connection.dialect.is_async
         self._channels: set[str] = set()
+        self._session_id: int | None = None
         self.is_committing = False
         """Whether its next command is the COMMIT. Others may wait for that."""
 
@@ -60,32 +64,55 @@ class LoopLocks:
             return
         _note_use(loop, is_async=self._is_async)
         if not self._is_async:
+            self._session_id = session_id(self._connection)
             for channel in sorted(channels):
-                holder = next((each for each in loop.holders if each._blocks(self._connection, channel)), None)
-                if holder is not None:
-                    self._lock_or_refuse(channel, holder)
+                if self._holders(loop, channel):
+                    self._lock_or_refuse(loop, channel)
         loop.holders.add(self)
         self._channels.update(channels)
 
     def _blocks(self, waiter: Connection, channel: str) -> bool:
-        if channel not in self._channels or self.is_committing or self._connection is waiter:
+        """Whether this transaction has asked for the channel, and may need the loop to release it."""
+        if channel not in self._channels or self._connection is waiter or not self._connection.in_transaction():
             return False
-        return self._connection.in_transaction()
+        return not self.is_committing or self._has_unsent_commit()
 
-    def _lock_or_refuse(self, channel: str, holder: LoopLocks) -> None:
-        timeout = _ASYNC_HOLDER_TIMEOUT_SECONDS if holder._is_async else _SYNC_HOLDER_TIMEOUT_SECONDS
-        deadline = time.monotonic() + timeout
-        # Only the server knows whether the holder still has the lock: it may have rolled the transaction back.
-        while not self._try_lock(self._connection, channel):
-            if not holder._blocks(self._connection, channel):
+    def _has_unsent_commit(self) -> bool:
+        """Before 0.23, uvloop sends nothing until the end of the loop's iteration."""
+        if not self._is_async or self._connection.invalidated:
+            return False
+        return has_unsent_bytes(self._connection.connection.driver_connection)
+
+    def _holders(self, loop: _Loop, channel: str) -> list[LoopLocks]:
+        return [each for each in loop.holders if each._blocks(self._connection, channel)]
+
+    def _lock_or_refuse(self, loop: _Loop, channel: str) -> None:
+        started_at = time.monotonic()
+        active_at = started_at
+        # Only the server knows whether a holder still has the lock: it may have rolled the transaction back.
+        while not self._try_lock(self._connection, channel, _ATTEMPT_TIMEOUT_SECONDS):
+            holders = self._holders(loop, channel)
+            if not holders:
                 return
-            if time.monotonic() > deadline:
-                kind = "an AsyncSession" if holder._is_async else "another Session"
-                raise RecordingError(
-                    f"{kind} on this event loop holds the channel {channel!r}, and cannot commit while this Session"
-                    " blocks the loop. Roll back. Use an AsyncSession here, or run the Session with asyncio.to_thread"
-                )
-            time.sleep(_RETRY_INTERVAL_SECONDS)
+            if all(each._is_async for each in holders):
+                raise _refusal(channel, "an AsyncSession")
+            now = time.monotonic()
+            if now - active_at < _IDLE_HOLDER_TIMEOUT_SECONDS:
+                continue
+            if now - started_at > _ACTIVE_HOLDER_TIMEOUT_SECONDS or not self._is_any_active(holders):
+                raise _refusal(channel, "another Session")
+            active_at = now
+
+    def _is_any_active(self, holders: list[LoopLocks]) -> bool:
+        """We block the loop, so a Session that runs statements now is on a thread."""
+        return any(is_active(self._connection, each._session_id) for each in holders if each._session_id is not None)
+
+
+def _refusal(channel: str, holder: str) -> RecordingError:
+    return RecordingError(
+        f"{holder} on this event loop holds the channel {channel!r}, and cannot commit while this Session"
+        " blocks the loop. Roll back. Use an AsyncSession here, or run the Session with asyncio.to_thread"
+    )
 
 
 def _running_loop() -> _Loop | None:
@@ -110,5 +137,6 @@ def _note_use(loop: _Loop, *, is_async: bool) -> None:
         loop.has_warned = True
         _log.warning(
             "a Session and an AsyncSession record on one event loop. If they meet in a channel, the Session's"
-            " transaction fails. Use only AsyncSession on the loop, or run the Session with asyncio.to_thread"
+            " transaction fails. Use only AsyncSession on the loop, or run the Session with asyncio.to_thread."
+            " With TLS to the database, uvloop must be 0.23 or later, or the loop can freeze instead"
         )

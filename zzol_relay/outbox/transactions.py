@@ -20,6 +20,7 @@ from zzol_relay.base.database.connections.interrupted import discarding_if_inter
 from zzol_relay.base.database.connections.last_command import last_command
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.interruptions import is_interruption
+from zzol_relay.outbox.lock_waits import HeldChannels
 from zzol_relay.outbox.loop_locks import LoopLocks
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_id
@@ -53,6 +54,7 @@ class OpenTransaction:
     scheduled: ScheduledStore
     waiting: WaitingEvents
     loop_locks: LoopLocks
+    held_channels: HeldChannels
     will_publish: Callable[[], bool]
     on_commit: Callable[[list[OutgoingEvent], bool], None]
     discard: Callable[[], object]
@@ -89,8 +91,9 @@ class OpenTransaction:
         # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order. The sort
         # keeps the order of events within a channel.
         in_order = sorted(events, key=lambda row: row.event.channel)
-        self.loop_locks.before_lock({row.event.channel for row in events if row.event.ordered})
-        self._shared_inserts += self.writer.insert(self.connection, in_order, leased=leased)
+        with self.held_channels.acquiring(in_order) as channels:
+            self.loop_locks.before_lock(channels)
+            self._shared_inserts += self.writer.insert(self.connection, in_order, leased=leased)
 
     def add(self, events: list[OutgoingEvent], write: Callable[[], None]) -> None:
         """Call ``write``, which writes these events to the database."""
@@ -106,8 +109,9 @@ class OpenTransaction:
         """Write a scheduled event. Its channel stays locked until the commit, like that of any other event."""
         undisturbed = self._nothing_happened()
         if row.event.ordered and not self._holds_lock(row.event.channel):
-            self.loop_locks.before_lock([row.event.channel])
-            self.scheduled.lock_channel(self.connection, row.event.channel)
+            with self.held_channels.acquiring([row]) as channels:
+                self.loop_locks.before_lock(channels)
+                self.scheduled.lock_channel(self.connection, row.event.channel)
         self.scheduled.add(self.connection, row, at)
         self._remember_locks([row])
         may_be_interleaved = self.connection.dialect.is_async

@@ -116,6 +116,15 @@ def socket_of(driver: Any) -> Any:
     return getattr(driver, "_sock", None)
 
 
+def has_unsent_bytes(driver: Any) -> bool:
+    """Whether a command of aiomysql or asyncmy is still in the event loop's write buffer. False if that is unknown."""
+    for name in _TRANSPORTS.values():
+        if writer := getattr(driver, name, None):
+            transport = writer.transport if isinstance(writer, asyncio.StreamWriter) else writer
+            return not transport.is_closing() and bool(transport.get_write_buffer_size())
+    return False
+
+
 @functools.cache
 def _warn_of_hidden_socket(library: str) -> None:
     reason = str(unsupported(library, _TRANSPORTS[library]))

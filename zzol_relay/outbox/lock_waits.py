@@ -1,0 +1,90 @@
+"""Warns when a transaction waits for a channel that another one of this process has held for seconds.
+
+The holder may need a thread or an event loop that the waiters occupy. The server sees no deadlock then, so the process
+freezes until the lock timeout. Transactions only note their locks in memory, and a background thread checks them.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from weakref import WeakValueDictionary
+
+from sqlalchemy import Transaction
+
+from zzol_relay.base.log import get_logger
+from zzol_relay.outbox.ordering import OutgoingEvent
+
+_log = get_logger("zzol_relay.recorder")
+
+_LONG_LOCK_SECONDS = 3.0
+
+
+@dataclasses.dataclass(slots=True, weakref_slot=True)
+class _ChannelLock:
+    event_type: str
+    locked_at: float
+    transaction: Transaction | None
+    was_reported: bool = False
+
+
+class LockWaits:
+    """Which channels the transactions of one relay hold and wait for. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.latest: WeakValueDictionary[str, _ChannelLock] = WeakValueDictionary()
+        """The latest lock of each channel. Its transaction may have ended."""
+        self.waiting: dict[HeldChannels, set[str]] = {}
+
+    def warn_of_long_locks(self) -> None:
+        """Warn at most once per lock, and once per call."""
+        for channels in self.waiting.copy().values():
+            for channel in channels:
+                lock = self.latest.get(channel)
+                if lock is None or lock.was_reported:
+                    continue
+                seconds = time.monotonic() - lock.locked_at
+                is_held = lock.transaction is not None and lock.transaction.is_active
+                if is_held and seconds >= _LONG_LOCK_SECONDS:
+                    lock.was_reported = True
+                    _warn(channel, lock.event_type, seconds)
+                    return
+
+
+class HeldChannels:
+    """The channels that one transaction has locked."""
+
+    def __init__(self, waits: LockWaits, get_transaction: Callable[[], Transaction | None]) -> None:
+        self._waits = waits
+        self._get_transaction = get_transaction
+        self._locks: dict[str, _ChannelLock] = {}
+
+    @contextmanager
+    def acquiring(self, rows: Sequence[OutgoingEvent]) -> Iterator[Collection[str]]:
+        """Yields the ordered channels of these events, which the block must lock."""
+        event_types = {row.event.channel: row.event.type for row in reversed(rows) if row.event.ordered}
+        channels = {channel for channel in event_types if channel not in self._locks}
+        self._waits.waiting[self] = channels
+        try:
+            yield event_types
+        finally:
+            self._waits.waiting.pop(self, None)
+        for channel in channels:
+            held = _ChannelLock(event_types[channel], time.monotonic(), self._get_transaction())
+            self._locks[channel] = held
+            self._waits.latest[channel] = held
+
+    def release(self) -> None:
+        """Call this at the end of a transaction that SQLAlchemy does not manage."""
+        self._locks.clear()
+
+
+def _warn(channel: str, event_type: str, seconds: float) -> None:
+    _log.warning(
+        "a transaction of this process has locked a channel for seconds, and another one waits for it. Commit right"
+        " after record(), or use record_at_commit(). A FastAPI dependency that commits also needs scope='function':"
+        " see docs/guides/embedding.md#commit-in-a-dependency",
+        extra={"channel": channel, "event_type": event_type, "seconds": round(seconds, 1)},
+    )
