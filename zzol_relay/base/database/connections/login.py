@@ -1,10 +1,12 @@
 """Opens one connection with PyMySQL or mysqlclient, with the TLS that its arguments ask for.
 
-Both drivers go on without TLS if the server does not offer it, and PyMySQL has no ``ssl_mode``.
+PyMySQL has no ``ssl_mode``. If the server offers no TLS, mysqlclient and PyMySQL 1.1 go on without it. PyMySQL 1.2 does
+so only if it has no TLS argument.
 """
 
 from __future__ import annotations
 
+import functools
 import re
 import ssl
 from collections.abc import Callable, Mapping
@@ -31,6 +33,8 @@ _ENGINE_HINTS = {
     "CERTIFICATE_VERIFY_FAILED": "name the file of its authority in your engine's TLS arguments",
 }
 _TLS_NAME = re.compile("(^|_|use|require)(ssl|tls)", re.IGNORECASE)
+_PYMYSQL_PREFERS_TLS = pymysql.VERSION[:2] >= (1, 2)
+_SOURCES_OF_TLS_FILES = ("ssl", "ssl_key_password", "read_default_file", "read_default_group")
 
 
 def tls_context(mode: str, files: Mapping[str, Any]) -> ssl.SSLContext:
@@ -61,6 +65,9 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
         raise ConfigurationError(f"engine: ssl_mode must be one of {', '.join(MODES)}")
     if mode == "DISABLED":
         keywords["ssl_disabled"] = True
+    elif mode == "PREFERRED" and _PYMYSQL_PREFERS_TLS and keywords.keys().isdisjoint(_SOURCES_OF_TLS_FILES):
+        # The driver's default needs no second handshake. A server logs each aborted one.
+        refuse_tls_arguments(keywords, "beside ssl_mode")
     elif mode is not None:
         files = {**keywords.get("ssl", {}), "key_password": keywords.pop("ssl_key_password", "")}
         # With ssl_ca or the like, PyMySQL would drop the context.
@@ -71,7 +78,7 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
             raise pymysql.OperationalError(
                 CR.CR_SSL_CONNECTION_ERROR, f"a file for TLS cannot be used: {error}"
             ) from None
-        connect = connect if mode == "PREFERRED" else EncryptedConnection
+        connect = functools.partial(_with_tls_if_offered, connect) if mode == "PREFERRED" else EncryptedConnection
     else:
         _normalize_tls_arguments(keywords)
     try:
@@ -127,6 +134,16 @@ def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
     if isinstance(keywords.get("ssl"), bool | str):
         wanted = read_ssl_switch(keywords.pop("ssl"))
         keywords |= {"ssl": tls_context("REQUIRED", {})} if wanted else {}
+
+
+def _with_tls_if_offered(connect: Callable[..., Any], /, **keywords: Any) -> Any:
+    """Connect again without TLS if the server offers none. A failed handshake has another error code, and is raised."""
+    try:
+        return connect(**keywords)
+    except pymysql.OperationalError as error:
+        if error.args[:1] != (CR.CR_SSL_CONNECTION_ERROR,):
+            raise
+    return connect(**{**keywords, "ssl_disabled": True})
 
 
 def _with_password(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
