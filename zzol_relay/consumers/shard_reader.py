@@ -30,6 +30,7 @@ from zzol_relay.consumers.data_loss.safeguards import Safeguards
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.scheduling.batching import Linger
+from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.scheduling.lanes import lane_of
 from zzol_relay.consumers.sql.groups import GroupStore
 
@@ -79,6 +80,7 @@ class ShardReader:
         self._number = shard.number
         self._token = token
         self._lanes = context.lanes
+        self._drain = ShardDrain(context.lanes, group.key)
         self._linger = linger
         self._flow = flow
         self._settings = settings
@@ -131,6 +133,8 @@ class ShardReader:
             self._lanes.drop_shard(self.group.key)
             await self.group.leave(self._token, self._lease_number)
             raise
+        finally:
+            self._drain.reset()
 
     async def _read(self) -> None:
         await self._ensure_group()
@@ -154,8 +158,8 @@ class ShardReader:
             await self._resume()
             await self._take_over(0.0)
             self._deliveries = {}
-            await self._read_new_entries()
-            if not self._should_read:
+            is_handover = await self._read_until_handover()
+            if is_handover or not self._should_read:
                 # A transaction may end before its batch does. The first entry stays counted, or two processes could
                 # hand a crashing handler to each other for ever.
                 await self.refund(self._lanes.idle_entries(self.group.key, running=1))
@@ -170,7 +174,7 @@ class ShardReader:
     async def _finish_requests(self) -> None:
         """Keep the lease until the live requests have ended. No lock keeps another process out of their channels."""
         self._deliveries |= self._lanes.drop_shard(self.group.key)
-        while self._has_lease and self._lanes.is_handling(self.group.key):
+        while self._has_lease and self._lanes.running(self.group.key):
             self._report_alive()
             await asyncio.sleep(self._poll_seconds / 10)
 
@@ -187,19 +191,27 @@ class ShardReader:
             self._deliveries |= self._lanes.drop_shard(self.group.key)
             self._generation = self.group.generation
 
-    async def _read_new_entries(self) -> None:
+    async def _read_until_handover(self) -> bool:
+        """Returns False if the lease has ended before, or must end."""
+        while await self._read_new_entries():
+            if not self._consumer.webhook or await self._drain.attempt(self._report_alive):
+                return True
+        return False
+
+    async def _read_new_entries(self) -> bool:
+        """Returns True when it is time to hand the shard over, and False if the lease has ended, or must end."""
         last = await self.group.last_read()
         is_announced = False
-        while self._should_read:
+        while self._drain.poll() or self._should_read:
             started = time.monotonic()
             if not await self._wait_for_lanes():
-                return
+                return False
             async with self._linger.read() if is_announced else contextlib.nullcontext():
                 # Redis would take 0 for no limit.
                 max_entries = max(1, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free))
                 received = await self.group.read(self._token, self._lease_number, max_entries)
                 if received is None:
-                    return
+                    return False
                 self._add(received)
             if received:
                 last = received[-1].id
@@ -212,6 +224,7 @@ class ShardReader:
                 # In this loop and not in another task: entries must be added in order.
                 await self._take_over(self._settings.consumer_idle)
             self._report_alive(time.monotonic() - started)
+        return True
 
     async def refill(self) -> bool:
         """Fetch entries that did not fit into the lanes' buffer. False if they need none."""
@@ -396,6 +409,8 @@ class ShardReader:
         while self._may_continue() and (self._lanes.buffer.free <= 0 or self._flow.is_paused()):
             # The handlers may wait for the database. This loop is not stuck.
             self._report_alive()
+            # Suspended lanes may be what fills the buffer.
+            self._drain.poll()
             await self._flow.wait_until_free()
         return self._may_continue()
 

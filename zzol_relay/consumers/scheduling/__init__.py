@@ -8,4 +8,5 @@
 6. ``retry_slots``: keeps retries from taking all workers. A *retry slot* is the right to use one for a retry.
 7. ``crash_isolation``: runs entries that may have crashed a process one at a time.
 8. ``own_channels``: the channels whose replays this process may send to a webhook.
+9. ``drain``: lets a webhook's requests end before their shard moves.
 """

@@ -100,6 +100,7 @@ class Lanes:
         # Lanes whose delay has ended, until they are taken.
         self._retrying: set[str] = set()
         self._retry_slots: RetrySlots[Lane] = RetrySlots(workers)
+        self._suspended: dict[str, Callable[[str], bool]] = {}
         self._ignores = ignores
         # Together, deferred lanes use no more of the buffer than one lane may.
         self._deferred = DeferredLanes(min(depth, _FULL_BATCH_ENTRIES))
@@ -151,10 +152,21 @@ class Lanes:
                     self._after_change(lane)
         return dropped
 
-    def is_handling(self, stream_key: str) -> bool:
-        """Whether a batch of this shard is running, also after ``drop_shard``."""
+    def running(self, stream_key: str) -> set[str]:
+        """The lanes in which a batch of this shard is running, also after ``drop_shard``."""
         with self._lock:
-            return any(lane.taken and lane.taken_from == stream_key for lane in self._lanes.values())
+            return {lane.name for lane in self._lanes.values() if lane.taken and lane.taken_from == stream_key}
+
+    def suspend(self, stream_key: str, is_suspended: Callable[[str], bool]) -> None:
+        """Let ``take`` skip these lanes of a shard, and resume its others."""
+        with self._lock:
+            self._suspended[stream_key] = is_suspended
+            self._requeue()
+
+    def resume(self, stream_key: str) -> None:
+        with self._lock:
+            if self._suspended.pop(stream_key, None):
+                self._requeue()
 
     def idle_entries(self, stream_key: str, *, running: int | None = None) -> list[Received]:
         """The entries of a shard that no transaction is handling. Of a batch, at most ``running`` count as handled."""
@@ -183,7 +195,8 @@ class Lanes:
             try:
                 while self._queue:
                     lane = self._queue.popleft()
-                    if not (lane.items and lane.items[0].loaded):
+                    is_loaded = lane.items and lane.items[0].loaded
+                    if not is_loaded or (self._suspended and self._is_suspended(lane)):
                         lane.queued = False
                         continue
                     batch = self._next_lane_batch(lane, max_entries)
@@ -322,6 +335,14 @@ class Lanes:
                 lane.is_ahead = True
                 batches.append(batch)
             return batches
+
+    def _is_suspended(self, lane: Lane) -> bool:
+        is_suspended = self._suspended.get(lane.items[0].received.key)
+        return is_suspended is not None and is_suspended(lane.name)
+
+    def _requeue(self) -> None:
+        for lane in tuple(self._lanes.values()):
+            self._after_change(lane)
 
     def _may_defer(self, lane: Lane) -> bool:
         is_scheduled = lane.taken or lane.queued or lane.delayed or lane.name in self._retrying
