@@ -1,16 +1,18 @@
 """A webhook's replay never runs beside another request of its channel, and its failures are reported."""
 
 import threading
+import time
 from contextlib import closing
 
 import pytest
+from sqlalchemy.event import listen
 
 from tests.support.backend import SECRET, Backend
 from tests.support.consumers import FAST, add_numbers, add_replays, hold, order
 from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import column
 from tests.support.waiting import MAX_WAIT, wait_until
-from zzol_relay import Stream
+from zzol_relay import DeadLetterFilter, Stream
 from zzol_relay.base.redis.keys import shard_of
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.embedded import DatabaseServer
@@ -97,7 +99,7 @@ def test_a_shard_moves_only_after_its_live_requests(engine, start, backend, monk
     first.publish_sync(order(A, SLOW))
     wait_until(lambda: backend.requests)
     start()
-    wait_until(lambda: not runner(first)._lanes._lanes[f"orders:{A}"].items)
+    wait_until(lambda: not runner(first)._shards[1].keeps_lease)
     add_replays(engine, [(A, 2)])
     tries = []
     take_lease = ShardReader._take_lease
@@ -198,3 +200,88 @@ def test_a_locked_channel_stops_no_other_if_a_lock_timeout_rolls_back(make_engin
         wait_until(lambda: backend.of(f"orders:{locked}") == [1, 2])
         relay.stop()
         own.dispose()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("status", [429, 502, 503, None])
+def test_a_discard_by_filter_spares_replays_while_the_backend_is_down(status, engine, start, backend):
+    backend.answer = lambda events: status
+    add_replays(engine, [(A, 2), (A, 3), (A, 4)])
+    relay = start(reconnect_delay=0.01, reconnect_delay_max=0.02)
+    wait_until(relay.retries.list)
+    assert relay.retries.discard(DeadLetterFilter()) == 0
+    (retry,) = relay.retries.list()
+    assert retry.last_error.startswith("WebhookError: ")
+    assert relay.retries.discard([retry.id]) == 1
+    wait_until(lambda: 3 in sent(backend))
+    backend.answer = lambda events: 200
+    wait_until(lambda: backend.of(f"orders:{A}") == [3, 4])
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("status", "to_probes", "discarded"), [(502, 502, 0), (503, 200, 1)])
+def test_a_discard_by_filter_spares_a_live_event_only_in_an_outage(status, to_probes, discarded, start, backend):
+    backend.answer = lambda events: status if events else to_probes
+    relay = start()
+    relay.publish_sync(order(A, 2))
+    wait_until(relay.retries.list)
+    assert relay.retries.discard(DeadLetterFilter()) == discarded
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_other_channels_continue_while_a_moving_shard_waits_for_a_slow_request(start, backend):
+    first = start()
+    first.publish_sync(order(A, SLOW))
+    wait_until(lambda: backend.requests)
+    second = start()
+    wait_until(lambda: not runner(first)._shards[1].keeps_lease)
+    first.publish_sync(order(A, 2))
+    for number in (3, 4, 5):
+        first.publish_sync(order(B, number))
+        wait_until(lambda number=number: number in backend.of(f"orders:{B}"))
+    assert sent(backend) == [SLOW, 3, 4, 5]
+    backend.go_on.set()
+    wait_until(lambda: runner(second)._shards[1].keeps_lease and backend.of(f"orders:{A}") == [SLOW, 2])
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_shard_moves_although_slow_requests_always_overlap(start, backend, monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.drain._FIRST_TIMEOUT_SECONDS", 0.02)
+    seconds = {A: 0.13, B: 0.17, C: 0.23}
+
+    def answer(events):
+        for event in events:
+            name = event["channel"].removeprefix("orders:")
+            first.publish_sync(order(name, event["data"] + 1))
+            time.sleep(seconds[name])
+        return 200
+
+    backend.answer = answer
+    first = start(consumer_batch=1)
+    for name in seconds:
+        first.publish_sync(order(name, 0))
+    wait_until(lambda: backend.accepted)
+    second = start(consumer_batch=1)
+    wait_until(lambda: runner(second)._shards[1].keeps_lease)
+    before = len(backend.accepted)
+    wait_until(lambda: len(backend.accepted) > before + 3)
+    backend.answer = lambda events: 200
+    for name in seconds:
+        numbers = backend.of(f"orders:{name}")
+        assert numbers == list(range(len(numbers)))
+
+
+@pytest.mark.extended
+def test_a_live_request_writes_its_checkpoint_only_afterwards(start, backend):
+    relay = start()
+    statements = []
+    listen(relay._process.database.engine, "before_cursor_execute", lambda *call: statements.append(str(call[2:4])))
+    relay.publish_sync(order(A, SLOW))
+    wait_until(lambda: backend.requests)
+    of_channel = [each for each in statements if "checkpoint" in each and f"orders:{A}" in each]
+    backend.go_on.set()
+    assert len(of_channel) == 1
+    assert "INSERT" not in of_channel[0]

@@ -26,9 +26,12 @@ RETRYING = "RETRYING"
 ENDED = "ENDED"
 WAITS_FOR_RELEASE = 'with unknown="leave", it waits for a release'
 """The reason begins with this if a consumer leaves an event to a newer release."""
+BACKEND_OUTAGE = " (the webhook's backend is unavailable)"
+"""The error ends with this if the backend accepts no request at all."""
 _MAX_ATTEMPT_TIMES = 20
 """How many of the latest attempts keep their timestamps."""
-_BATCH_ROWS = 1000
+_BATCH_ROWS = 500
+"""From 1,000 values on, MariaDB turns an ``IN`` list into a join, which may lock other rows."""
 _ABANDONED_AFTER_SECONDS = 300.0
 """A retry that is overdue by this much counts as abandoned."""
 
@@ -131,13 +134,14 @@ def is_retrying(tables: Tables) -> ColumnElement[bool]:
 
 
 def waits_for_release_or_outage(tables: Tables) -> ColumnElement[bool]:
-    """Whether the event of a row of ``relay_failure`` only needs a newer release, or the database or Redis back."""
+    """Whether the event of a row of ``relay_failure`` only needs a newer release, or the end of an outage."""
     c = tables.failure.c
     # Release 1.2 writes <data> for "unknown" and "leave" if the event's data has these words.
     for_release = c.last_error.like(Wait.ASKED.before('with %="%", it waits for a %'))
     for_database = c.last_error.startswith(Wait.INTERRUPTED.before(""))
     for_redis = [c.last_error.startswith(f"{name}: ") for name in ("BrokerUnavailableError", "UnknownFormatError")]
-    return and_(c.consumer != "", or_(for_release, for_database, *for_redis))
+    for_backend = c.last_error.endswith(BACKEND_OUTAGE)
+    return and_(c.consumer != "", or_(for_release, for_database, for_backend, *for_redis))
 
 
 def _is_replay(tables: Tables) -> ColumnElement[bool]:

@@ -8,10 +8,10 @@ from collections.abc import Collection
 
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import is_missing_table, is_outage, log_failure
-from zzol_relay.base.database.failed_attempts import WAITS_FOR_RELEASE, FailedAttempt, Wait
+from zzol_relay.base.database.failed_attempts import BACKEND_OUTAGE, WAITS_FOR_RELEASE, FailedAttempt, Wait
 from zzol_relay.base.errors import BrokerUnavailableError, RetryLater
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.error_report import ErrorReport, report_error, text_of, without_data
+from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport, report_error, text_of, without_data
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
@@ -35,10 +35,17 @@ class FailureRecorder:
         self._stores = stores
         self._threads = ThreadPool("failures", threads)
 
-    async def record(self, received: Received, error: Exception, retry_in: float | None) -> bool:
+    async def record(
+        self, received: Received, error: Exception, retry_in: float | None, *, is_backend_outage: bool = False
+    ) -> bool:
         """Record a failed attempt. Returns False if an operator has discarded the event."""
         try:
-            return await self._store(received, self._report(received, error), retry_in)
+            report = self._report(received, error)
+            if is_backend_outage:
+                # A discard recognises these words, so they must be neither redacted nor cut off.
+                text = report.text[: MAX_ERROR - len(BACKEND_OUTAGE)] + BACKEND_OUTAGE
+                report = dataclasses.replace(report, text=text)
+            return await self._store(received, report, retry_in)
         except Exception as problem:
             event_id = "" if received.entry is None else received.entry.event_id
             log_failure(_log, "could not note a failed attempt", problem, event_id=event_id)

@@ -190,13 +190,14 @@ class WebhookExecution:
             await self._policy.fail_replay(dead, failure.error)
             return
         delay = max(failure.error.retry_after, self._settings.reconnect_delay_max)
-        await self._recorder.record(received_again(dead), failure.error, delay)
+        is_outage = failure.cause is not Cause.LATER
+        await self._recorder.record(received_again(dead), failure.error, delay, is_backend_outage=is_outage)
         self.replays.count_failure(dead, str(failure.error))
         if failure.cause is Cause.LATER or _may_crash_backend(failure):
             self.replays.delay(dead, delay)
         else:
             self.replays.repeat(dead)
-        if failure.cause is not Cause.LATER:
+        if is_outage:
             raise OutageError(str(failure.error))
 
     async def _in_transaction(self, work: Callable[[_Steps], T]) -> T:
@@ -306,8 +307,9 @@ class WebhookExecution:
     def _select(self, batches: list[LaneBatch], connection: Connection) -> list[_Part]:
         steps = self._steps(connection)
         lane_batches = steps.decode(batches, steps.screen(batches))
-        # This leaves out a lane in which another process sends a replay.
-        steps.lock(lane_batches)
+        if not steps.peek_if_free(lane_batches):
+            # This leaves out a lane in which another process sends a replay.
+            steps.lock(lane_batches)
         parts = []
         for decoded in lane_batches:
             steps.handlers.events = []
@@ -332,7 +334,7 @@ class WebhookExecution:
             return [_unsent(batch, str(error)) for batch in batches]
         if failure.cause is Cause.DOWN:
             if entry is not None and _may_crash_backend(failure):
-                await self._recorder.record(entry, error, self._settings.reconnect_delay_max)
+                await self._recorder.record(entry, error, self._settings.reconnect_delay_max, is_backend_outage=True)
             return [LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, str(error), limit=_half(batch)) for batch in batches]
         delay = 0.0 if error.refuses_content else error.retry_after
         if entry is not None and failure.cause is Cause.LATER:
@@ -418,7 +420,7 @@ class WebhookExecution:
 
 
 def _may_crash_backend(failure: Failure) -> bool:
-    """Whether the event may cause this outage each time. Operators can then discard it in their list."""
+    """Whether the event may cause this outage each time. Operators can then discard it by its id."""
     return failure.cause is Cause.DOWN and failure.error.status in (None, 502)
 
 
