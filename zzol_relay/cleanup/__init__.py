@@ -4,7 +4,7 @@
 2. ``cleanup/sql/store.py``: a method for each table, which selects the rows to delete. Its ``OldRows`` walks through
    the tables where all streams keep their rows equally long.
 3. ``cleanup/sql/sweep.py``: walks through the two large tables without reading the rows that stay.
-4. ``cleanup/sql/by_key.py``: deletes the rows that they have found, and locks no others.
+4. ``base/database/by_key.py``: deletes the rows that they have found, and locks no others.
 5. ``pace``: the cleanup's duty cycle, for ``status``. ``cleanup/sql/pace.py`` stores it.
 
 **Design decisions.**

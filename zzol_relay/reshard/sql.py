@@ -13,13 +13,13 @@ from sqlalchemy import Connection, Select, case, false, select, update
 from sqlalchemy.exc import OperationalError
 
 from zzol_relay.base.database.audit import write_audit
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import seconds_since, utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore
 from zzol_relay.base.errors import ReshardError
-from zzol_relay.outbox.sql.poller.parking import update_by_id
 from zzol_relay.recovery.losses.shard_state import PublishedEntry, id_after, later
 
 _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
@@ -97,7 +97,7 @@ class ReshardStore:
     def take_over(self, ids: Collection[int]) -> None:
         """Leave these new rows to the poller. The processes that recorded them can no longer mark them."""
         t = self._t.outbox
-        ours = update(t).where(t.c.id.in_(ids), t.c.status == Status.PENDING.value).values(claim_token=UNCLAIMED)
+        ours = update_by_key(t).where(t.c.id.in_(ids), t.c.status == Status.PENDING.value).values(claim_token=UNCLAIMED)
         if ids:
             self._db.run("reshard", lambda connection: connection.execute(ours))
 
@@ -164,10 +164,10 @@ class ReshardStore:
             if not connection.execute(layout.values(shards=len(new), resharded=1)).rowcount:
                 raise ReshardError(f"somebody else has changed the shards of {stream}")
             self._outdate_checks(connection)
-            sealed = update(t.shard).where(t.shard.c.stream_key.in_(new))
+            sealed = update_by_key(t.shard).where(t.shard.c.stream_key.in_(new))
             connection.execute(sealed.values(given_up_until=id_after(moved), left_out=None))
             for keys, names in ((new, groups), (old[len(new) :], [])):
-                chosen = update(t.shard).where(t.shard.c.stream_key.in_(keys))
+                chosen = update_by_key(t.shard).where(t.shard.c.stream_key.in_(keys))
                 connection.execute(chosen.values(group_names=orjson.dumps(names)))
             detail = {"stream": stream, "from": len(old), "to": len(new)}
             write_audit(connection, t, actor=actor, action="reshard", affected=1, detail=detail)
@@ -189,7 +189,7 @@ class ReshardStore:
         old = {row.id: row.entry_id for row in locations}
         keys, entries = (case({row.id: new[part] for row, new in locations.items()}, value=t.c.id) for part in (0, 1))
         unchanged = t.c.status == Status.PUBLISHED.value, t.c.stream_entry_id == case(old, value=t.c.id)
-        change = update_by_id(t).where(t.c.id.in_(old), *unchanged).values(stream_key=keys, stream_entry_id=entries)
+        change = update_by_key(t).where(t.c.id.in_(old), *unchanged).values(stream_key=keys, stream_entry_id=entries)
         return self._db.run("reshard", lambda connection: connection.execute(change).rowcount)
 
     def unseal(self, bounds: Mapping[str, str], sealed: str) -> None:

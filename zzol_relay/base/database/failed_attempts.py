@@ -16,6 +16,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, update
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
@@ -255,7 +256,7 @@ class FailedAttempts:
             now = connection.execute(select(utc_now())).scalar_one()
             ids = connection.execute(select(c.id).where(*finished).limit(_BATCH_ROWS)).scalars().all()
             # An event may have been replayed, and have failed again meanwhile.
-            ended = update(self._t).where(c.id.in_(ids), c.last_at <= now).values(status=ENDED)
+            ended = update_by_key(self._t).where(c.id.in_(ids), c.last_at <= now).values(status=ENDED)
             return connection.execute(ended).rowcount if ids else 0
 
         while self._db.run_autocommit("failures", work) == _BATCH_ROWS:

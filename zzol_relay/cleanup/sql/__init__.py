@@ -1,5 +1,5 @@
 """The SQL of the cleanup.
 
-``store`` has a method for each table, ``sweep`` walks through the two large ones, and ``by_key`` deletes.
+``store`` has a method for each table, and ``sweep`` walks through the two large ones.
 ``pace`` stores how long that took.
 """

@@ -10,6 +10,7 @@ from sqlalchemy import Column, ColumnElement, Connection, Row, Select, Table, fu
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.by_key import MAX_KEYS, delete_by_key, deletes_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import from_now
@@ -17,7 +18,6 @@ from zzol_relay.base.database.row_status import SETTLED
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
-from zzol_relay.cleanup.sql.by_key import MAX_KEYS, delete_by_key, deletes_by_key
 from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Cutoffs, Sweep
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 from zzol_relay.recovery.losses.sql.verification import CheckProgress, VerificationStore

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import orjson
 from sqlalchemy import Column, ColumnElement, Connection, Row, Select, select, tuple_, update
 
+from zzol_relay.base.database.by_key import delete_by_key
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.cleanup.sql.by_key import delete_by_key
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 
 Cutoffs = Mapping[str, datetime]

@@ -28,12 +28,12 @@ from sqlalchemy import (
     literal,
     or_,
     select,
-    update,
 )
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.failed_attempts import RETRYING
@@ -583,8 +583,9 @@ class FailureList(Generic[Letter, Id]):
 
     def _change(self, connection: Connection, action: Action, letters: Sequence[Any], failed_by: Any) -> Sequence[Any]:
         """Apply the action, and return the letters that have changed. Raises ``_PartlyMovedError``."""
+        ids = sorted(letter.id for letter in letters)
         # Check the status again: another operator may have moved a row since it was read.
-        moving = update(self._t).where(self._t.c.id.in_(sorted(letter.id for letter in letters)), self._is_listed)
+        moving = update_by_key(self._t).where(self._t.c.id.in_(ids), self._is_listed)
         moving = moving.where(~self._is_exhausted(action))
         if failed_by is not None:
             moving = moving.where(self._failed_at <= failed_by)

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from sqlalchemy import Connection, Table, Update, select, update
+from sqlalchemy import Connection, select
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
@@ -50,7 +51,7 @@ class PendingReplayStore(ConsumerDeadLetterStore):
         replays = {row.id: row.replays for row in connection.execute(lock) if row.status == Status.PENDING}
         # Another operator may have replayed a letter again since we read it.
         locked = [letter for letter in letters if replays.get(letter.id) == letter.replays]
-        connection.execute(_update_by_key(self._t).where(c.id.in_(self._ids(locked))).values(self._values(action)))
+        connection.execute(update_by_key(self._t).where(c.id.in_(self._ids(locked))).values(self._values(action)))
         for consumer in sorted({letter.consumer for letter in locked}):
             self._end_retries(connection, consumer, [letter for letter in locked if letter.consumer == consumer])
         return locked
@@ -63,7 +64,7 @@ class PendingReplayStore(ConsumerDeadLetterStore):
         discarded = {"outcome": "discarded", "processed_at": connection.scalar(select(utc_now()))}
         of_events = (inbox.c.consumer == consumer, inbox.c.event_id.in_(list(by_event)))
         is_open = inbox.c.outcome.in_(("stale", "dead", "declined"))
-        connection.execute(_update_by_key(inbox).where(*of_events, is_open).values(discarded))
+        connection.execute(update_by_key(inbox).where(*of_events, is_open).values(discarded))
 
         # A dead letter can outlive its row in the inbox.
         known = {bytes(event_id) for event_id in connection.scalars(select(inbox.c.event_id).where(*of_events))}
@@ -76,13 +77,6 @@ class PendingReplayStore(ConsumerDeadLetterStore):
             connection.execute(inbox.insert().prefix_with("OR IGNORE" if self._db.is_sqlite else "IGNORE"), missing)
 
         # A consumer polls next_at, and then continues with the later replays of the channel.
-        waiting = update(failure).where(failure.c.consumer == consumer, failure.c.event_id.in_(list(by_event)))
+        waiting = update_by_key(failure, f"uq_{failure.name}_event")
+        waiting = waiting.where(failure.c.consumer == consumer, failure.c.event_id.in_(list(by_event)))
         connection.execute(waiting.values(next_at=utc_now()))
-
-
-def _update_by_key(table: Table) -> Update:
-    """Without the hint, MariaDB 11 scans a small table, and waits for the rows that a handler has locked."""
-    statement = update(table)
-    for dialect in ("mysql", "mariadb"):
-        statement = statement.with_hint("FORCE INDEX (PRIMARY)", dialect_name=dialect)
-    return statement

@@ -16,8 +16,9 @@ import uuid
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from sqlalchemy import Connection, delete, or_, select, update
+from sqlalchemy import Connection, or_, select, update
 
+from zzol_relay.base.database.by_key import delete_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 
@@ -156,8 +157,8 @@ class VisitStore:
         }
 
     def _replace(self, connection: Connection, old: Sequence[int], new: Sequence[dict[str, Any]]) -> None:
-        if old:
-            connection.execute(delete(self._t).where(self._t.c.id.in_(old)))
+        is_held = self._t.c.due_at.is_(None)
+        delete_by_key(connection, self._t, [(id_,) for id_ in old], is_held)
         if new:
             # Rows with the same due time are recorded in the order of their insertion.
             now = connection.execute(select(utc_now())).scalar_one()

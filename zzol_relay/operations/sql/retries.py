@@ -16,6 +16,7 @@ from sqlalchemy import ColumnElement, Connection, Row, case, exists, func, selec
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.failed_attempts import (
@@ -134,7 +135,7 @@ class RetryStore(FailureList[Retry, int]):
             of_consumers = [each for each in of_consumers if self._discard_in_inbox(connection, each)]
         # A consumer polls next_at every second. It also has to wake up to skip a discarded event.
         ids = sorted(each.id for each in (*of_outbox, *of_consumers))
-        connection.execute(update(self._t).where(self._t.c.id.in_(ids)).values(next_at=utc_now()))
+        connection.execute(update_by_key(self._t).where(self._t.c.id.in_(ids)).values(next_at=utc_now()))
         return [*of_outbox, *of_consumers]
 
     def _change_outbox(self, connection: Connection, action: Action, retry: Retry) -> bool:

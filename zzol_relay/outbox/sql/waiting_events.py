@@ -19,6 +19,7 @@ from sqlalchemy import Connection, Select, bindparam, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import MAX_KEYS
 from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
@@ -27,9 +28,6 @@ from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
 from zzol_relay.outbox.scheduled.sql.store import scheduled_values
 from zzol_relay.outbox.sql.prepared import PreparedSql
-
-_MAX_IDS = 1000
-"""Row ids in one ``IN (...)``. With very many, MySQL would read the whole table."""
 
 
 class WaitingEvents:
@@ -70,7 +68,7 @@ class WaitingEvents:
         """Delete the rows of these events, none of which was rolled back. Returns the events that still waited."""
         ids = list(row_ids.values())
         deleted = 0
-        for some in batched(ids, _MAX_IDS):
+        for some in batched(ids, MAX_KEYS):
             deleted += connection.exec_driver_sql(self._delete(connection, some)).rowcount
         if deleted == len(ids):
             return set(row_ids)
@@ -104,7 +102,7 @@ def _unchecked(connection: Connection) -> str:
 
 def _event_ids(connection: Connection, find: Select[bytes], row_ids: Sequence[int]) -> set[uuid.UUID]:
     event_ids: set[uuid.UUID] = set()
-    for some in batched(row_ids, _MAX_IDS):
+    for some in batched(row_ids, MAX_KEYS):
         # The INSERT and the DELETE are sent as text, so the application's map does not apply to them either.
         found = connection.scalars(find, {"ids": some}, execution_options={"schema_translate_map": None})
         event_ids.update(uuid.UUID(bytes=bytes(event_id)) for event_id in found)

@@ -14,16 +14,18 @@ from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, bindparam, case, func, null, select, update
+from sqlalchemy import ColumnElement, Connection, bindparam, case, func, null, select
 
+from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.by_key import MAX_KEYS, update_by_key
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.retry_policy import batch_limit
 from zzol_relay.outbox.ordering import BatchPlan, ChannelPosition, OutgoingEvent, plan_batch
-from zzol_relay.outbox.sql.poller.parking import Hold, update_by_id
+from zzol_relay.outbox.sql.poller.parking import Hold
 from zzol_relay.outbox.sql.poller.predecessor_query import predecessors_of_locked, probably_sent
 from zzol_relay.outbox.sql.poller.scheduling.interface import Candidates, ClaimRequest, LockedBatch, Scheduler
 from zzol_relay.outbox.sql.prepared import IDS, PreparedSql
@@ -69,7 +71,7 @@ class ClaimQuery:
             .with_for_update(skip_locked=True)
         )
         self._mark_claimed = PreparedSql(
-            update_by_id(t)
+            update_by_key(t)
             .where(t.c.id.in_(IDS), is_pending)
             .values(
                 status=Status.IN_PROGRESS.value,
@@ -119,7 +121,10 @@ class ClaimQuery:
         lock = self._lock_due.where(candidates.where, *(~hold.covers(self._t) for hold in holds))
         if not candidates.ids:
             return [to_outgoing(*row) for row in connection.execute(self._tables.by_due(lock), candidates.values)]
-        found = connection.execute(self._tables.by_id(lock.where(self._t.c.id.in_(IDS))), {"ids": candidates.ids}).all()
+        lock = self._tables.by_id(lock.where(self._t.c.id.in_(IDS)))
+        found = []
+        for ids in batched(sorted(candidates.ids), MAX_KEYS):
+            found.extend(connection.execute(lock, {"ids": ids}).all())
         positions = {id_: position for position, id_ in enumerate(candidates.ids)}
         return sorted((to_outgoing(*row) for row in found), key=lambda row: positions[row.id])
 
@@ -148,7 +153,7 @@ class ClaimQuery:
         if moved:
             t = self._t
             values = {"stream_key": case(moved, value=t.c.id), "former_entry_ids": None}
-            connection.execute(update(t).where(t.c.id.in_(moved)).values(values))
+            connection.execute(update_by_key(t).where(t.c.id.in_(moved)).values(values))
 
 
 def select_outgoing(t: Any, inline_bytes: int) -> Any:

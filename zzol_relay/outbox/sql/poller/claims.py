@@ -16,9 +16,10 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
-from sqlalchemy import Connection, case, func, select, update
+from sqlalchemy import Connection, case, func, select
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
@@ -30,7 +31,7 @@ from zzol_relay.base.retry_policy import is_last_attempt
 from zzol_relay.outbox.ordering import ChannelPosition, OutgoingEvent
 from zzol_relay.outbox.sql.poller.claim_query import Claim, ClaimQuery
 from zzol_relay.outbox.sql.poller.clock import rewind
-from zzol_relay.outbox.sql.poller.parking import Hold, update_by_id
+from zzol_relay.outbox.sql.poller.parking import Hold
 from zzol_relay.outbox.sql.poller.predecessor_query import (
     Predecessor,
     predecessors_of_recorded,
@@ -80,7 +81,7 @@ class ClaimStore:
 
         t = self._t = database.tables.outbox
         self._table_name = database.engine.dialect.identifier_preparer.format_table(t)
-        self._by_id = update_by_id(t)
+        self._by_id = update_by_key(t)
 
     def claim(self, in_flight: Collection[ChannelPosition] = (), holds: Collection[Hold] = ()) -> Claim:
         """Claim the next batch of due rows that may be published in order, with a new token."""
@@ -249,7 +250,7 @@ class ClaimStore:
                 is_dead = is_last_attempt(attempts, self._settings.max_attempts)
                 values = _failed(attempts, _POLLER_DIED, None if is_dead else self._front_of_queue())
                 # The conditions again: the poller may have renewed its claim meanwhile.
-                connection.execute(update(t).where(these, *which).values(values))
+                connection.execute(update_by_key(t).where(these, *which).values(values))
                 events = select(t.c.event_id, t.c.stream_key, t.c.channel, t.c.sequence, t.c.event_type)
                 for event in connection.execute(events.where(these, t.c.retry_count == attempts)):
                     failed.append(FailedAttempt(*event, ErrorReport(_POLLER_DIED), None if is_dead else 0.0))

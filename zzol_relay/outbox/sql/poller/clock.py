@@ -8,10 +8,10 @@ from typing import Any
 
 from sqlalchemy import Connection, and_, func, select
 
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.outbox.sql.poller.parking import update_by_id
 
 _BATCH_ROWS = 500
 _SAMPLE_ROWS = 8
@@ -45,7 +45,7 @@ def _set_due(database: Database, which: list[Any], due: Any) -> Iterator[int]:
         if not rows:
             return
         begin = rows[-1].due_at
-        change = update_by_id(t).where(t.c.id.in_([row.id for row in rows]), *which)
+        change = update_by_key(t).where(t.c.id.in_([row.id for row in rows]), *which)
 
         def work(connection: Connection, change: Any = change) -> int:
             return connection.execute(change.values(due_at=due)).rowcount

@@ -17,16 +17,14 @@ from sqlalchemy import (
     BindParameter,
     ColumnElement,
     Connection,
-    Table,
-    Update,
     and_,
     bindparam,
     func,
     or_,
     select,
-    update,
 )
 
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
@@ -84,12 +82,6 @@ class Hold:
         return row.event.channel == self.channel and (row.event.sequence or 0) > self.after
 
 
-def update_by_id(outbox: Table) -> Update:
-    """An UPDATE that reads the primary key. With a condition on ``due_at``, a server may read and lock all due rows."""
-    hint = "FORCE INDEX (PRIMARY)"
-    return update(outbox).with_hint(hint, dialect_name="mysql").with_hint(hint, dialect_name="mariadb")
-
-
 class ParkingStore:
     """Parks held rows, in short transactions."""
 
@@ -116,7 +108,7 @@ class ParkingStore:
         elsewhere = (t.c.due_at != each.parked_at for each in holds)
         chosen: Any = self._db.tables.by_due(select(t.c.id, t.c.due_at).where(*due, *elsewhere, hold.covers(t)))
         ids: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
-        park = update_by_id(t).where(t.c.id.in_(ids), *due).values(due_at=hold.parked_at)
+        park = update_by_key(t).where(t.c.id.in_(ids), *due).values(due_at=hold.parked_at)
 
         def work(connection: Connection) -> Sequence[Any]:
             # Each batch starts where the last one ended: the server keeps the old index entries for a while.

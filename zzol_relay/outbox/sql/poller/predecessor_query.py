@@ -13,9 +13,10 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, FromClause, Table, func, select, update
+from sqlalchemy import ColumnElement, Connection, FromClause, Table, func, select
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.dialect import seconds_since, utc_now
 from zzol_relay.base.database.row_status import SETTLED, Status
 from zzol_relay.base.database.tables import UNCLAIMED
@@ -169,4 +170,4 @@ def make_successors_due(connection: Connection, outbox: Table, positions: Collec
     ids.sort()
     for some in batched(ids, _MAX_IDS_PER_UPDATE):
         still_waiting = (c.id.in_(some), pending, c.due_at > utc_now())
-        connection.execute(update(outbox).where(*still_waiting).values(due_at=utc_now()))
+        connection.execute(update_by_key(outbox).where(*still_waiting).values(due_at=utc_now()))

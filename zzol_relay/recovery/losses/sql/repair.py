@@ -10,11 +10,11 @@ import orjson
 from sqlalchemy import Connection, case, func, select, update
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
-from zzol_relay.outbox.sql.poller.parking import update_by_id
 from zzol_relay.recovery.losses.shard_state import PublishedEntry
 from zzol_relay.recovery.losses.sql.stream_rows import StreamRows
 
@@ -110,7 +110,7 @@ class RepairStore:
             "former_entry_ids": func.substr(former, 1, c.former_entry_ids.type.length),  # type: ignore[attr-defined]
             "retry_count": 0,
         }
-        change = update_by_id(self._t).where(
+        change = update_by_key(self._t).where(
             c.id.in_(entries),
             c.status == Status.PUBLISHED.value,
             (c.stream_entry_id + " ").concat(c.id).in_([f"{entry_id} {id_}" for id_, entry_id in entries.items()]),

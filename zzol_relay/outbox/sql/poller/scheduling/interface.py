@@ -28,6 +28,7 @@ class Candidates:
     """Narrows a claim to these ``ids`` in their order, or to the rows that match ``where`` with its ``values``."""
 
     ids: Sequence[int] = ()
+    """At most ``batch_rows``."""
     where: ColumnElement[bool] = dataclasses.field(default_factory=true)
     values: dict[str, int] = dataclasses.field(default_factory=dict)
     is_prepared: bool = False

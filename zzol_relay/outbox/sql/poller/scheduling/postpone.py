@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-from sqlalchemy import Connection, Table, update
+from sqlalchemy import Connection, Table
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.dialect import from_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.outbox.ordering import ChannelPosition, OutgoingEvent
@@ -50,5 +51,5 @@ def postpone(
         step = _SHORT_STEP_SECONDS if delay < _DELAY_STEP_SECONDS else _DELAY_STEP_SECONDS
         by_delay.setdefault(math.ceil(delay / step) * step, []).append(row.id)
     for delay, ids in by_delay.items():
-        waiting = update(outbox).where(outbox.c.id.in_(ids), outbox.c.status == Status.PENDING.value)
+        waiting = update_by_key(outbox).where(outbox.c.id.in_(ids), outbox.c.status == Status.PENDING.value)
         connection.execute(waiting.values(due_at=from_now(delay)))

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, Select, select
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED, Tables
 from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.outbox.ordering import ChannelPosition, DeadLetterPolicy, OutgoingEvent, predecessor_done
-from zzol_relay.outbox.sql.poller.parking import update_by_id
 
 _MAX_CHANNELS_PER_CLAIM = 16
 _MAX_ROWS_PER_CLAIM = 10_000
@@ -108,7 +108,7 @@ class Requeuer:
             movable = select(c.id).where(c.id.in_(some), c.status == Status.PENDING.value, c.due_at > due_at, is_free)
             lock: Any = self._tables.by_id(movable.with_for_update(skip_locked=True))
             if locked := connection.execute(lock).scalars().all():
-                still_pending = update_by_id(self._t).where(c.id.in_(locked), c.status == Status.PENDING.value)
+                still_pending = update_by_key(self._t).where(c.id.in_(locked), c.status == Status.PENDING.value)
                 connection.execute(still_pending.values(due_at=due_at))
                 has_moved = True
         return has_moved

@@ -1,4 +1,4 @@
-"""Deletes many rows by their primary keys, with few statements, and without touching any other row."""
+"""Updates or deletes many rows by their keys, with few statements, and without touching any other row."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Delete, Dialect, Table, delete
+from sqlalchemy import ColumnElement, Connection, Delete, Dialect, Table, Update, delete, update
 
 from zzol_relay.base.batches import batched
 
@@ -14,10 +14,19 @@ MAX_KEYS = 500
 """Keys per ``IN (...)``. From 1,000 on, MariaDB makes a subquery of the list, and may then read other rows."""
 
 
+def update_by_key(table: Table, index: str = "PRIMARY") -> Update:
+    """An UPDATE that reads this index. Otherwise a server may scan the table, and wait for each locked row."""
+    hint = f"FORCE INDEX ({index})"
+    return update(table).with_hint(hint, dialect_name="mysql").with_hint(hint, dialect_name="mariadb")
+
+
 def delete_by_key(
     connection: Connection, table: Table, keys: Iterable[Sequence[Any]], *still: ColumnElement[bool]
 ) -> int:
-    """Delete those of these rows that still meet the conditions. Returns the row count."""
+    """Delete those of these rows that still meet the conditions. Returns the row count.
+
+    One condition must be on a column outside the key. Otherwise MySQL may scan the primary key despite the hint.
+    """
     statements = deletes_by_key(connection.dialect, table, keys, *still)
     return sum(connection.execute(statement).rowcount for statement in statements)
 
