@@ -29,6 +29,9 @@ OLDEST_VENV := .venv-oldest
 OLDEST_READY := $(OLDEST_VENV)/.ready-oldest
 OLDEST_PY := $(OLDEST_VENV)/bin/python
 OLDEST_UV := UV_PYTHON=$(OLDEST_PY) $(OLDEST_VENV)/bin/uv --quiet
+README_VENV := .venv-readme
+README_PY := $(README_VENV)/bin/python
+README_UV := UV_PYTHON=$(README_PY) $(README_VENV)/bin/uv --quiet
 
 # tests/support/selection.py divides the tests into tiers, orders the files, and chooses the number of processes.
 TEST_PROCESSES ?= auto
@@ -47,10 +50,12 @@ QUICK_TESTS := tests/base/events tests/base/background $(patsubst %,tests/%.py, 
 	base/redis/test_entry base/redis/test_keys subscriptions/test_seen_events upgrades/test_surface \
 	outbox/test_recording outbox/test_poller outbox/test_publish_script consumers/test_consumers hub/test_commands)
 # The main paths, and the code that depends most on the version of a library.
-OLDEST_TESTS := $(patsubst %,tests/%.py, \
+MAIN_PATH_TESTS := $(patsubst %,tests/%.py, \
 	base/database/test_derived_pool base/redis/test_redis_py base/redis/test_redis_py_versions base/redis/test_redis_tls \
 	base/redis/test_redis_urls cli/test_usage consumers/test_consumers consumers/test_sharing hub/test_commands \
 	outbox/test_async_commits outbox/test_poller outbox/test_recording outbox/test_routed_sessions)
+NEWEST_TESTS := $(MAIN_PATH_TESTS) $(patsubst %,tests/%.py, \
+	base/database/test_urls cleanup/test_cleanup hub/test_websockets_library outbox/test_record_at_commit)
 # Claims, consumers, replays, cleanup and query plans depend most on the server's locks and its optimizer.
 MYSQL8_TESTS := $(patsubst %,tests/%.py, \
 	base/database/test_growth base/database/test_plans cleanup/test_cleanup cleanup/test_statements_and_locks \
@@ -62,7 +67,7 @@ MYSQL8_ROOT = $(abspath build/mysql-$(MYSQL))
 OLDEST_OPTIONS = -W ignore::DeprecationWarning $(PYTEST_ARGS)
 # The major versions between the oldest and the one in constraints.txt.
 REDIS_PY_VERSIONS := 6.0.0 7.0.0
-TLS_TESTS := tests/base/database/test_tls_like_the_engine.py tests/django/test_tls.py
+TLS_TESTS := tests/base/database/test_tls_like_the_engine.py tests/base/database/test_tls_modes.py tests/django/test_tls.py
 OLDEST_DRIVERS = $(shell $(PY) tests/support/oldest.py | grep -E '^(aiomysql|asyncmy|PyMySQL)==') mysqlclient==2.2.1
 # constraints.txt has asyncmy 0.2, which reads TLS arguments differently.
 ASYNCMY_3 := asyncmy==0.3.0
@@ -163,13 +168,32 @@ test-oldest: $(OLDEST_READY) ## Run all tests with the oldest dependencies that 
 .PHONY: quick-oldest
 quick-oldest: $(OLDEST_READY) ## Test the main paths with the oldest dependencies, each older redis-py, and make test-tls
 	@VENV=$(OLDEST_VENV) loadtest/harness/prepare.sh basic
-	$(OLDEST_PY) $(PYTEST) -q -m 'not variant and not timed' --hypothesis-profile quick $(OLDEST_TESTS) $(OLDEST_OPTIONS)
+	$(OLDEST_PY) $(PYTEST) -q -m 'not variant and not timed' --hypothesis-profile quick $(MAIN_PATH_TESTS) $(OLDEST_OPTIONS)
 	for version in $(REDIS_PY_VERSIONS); do \
 		target=$(abspath $(OLDEST_VENV))/redis-$$version; \
 		$(OLDEST_UV) pip install --no-deps --target "$$target" redis==$$version; \
 		PYTHONPATH=$$target $(OLDEST_PY) -m pytest -q tests/base/redis/test_redis_py_versions.py $(OLDEST_OPTIONS); \
 	done
 	@$(MAKE) --no-print-directory test-tls
+
+# The README's command chooses the versions, in a new environment each time. The test tools cannot lower them, so
+# aiomysql gets a PyMySQL that it does not work with.
+.PHONY: newest-venv
+newest-venv:
+	rm -rf $(README_VENV)
+	@$(MAKE) --no-print-directory VENV=$(README_VENV) $(README_PY)
+	$(README_PY) -m pip install --quiet --disable-pip-version-check --no-compile -e '.[loadtest]'
+	$(README_PY) -m pip freeze --exclude-editable | tee $(README_VENV)/newest.txt
+	$(README_PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
+	cp constraints.txt $(README_VENV)/requirements.txt
+	$(README_UV) pip compile pyproject.toml --extra test --override $(README_VENV)/newest.txt -o $(README_VENV)/requirements.txt
+	$(README_UV) pip install --no-deps -r $(README_VENV)/requirements.txt
+
+.PHONY: quick-newest
+quick-newest: newest-venv ## Test the main paths with the versions that the README's installation gets today
+	@VENV=$(README_VENV) loadtest/harness/prepare.sh basic
+	$(README_PY) $(PYTEST) -q -m 'not variant and not timed' -k 'not aiomysql' --hypothesis-profile quick \
+		$(NEWEST_TESTS) $(PYTEST_ARGS)
 
 # The extra "async" limits PyMySQL, because aiomysql does not work with the newest.
 .PHONY: test-tls

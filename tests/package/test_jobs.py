@@ -102,7 +102,13 @@ def test_ci_runs_the_regular_jobs_also_after_a_failure(ci_run):
 
 def test_a_release_runs_all_other_jobs(ci_run):
     expected = [f"test-tier TIER={job}" if job in TIERS else f"test-job JOB={job}" for job in RELEASE_JOBS]
-    assert ci_run("release") == (0, [*expected, "quick-oldest"])
+    assert ci_run("release") == (0, [*expected, "quick-oldest", "quick-newest"])
+
+
+def test_the_job_newest_installs_what_the_readme_does():
+    requirement = re.search(r"(?m)^pip install (.*)", (ROOT / "README.md").read_text(encoding="utf-8"))[1]
+    recipe = (ROOT / "Makefile").read_text(encoding="utf-8").partition("\nnewest-venv:")[2]
+    assert re.search(r"pip install .*", recipe)[0].endswith(requirement)
 
 
 def test_an_unknown_job_is_refused(ci_run):
