@@ -56,6 +56,8 @@ watermark alone.
    was saved, so the first round after a move scans all entries.
 9. A row's id means nothing in a later transaction, because the database may give it to another event. Code that
    remembers one also compares the event's id, or the random token of a claim.
+10. A scan holds only for the entries that Redis had then. So the timeline keeps the ranges of its scans, and the
+    counter has its time. If an older copy of Redis returns, the worker repeats the scans that this copy has missed.
 
 **An example.** Redis has 1 to 5 of ``room:A``. The primary dies, and its replica has only 1 to 3. A new event gets
 the sequence 4, Redis refuses it, and it waits. The worker finds no rows for the entries 4 and 5. When the old primary's

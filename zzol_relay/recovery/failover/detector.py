@@ -83,7 +83,12 @@ class _Round:
         saved = self.state.timeline.value
         if saved is None:
             return Timeline(origin=self.state.identity.origin, count=0, checked_to=self.now)
-        return saved.for_redis(self.redis)
+        return saved.for_redis(self.redis).for_copy(self.counters, self.state.identity.deployment)
+
+    @property
+    def has_unchanged_timeline(self) -> bool:
+        """False if Redis is another one or an older copy, or if no timeline is saved."""
+        return self.timeline == self.state.timeline.value
 
     @property
     def scans_until(self) -> int:
@@ -187,6 +192,7 @@ class SetbackDetector:
         known = classify_databases(state.identity, state.timeline.value, counters, used=self._used())
         is_steady = (
             timeline.count == self._saved_count
+            and round_.has_unchanged_timeline
             and known.highest_count <= timeline.count
             and not round_.expects_late_sends
             and not refused
@@ -434,6 +440,8 @@ class SetbackDetector:
     def _save(self, round_: _Round, known: KnownDatabases, new_setbacks: Mapping[str, int]) -> bool:
         """Advance the timeline, and then the counter. Returns False if another process has won the race."""
         identity = round_.state.identity
+        previous = round_.state.timeline.value or Timeline(origin="", count=0, checked_to=0)
+        is_continued = previous.count == self._saved_count and previous.origin == identity.origin
         timeline = Timeline(
             origin=identity.origin,
             count=max(round_.timeline.count, known.highest_count) + 1,
@@ -441,13 +449,15 @@ class SetbackDetector:
             setbacks={**self._recent_setbacks(round_), **new_setbacks},
             redis=round_.redis,
             scans_until=round_.scans_until,
+            scans=previous.scans_at(round_.now, has_scanned=bool(new_setbacks) or not is_continued),
         )
         self._saved_count = None
         if not self._store.save_timeline(round_.state, timeline, renew=new_setbacks):
             return False
-        self._counters.write(
-            OriginCounter(identity=identity, count=timeline.count, process=self._process, shards=round_.shards)
+        counter = OriginCounter(
+            identity=identity, count=timeline.count, process=self._process, shards=round_.shards, checked_to=round_.now
         )
+        self._counters.write(counter, read_before=round_.counters)
         self._saved_count = timeline.count
         return True
 

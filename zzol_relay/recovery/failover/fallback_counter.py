@@ -63,6 +63,9 @@ class FallbackCounter:
         has_counted = must_count and not is_behind and self._store.count_up(state)
         if has_counted:
             count += 1
-        counter = OriginCounter(state.identity, count=count, process=self._process, shards=state.shards)
+        checked_to = next((each.checked_to for each in counters if each.identity.origin == state.identity.origin), 0)
+        counter = OriginCounter(
+            state.identity, count=count, process=self._process, shards=state.shards, checked_to=checked_to
+        )
         self._counters.write(counter, if_missing=not has_counted)
         self._origin = state.identity.origin

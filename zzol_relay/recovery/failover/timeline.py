@@ -14,6 +14,7 @@ import msgspec
 
 ABSENCE_MS = 30 * 60_000
 """How long another deployment may be down and still count as existing."""
+_MAX_SCANS = 8
 
 
 def short_hash(*parts: str) -> str:
@@ -58,6 +59,8 @@ class Timeline(msgspec.Struct, frozen=True):
     ``redis`` is the id of the Redis that ``checked_to`` refers to. It is '' if an earlier release has saved this.
     Each round scans until ``checked_to`` has reached ``scans_until``, because the database or Redis has just been
     replaced or restarted.
+
+    ``scans`` has the time ranges of the scans that may have followed a loss of commits, the oldest first.
     """
 
     origin: str
@@ -66,6 +69,7 @@ class Timeline(msgspec.Struct, frozen=True):
     setbacks: Mapping[str, int] = {}
     redis: str = ""
     scans_until: int = 0
+    scans: tuple[tuple[int, int], ...] = ()
 
     def is_of_another(self, redis: str) -> bool:
         """Whether its last round has checked another Redis than the one with this id."""
@@ -79,11 +83,37 @@ class Timeline(msgspec.Struct, frozen=True):
         """
         return msgspec.structs.replace(self, checked_to=0) if self.is_of_another(redis) else self
 
+    def for_copy(self, counters: Collection[OriginCounter], deployment: str) -> Timeline:
+        """The timeline as it applies to a Redis with these counters. An older copy needs the later scans again.
+
+        For example, Redis is copied at 10:00. The database loses commits, and Redis is emptied. The scan at 10:01 finds
+        nothing. Then the copy brings the undone entries back, and its counter still says 10:00.
+        """
+        copied_at = max((each.checked_to for each in counters if each.identity.deployment == deployment), default=0)
+        missed = [since for since, until in self.scans if until > copied_at]
+        if not copied_at or not missed:
+            return self
+        return msgspec.structs.replace(self, checked_to=min(self.checked_to, *missed))
+
+    def scans_at(self, now: int, *, has_scanned: bool) -> tuple[tuple[int, int], ...]:
+        """The ``scans`` for the round at ``now`` to save."""
+        # The clock of Redis may have been set back. A scan in the future would be repeated in each round.
+        scans = [(since, min(until, now)) for since, until in self.scans]
+        if has_scanned:
+            scans.append((self.checked_to, now))
+        if len(scans) > _MAX_SCANS:
+            # Merge the closest neighbours. A copy is then scanned more than it needs, and never less.
+            index = min(range(len(scans) - 1), key=lambda each: scans[each + 1][0] - scans[each][1])
+            starts, ends = zip(*scans[index : index + 2], strict=True)
+            scans[index : index + 2] = [(min(starts), max(ends))]
+        return tuple(scans)
+
 
 class OriginCounter(msgspec.Struct, frozen=True):
     """An origin's checkpoint in Redis: the ``process`` saved this ``count``. Only add fields, as to ``Timeline``.
 
-    ``shards`` are the origin's streams. ``at`` is when Redis got the counter.
+    ``shards`` are the origin's streams. ``at`` is when Redis got the counter. ``checked_to`` is that of the timeline
+    when a worker last wrote the counter, or 0.
     """
 
     identity: Identity
@@ -91,6 +121,7 @@ class OriginCounter(msgspec.Struct, frozen=True):
     process: str
     shards: Mapping[str, int]
     at: int = 0
+    checked_to: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -4,12 +4,21 @@
 -- KEYS  1 a JSON object: by origin, the time of its counter and the counter
 -- ARGV  1 the origin  2 its counter  3 how many counters to keep  4 milliseconds to keep the key
 --       5 '1' to leave a counter of this origin as it is, or ''
+--       6 the time of the newest counter that the caller has read, or 0
 
 local is_valid, counters = pcall(cjson.decode, redis.call('GET', KEYS[1]) or '{}')
 if not is_valid or type(counters) ~= 'table' then
   counters = {}
 end
 if ARGV[5] == '1' and counters[ARGV[1]] then
+  return 'OK'
+end
+-- An older copy must stay recognisable by its counters, because the caller has not checked its entries.
+local newest = 0
+for _, counter in pairs(counters) do
+  newest = math.max(newest, tonumber(counter[1]))
+end
+if newest > 0 and newest < tonumber(ARGV[6]) then
   return 'OK'
 end
 local now = redis.call('TIME')

@@ -57,10 +57,14 @@ class OriginCounters:
                 counters.append(msgspec.structs.replace(msgspec.json.decode(counter, type=OriginCounter), at=int(at)))
         return now, counters
 
-    def write(self, counter: OriginCounter, *, if_missing: bool = False) -> None:
+    def write(
+        self, counter: OriginCounter, *, if_missing: bool = False, read_before: Sequence[OriginCounter] = ()
+    ) -> None:
+        """Store a counter, unless Redis has become an older copy since it had the counters ``read_before``."""
+        newest = str(max((each.at for each in read_before), default=0))
         arguments = (counter.identity.origin, msgspec.json.encode(counter), str(_MAX_COUNTERS), str(_TTL_MS))
         flag = "1" if if_missing else ""
-        ask(self._servers, self._key, [("EVAL", _ORIGIN_COUNTERS, "1", self._key, *arguments, flag)])
+        ask(self._servers, self._key, [("EVAL", _ORIGIN_COUNTERS, "1", self._key, *arguments, flag, newest)])
 
 
 class RedisId:
