@@ -53,7 +53,8 @@ QUICK_TESTS := tests/base/events tests/base/background $(patsubst %,tests/%.py, 
 MAIN_PATH_TESTS := $(patsubst %,tests/%.py, \
 	base/database/test_derived_pool base/redis/test_redis_py base/redis/test_redis_py_versions base/redis/test_redis_tls \
 	base/redis/test_redis_urls cli/test_usage consumers/test_consumers consumers/test_sharing hub/test_commands \
-	outbox/test_async_commits outbox/test_poller outbox/test_recording outbox/test_routed_sessions)
+	outbox/test_async_commits outbox/test_holders_on_a_loop outbox/test_poller outbox/test_recording \
+	outbox/test_routed_sessions)
 NEWEST_TESTS := $(MAIN_PATH_TESTS) $(patsubst %,tests/%.py, \
 	base/database/test_urls cleanup/test_cleanup hub/test_websockets_library outbox/test_record_at_commit)
 # Claims, consumers, replays, cleanup and query plans depend most on the server's locks and its optimizer.

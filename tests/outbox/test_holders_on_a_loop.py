@@ -81,7 +81,7 @@ async def test_the_server_detects_a_deadlock_with_a_holder_on_a_thread(producer,
 
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
-    ("driver", "run"), [("aiomysql", asyncio.run), ("asyncmy", uvloop.run)], ids=["asyncio", "uvloop"]
+    ("driver", "run"), [("aiomysql", asyncio.run), ("asyncmy", uvloop.run)], ids=["aiomysql-asyncio", "asyncmy-uvloop"]
 )
 def test_a_session_waits_for_a_slow_commit(driver, run, engine, make_relay):
     async def play(proxy):
