@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.backend import SECRET, Backend
 from tests.support.backups import back_up, undone
@@ -11,7 +12,7 @@ from tests.support.consumers import FAST, KEY, ORDERS, Effects, add_numbers, gro
 from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import column, execute
 from tests.support.streams import statuses
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 from zzol_relay import Stream, stream_keys
 from zzol_relay.migrations import migrate
 
@@ -343,3 +344,22 @@ def test_redis_returns_with_a_copy_in_which_the_lost_work_is_acknowledged(
     add_numbers(own_client, "A", [4])
     wait_until(lambda: 4 in effects.of("A"))
     assert effects.of("A") == [1, 2, 3, 4]
+
+
+@pytest.mark.extended
+async def test_an_async_handler_gets_entries_whose_rows_were_deleted(engine, make_relay, effects):
+    shop = make_relay(engine, [ORDERS], worker=False)
+    sell(shop, engine, 1, 2)
+    shop.run_once()
+    execute(engine, "DELETE FROM zzol_outbox_event")
+    own = create_async_engine(engine.url.set(drivername="mysql+aiomysql"))
+    relay = make_relay(own, [ORDERS], start=False, **FAST)
+
+    @relay.consumer("billing", stream="orders")
+    async def handle(session, event):
+        await session.run_sync(write, event)
+
+    async with relay:
+        await until(lambda: effects.count() == 2)
+    await own.dispose()
+    assert effects.of("A") == [1, 2]

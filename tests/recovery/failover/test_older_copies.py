@@ -81,3 +81,19 @@ def test_a_ninth_scan_merges_the_closest_two():
     scans = tuple((since, since + 1) for since in range(10, 90, 10))
     timeline = Timeline(origin="", count=1, checked_to=83, scans=scans)
     assert timeline.scans_at(84, has_scanned=True) == (*scans[:7], (80, 84))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_new", [False, True], ids=["running", "new"])
+def test_a_consumer_that_reads_the_copy_first_waits_for_the_scan(servers, is_new):
+    start = [Start("R", "reader")] if is_new else []
+    read = (Wait(1), Run("R", "read")) * 12
+    assert_no_anomaly(servers, *BEFORE_THE_RETURN["a failover"], *start, RETURNS, *read, readers=True)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("channel", ["room:A", "room:D", "room"])
+def test_a_consumer_does_not_apply_an_undone_entry_that_only_its_memory_has(servers, channel):
+    read = (Run("R", "read"), Wait(1), Run("R", "read"))
+    scan = (Wait(2), Run("W", "poller-lease"), Run("W", "loss-check"))
+    assert_no_anomaly(servers, *sent(channel), Failover(), *read, EMPTIED, *scan, *read, readers=True)

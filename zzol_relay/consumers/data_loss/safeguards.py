@@ -45,7 +45,7 @@ class Safeguards:
         store = BookmarkStore(database, consumer.name, schemas)
         dedup_seconds = max(settings.inbox_retention, settings.retention)
         self._bookmarks = {group.key: Bookmark(consumer, group, store, settings, redis_id) for group in groups}
-        self._undone = UndoneCheck(store, self._bookmarks, servers.databases.all, redis_id, dedup_seconds)
+        self._undone = UndoneCheck(store, self._bookmarks, groups, servers.databases, redis_id, dedup_seconds)
         self._repaired = RepairedEntries(consumer, GroupStore(database, consumer.stream.name), dedup_seconds)
 
     # For the reader of the shard ``key``

@@ -15,6 +15,7 @@ from redis.exceptions import ResponseError
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command
+from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.epochs import epoch_command
 from zzol_relay.base.redis.formats import format_command
@@ -22,6 +23,7 @@ from zzol_relay.base.redis.info import STREAM_STATE, GroupLag, group_infos, grou
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.consumers.redis.trimming import trim_command
+from zzol_relay.recovery.failover.redis.counters import ask
 from zzol_relay.recovery.losses.shard_state import ShardState
 
 _BLOCK_SECONDS = 1.0
@@ -145,6 +147,11 @@ class Group:
     @property
     def generation(self) -> str:
         return f"{self._shard_generation} {self._rewinds}"
+
+    def read_generation(self, servers: Servers) -> str:
+        """What ``generation`` would be after a lease request now. It blocks, and any thread may call it."""
+        (found,) = ask(servers, self.key, [tuple(self._lease_command(_ShardAction.LIFE))])
+        return f"{found} {self._rewinds}"
 
     async def ensure(self, start: str = "0") -> str | None:
         """Create the group after ``start`` (an id, or $ for the last). Returns that id; None if the group exists."""

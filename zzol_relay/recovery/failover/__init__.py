@@ -68,7 +68,8 @@ The new 4 and 5 go out with ``reusedsequence``, and 6 is an ordinary event.
 and checks for them in every transaction. If one is missing, it reads the shard again from its committed offset: the
 oldest entry that it had not acknowledged, as the database has it now. The inbox removes the duplicates. An entry
 without a row waits until the scan has passed it, and is skipped if it is listed. If the timeline does not advance for
-35 minutes, the consumer stops waiting and handles the entry.
+35 minutes, the consumer stops waiting and handles the entry. A scan does not count if Redis lacked the entry then: the
+entry has come back with an older copy, or is only in the consumer's memory.
 
 **The files.**
 

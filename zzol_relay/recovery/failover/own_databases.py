@@ -12,9 +12,10 @@ from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.sql.store import DatabaseState, TimelineStore
-from zzol_relay.recovery.failover.timeline import Identity, OriginCounter
+from zzol_relay.recovery.failover.timeline import Identity, OriginCounter, Timeline
 
 _MAX_IDENTITIES = 8
+_MAX_EARLIER_IDENTITIES = 64
 
 
 class OwnDatabases:
@@ -28,7 +29,8 @@ class OwnDatabases:
         self._store = TimelineStore(database, settings)
         self._counters = OriginCounters(redis, settings.key_prefix)
         self._on_new = on_new
-        self._earlier: list[Identity] | None = None
+        self._earlier: list[Identity] = []
+        self.redis = redis
         self.is_member = False
         """Whether this process delivers events. An operator's tool does not, and gives the tables no id."""
         self.used: tuple[Identity, ...] = ()
@@ -63,12 +65,25 @@ class OwnDatabases:
         with suppress(BrokerError):
             self._counters.write(counter, if_missing=True)
 
+    def read_earlier(self) -> bool:
+        """Learn the databases that have counters in Redis. Returns False if Redis is unavailable."""
+        try:
+            _, counters = self._counters.read()
+        except BrokerError:
+            return False
+        # An emptied Redis has forgotten origins whose entries a consumer may still hold.
+        known = dict.fromkeys([*(counter.identity for counter in counters), *self._earlier])
+        self._earlier = list(known)[:_MAX_EARLIER_IDENTITIES]
+        return True
+
     def all(self) -> list[Identity]:
-        """Those in ``used``, and those that the deployment had before this process began. Queries Redis once."""
-        if self._earlier is None:
-            with suppress(BrokerError):
-                _, counters = self._counters.read()
-                self._earlier = [counter.identity for counter in counters]
+        """Those in ``used``, and those of the deployment that ``read_earlier`` has found."""
         deployments = {each.deployment for each in self.used}
-        earlier = [each for each in self._earlier or () if each.deployment in deployments]
+        earlier = [each for each in self._earlier if each.deployment in deployments]
         return [*self.used, *earlier]
+
+    def checked_to(self, timeline: Timeline) -> int:
+        """How far this timeline holds for the data that Redis has now. Raises ``BrokerUnavailableError``."""
+        _, counters = self._counters.read()
+        deployment = self.used[0].deployment if self.used else ""
+        return timeline.for_copy(counters, deployment).checked_to
