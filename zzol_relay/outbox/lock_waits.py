@@ -84,7 +84,8 @@ class HeldChannels:
 def _warn(channel: str, event_type: str, seconds: float) -> None:
     _log.warning(
         "a transaction of this process has locked a channel for seconds, and another one waits for it. Commit right"
-        " after record(), or use record_at_commit(). A FastAPI dependency that commits also needs scope='function':"
-        " see docs/guides/embedding.md#commit-in-a-dependency",
+        " after record(). A FastAPI dependency that commits needs record_at_commit() and scope='function'; with a"
+        " Session, it also needs def routes and a limit of concurrent requests. See"
+        " docs/guides/embedding.md#commit-in-a-dependency",
         extra={"channel": channel, "event_type": event_type, "seconds": round(seconds, 1)},
     )
