@@ -249,7 +249,7 @@ def test_other_channels_continue_while_a_moving_shard_waits_for_a_slow_request(s
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_shard_moves_although_slow_requests_always_overlap(start, backend, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.scheduling.drain._FIRST_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.drain._TIMEOUT_SECONDS", 0.02)
     seconds = {A: 0.13, B: 0.17, C: 0.23}
 
     def answer(events):

@@ -203,6 +203,9 @@ class ShardReader:
         last = await self.group.last_read()
         is_announced = False
         while self._drain.poll() or self._should_read:
+            if self._should_read and self._drain.was_postponed:
+                # The handover was cancelled.
+                self._drain.reset()
             started = time.monotonic()
             if not await self._wait_for_lanes():
                 return False

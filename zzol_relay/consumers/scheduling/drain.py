@@ -1,8 +1,8 @@
 """Drains a webhook's shard before it moves, without letting all its channels wait for one slow request.
 
 The shard can move only while none of its requests runs. So an attempt suspends all its lanes for a short time. If a
-request outlasts that, the other lanes resume, and the next attempt follows when the slow requests have ended. Each
-attempt waits twice as long. Requests have a timeout, so the shard moves even if all of them are slow.
+request outlasts that, the other lanes resume until the slow requests have ended. That happens once per handover, so the
+shard moves even if all requests are slow.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
-_FIRST_TIMEOUT_SECONDS = 0.5
+_TIMEOUT_SECONDS = 0.5
 _POLL_SECONDS = 0.02
 
 
@@ -23,20 +23,22 @@ class ShardDrain:
     def __init__(self, lanes: Lanes, stream_key: str) -> None:
         self._lanes = lanes
         self._key = stream_key
-        self._timeout = _FIRST_TIMEOUT_SECONDS
+        self.was_postponed = False
         self._slow: set[str] = set()
 
     async def attempt(self, report_alive: Callable[[], None]) -> bool:
-        """True if no request runs. Then none begins until ``reset``."""
+        """False if the handover must be postponed. Otherwise no request begins until ``reset``."""
         self._lanes.suspend(self._key, lambda lane: True)
-        deadline = time.monotonic() + self._timeout
+        if self.was_postponed:
+            return True
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
         while self._lanes.running(self._key) and time.monotonic() < deadline:
             report_alive()
             await asyncio.sleep(_POLL_SECONDS)
         self._slow = self._lanes.running(self._key)
         if not self._slow:
             return True
-        self._timeout *= 2
+        self.was_postponed = True
         self._suspend_slow()
         return False
 
@@ -48,7 +50,7 @@ class ShardDrain:
         return bool(self._slow)
 
     def reset(self) -> None:
-        self._timeout = _FIRST_TIMEOUT_SECONDS
+        self.was_postponed = False
         self._slow = set()
         self._lanes.resume(self._key)
 
