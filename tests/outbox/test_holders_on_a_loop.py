@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import uvloop
 from sqlalchemy import event, text
-from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -37,7 +36,8 @@ def start_statement(threads, engine, holder, statement, then):
 
 
 @ON_MARIADB_11_TOO
-async def test_a_session_waits_for_a_holder_whose_thread_runs_a_slow_statement(producer, engine):
+async def test_a_session_waits_for_a_holder_whose_thread_runs_a_slow_statement(producer, engine, monkeypatch):
+    monkeypatch.setattr(loop_locks, "_ACTIVE_HOLDER_TIMEOUT_SECONDS", 60)
     with Session(engine) as holder, ThreadPoolExecutor() as threads:
         producer.record(holder, "room:A", "first")
         start_statement(threads, engine, holder, "SELECT SLEEP(1.5)", holder.commit)
@@ -53,8 +53,7 @@ async def test_a_session_is_refused_when_the_holders_thread_has_finished_without
             commit(producer, engine)
 
 
-async def test_the_wait_ends_if_the_holders_statement_waits_for_the_loop(producer, engine, monkeypatch):
-    monkeypatch.setattr(loop_locks, "_ACTIVE_HOLDER_TIMEOUT_SECONDS", 1.5)
+async def test_the_wait_ends_if_the_holders_statement_waits_for_the_loop(producer, engine):
     execute(engine, "CREATE TABLE seat (id INT PRIMARY KEY)")
     with Session(engine) as holder, ThreadPoolExecutor() as threads, Session(engine) as third:
         third.execute(text("INSERT INTO seat VALUES (1)"))
@@ -65,18 +64,16 @@ async def test_the_wait_ends_if_the_holders_statement_waits_for_the_loop(produce
     assert types(engine) == ["first"]
 
 
-@ON_MARIADB_11_TOO
-async def test_the_server_detects_a_deadlock_with_a_holder_on_a_thread(producer, engine):
-    execute(engine, "CREATE TABLE seat (id INT PRIMARY KEY)")
-    with Session(engine) as holder, ThreadPoolExecutor() as threads, Session(engine) as waiter:
-        waiter.execute(text("INSERT INTO seat VALUES (1)"))
-        # The server rolls back the smaller transaction.
-        for _ in range(10):
-            producer.record(holder, "room:A", "first")
-        start_statement(threads, engine, holder, "INSERT INTO seat VALUES (1)", holder.commit)
-        with pytest.raises(OperationalError, match="Deadlock"):
-            producer.record(waiter, "room:A", "second")
-    assert types(engine) == ["first"] * 10
+async def test_a_rollback_of_a_new_channel_lets_both_waiters_commit(producer, engine, monkeypatch):
+    """The waiter on the loop makes one attempt, and notices the rollback without another."""
+    monkeypatch.setattr(loop_locks, "_RETRY_INTERVAL_SECONDS", 600)
+    with Session(engine) as holder, ThreadPoolExecutor() as threads:
+        producer.record(holder, "room:A", "first")
+        on_a_thread = threads.submit(commit, producer, engine)
+        start_statement(threads, engine, holder, "SELECT SLEEP(0.3)", holder.rollback)
+        commit(producer, engine)
+        on_a_thread.result()
+    assert types(engine) == ["sync", "sync"]
 
 
 @ON_ONE_DATABASE

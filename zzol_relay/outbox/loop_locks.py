@@ -22,11 +22,15 @@ from zzol_relay.outbox.sql.session_activity import is_active, session_id
 
 _log = get_logger("zzol_relay.recorder")
 
-_ATTEMPT_TIMEOUT_SECONDS = 0.1
-"""Each attempt waits on the server, which grants a free lock at once, and detects ordinary deadlocks."""
+_RETRY_INTERVAL_SECONDS = 0.05
+"""Between two attempts on the server. An attempt that waited there could deadlock if a new channel is rolled back."""
+_POLL_INTERVAL_SECONDS = 0.001
+"""Between two checks of the holders, which take no statement."""
+_ASYNC_HOLDER_TIMEOUT_SECONDS = 0.1
+"""The holder's ROLLBACK may be on its way to the server, and that needs no loop."""
 _IDLE_HOLDER_TIMEOUT_SECONDS = 1.0
 """The holder's task may have passed its Session to a thread, which can commit while the loop is blocked."""
-_ACTIVE_HOLDER_TIMEOUT_SECONDS = 10.0
+_ACTIVE_HOLDER_TIMEOUT_SECONDS = 3.0
 """While that thread runs statements. One of them may itself wait for a transaction of this loop."""
 
 
@@ -44,10 +48,10 @@ _loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Loop] = WeakKeyDictionary(
 class LoopLocks:
     """The channels of one transaction, if it runs on an event loop. One instance per transaction.
 
-    ``try_lock(connection, channel, timeout)`` locks a channel, and returns whether it could in that time.
+    ``try_lock(connection, channel)`` locks a channel without waiting, and returns whether it could.
     """
 
-    def __init__(self, connection: Connection, try_lock: Callable[[Connection, str, float], bool]) -> None:
+    def __init__(self, connection: Connection, try_lock: Callable[[Connection, str], bool]) -> None:
         self._connection = connection
         self._try_lock = try_lock
         self._is_async = connection.dialect.is_async
@@ -66,8 +70,7 @@ class LoopLocks:
         if not self._is_async:
             self._session_id = session_id(self._connection)
             for channel in sorted(channels):
-                if self._holders(loop, channel):
-                    self._lock_or_refuse(loop, channel)
+                self._lock_or_refuse(loop, channel)
         loop.holders.add(self)
         self._channels.update(channels)
 
@@ -88,20 +91,25 @@ class LoopLocks:
 
     def _lock_or_refuse(self, loop: _Loop, channel: str) -> None:
         started_at = time.monotonic()
-        active_at = started_at
-        # Only the server knows whether a holder still has the lock: it may have rolled the transaction back.
-        while not self._try_lock(self._connection, channel, _ATTEMPT_TIMEOUT_SECONDS):
-            holders = self._holders(loop, channel)
-            if not holders:
-                return
-            if all(each._is_async for each in holders):
-                raise _refusal(channel, "an AsyncSession")
+        retry_at = started_at
+        idle_at = started_at + _IDLE_HOLDER_TIMEOUT_SECONDS
+        while holders := self._holders(loop, channel):
             now = time.monotonic()
-            if now - active_at < _IDLE_HOLDER_TIMEOUT_SECONDS:
+            if now < retry_at:
+                time.sleep(_POLL_INTERVAL_SECONDS)
                 continue
-            if now - started_at > _ACTIVE_HOLDER_TIMEOUT_SECONDS or not self._is_any_active(holders):
-                raise _refusal(channel, "another Session")
-            active_at = now
+            # Only the server knows whether a holder still has the lock: it may have rolled the transaction back.
+            if self._try_lock(self._connection, channel):
+                return
+            retry_at = time.monotonic() + _RETRY_INTERVAL_SECONDS
+            waited = now - started_at
+            if waited > _ASYNC_HOLDER_TIMEOUT_SECONDS and all(each._is_async for each in holders):
+                raise _refusal(channel, "an AsyncSession")
+            if now > idle_at:
+                may_wait = waited < _ACTIVE_HOLDER_TIMEOUT_SECONDS and self._is_any_active(holders)
+                if not may_wait and self._holders(loop, channel):
+                    raise _refusal(channel, "another Session")
+                idle_at = now + _IDLE_HOLDER_TIMEOUT_SECONDS
 
     def _is_any_active(self, holders: list[LoopLocks]) -> bool:
         """We block the loop, so a Session that runs statements now is on a thread."""

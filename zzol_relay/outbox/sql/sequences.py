@@ -17,15 +17,15 @@ from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched_by_size
-from zzol_relay.base.database.connections.errors import error_code
+from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
 from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.connections.interrupted import OutOfStepError
 from zzol_relay.base.errors import SequenceError
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.sql.prepared import PreparedSql
 
-_STATEMENT_TIMEOUT_CODES = (1969, 3024)
-"""Of MariaDB and of MySQL."""
+_LOCKED_ON_MYSQL = 3572
+"""MySQL's error for NOWAIT. MariaDB reports a lock timeout."""
 _CHANNEL_OVERHEAD_BYTES = 100
 """An upper bound on a statement's bytes per channel, without its name. This also limits the number of channels."""
 
@@ -81,23 +81,17 @@ class Sequences:
             return [self._of_one(connection, events[0])]
         return self._of_several(connection, events)
 
-    def try_lock(self, connection: Connection, channel: str, timeout: float) -> bool:
-        """Lock the channel, unless another transaction holds it for ``timeout`` more seconds. Not for SQLite.
-
-        This uses a statement timeout. With ``innodb_rollback_on_timeout``, a lock timeout or a failed NOWAIT would undo
-        the application's transaction.
-        """
+    def try_lock(self, connection: Connection, channel: str) -> bool:
+        """Lock the channel, unless another transaction holds it. Not for SQLite."""
         table = connection.dialect.identifier_preparer.format_table(self._counters)
-        isolation = ", innodb_snapshot_isolation = OFF" if on_latest(connection) else ""
-        statement = (
-            f"/*M! SET STATEMENT max_statement_time = {timeout:.3f}{isolation} FOR */ "
-            f"SELECT /*+ MAX_EXECUTION_TIME({round(timeout * 1000)}) */ last_sequence"
-            f" FROM {table} WHERE channel = %s FOR UPDATE"
-        )
+        statement = f"{on_latest(connection)}SELECT last_sequence FROM {table} WHERE channel = %s FOR UPDATE"
+        if connection.exec_driver_sql("SELECT @@innodb_rollback_on_timeout").scalar():
+            # A failed NOWAIT would undo the application's transaction. Here a channel without a row counts as held.
+            return connection.exec_driver_sql(f"{statement} SKIP LOCKED", (channel,)).first() is not None
         try:
-            connection.exec_driver_sql(statement, (channel,)).close()
+            connection.exec_driver_sql(f"{statement} NOWAIT", (channel,)).close()
         except DBAPIError as error:
-            if error_code(error) in _STATEMENT_TIMEOUT_CODES:
+            if is_lock_timeout(error) or error_code(error) == _LOCKED_ON_MYSQL:
                 return False
             raise
         return True

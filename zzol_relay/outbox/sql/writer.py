@@ -117,9 +117,9 @@ class OutboxWriter:
                     self._insert_alone(connection, row, lease)
         return shared
 
-    def try_lock(self, connection: Connection, channel: str, timeout: float) -> bool:
-        """Lock the channel, unless another transaction holds it for ``timeout`` more seconds."""
-        return self._sequences.try_lock(connection, channel, timeout)
+    def try_lock(self, connection: Connection, channel: str) -> bool:
+        """Lock the channel, unless another transaction holds it."""
+        return self._sequences.try_lock(connection, channel)
 
     def _allocate(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
         allocated = self._sequences.allocate(connection, [row.event for row in rows])
