@@ -1,8 +1,13 @@
 """Who gets into the dashboard if it has fewer passwords, the application's own login, or no login."""
 
+import json
+import re
 from typing import Any
+from unittest import mock
 
 import pytest
+from starlette.exceptions import HTTPException
+from starlette.routing import Route
 
 from tests.support.dashboard import READONLY
 from tests.support.databases import ON_ONE_DATABASE
@@ -45,3 +50,42 @@ def test_a_readonly_viewer_can_log_out(visit):
     visitor = visit()
     visitor.log_in(READONLY)
     assert visitor.post("/logout", {}).place == "/login"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("status", "headers", "callback"),
+    [
+        (401, {"WWW-Authenticate": "Basic"}, mock.Mock),
+        (303, {"Location": "/sign-in", "Set-Cookie": "next=outbox"}, mock.AsyncMock),
+        (403, {}, mock.AsyncMock),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:The dashboard's .* is deprecated")
+def test_every_route_passes_on_the_http_exception_of_auth(producer, visit, status, headers, callback):
+    auth = callback(side_effect=HTTPException(status, "Staff only", headers))
+    visitor = visit(auth=auth, **NO_SECRETS)
+    routes = [each for each in producer.dashboard(auth=auth).routes if isinstance(each, Route)]
+    paths = {re.sub("{.*?}", "1", route.path) for route in routes}
+    assert "/live" in paths
+    for path in [*paths, "/no-such-page"]:
+        for answer in (visitor.get(path), visitor.post(path, {})):
+            assert (answer.status, answer.text) == (status, "Staff only"), path
+            assert {name: answer.headers[name] for name in headers} == headers, path
+            assert answer.headers["Cache-Control"] == "no-store"
+
+
+@pytest.mark.extended
+def test_auth_may_refuse_with_a_json_detail_as_in_fastapi(visit):
+    auth = mock.Mock(side_effect=HTTPException(403, {"needs": "staff"}))
+    answer = visit(auth=auth, **NO_SECRETS).get("/")
+    assert answer.status == 403
+    assert json.loads(answer.text) == {"detail": {"needs": "staff"}}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("status", "reloads"), [(303, True), (503, False)])
+def test_live_updates_end_when_auth_raises_an_http_exception(visit, status, reloads):
+    auth = mock.Mock(side_effect=[Viewer("bob"), HTTPException(status)])
+    _first_update, _, rest = visit(auth=auth, **NO_SECRETS).get("/live").text.partition("\n\n")
+    assert rest == ("event: over\ndata: \n\n" if reloads else "")

@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
@@ -17,7 +17,7 @@ from starlette.types import Scope
 from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError, PausedError, SchemaError
 from zzol_relay.base.log import get_logger
-from zzol_relay.dashboard.auth import Access, Sessions
+from zzol_relay.dashboard.auth import Access, AuthRefusedError, Sessions
 from zzol_relay.dashboard.clients import client_routes
 from zzol_relay.dashboard.events import EventPages
 from zzol_relay.dashboard.failure_lists import failure_routes
@@ -68,9 +68,13 @@ def make_dashboard(
     login, overview, events, pauses = Login(site), OverviewPages(site), EventPages(site), PausePages(site)
 
     async def failed(request: Request, error: Exception) -> Response:
+        if isinstance(error, AuthRefusedError):
+            return _refusal_response(error.refusal)
         status, text = _explain(error)
         try:
             viewer = await sessions.viewer(request)
+        except AuthRefusedError as refused:
+            return _refusal_response(refused.refusal)
         except (SQLAlchemyError, SchemaError):
             viewer = None
         return site.render(request, "error.html", viewer, status=status, error=text)
@@ -112,10 +116,22 @@ def make_dashboard(
             Middleware(RestorePrefix),
             Middleware(ErrorFallback, respond=crashed),
         ],
-        exception_handlers=dict.fromkeys(errors, failed),
+        exception_handlers=dict.fromkeys((AuthRefusedError, *errors), failed),
     )
     app.state.live = live
     return app
+
+
+def _refusal_response(refusal: HTTPException) -> Response:
+    """The response of the application's login, with nothing of the dashboard in it."""
+    if refusal.status_code in (204, 205, 304):
+        # HTTP allows no body here.
+        return Response(None, refusal.status_code, refusal.headers)
+    # FastAPI allows any JSON value.
+    detail: object = refusal.detail
+    if isinstance(detail, str):
+        return PlainTextResponse(detail, refusal.status_code, refusal.headers)
+    return JSONResponse({"detail": detail}, refusal.status_code, refusal.headers)
 
 
 def _explain(error: Exception) -> tuple[int, str]:

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Literal
 
 from itsdangerous import BadSignature, URLSafeTimedSerializer
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from zzol_relay.base.background.thread_pool import ThreadPool
@@ -41,7 +42,22 @@ class Viewer:
 
 
 Authenticator = Callable[[Request], "Viewer | Awaitable[Viewer | None] | None"]
-"""Your application's own login: returns the viewer of a request, or None to refuse it. It may be ``async def``."""
+"""Your application's own login: returns the viewer of a request, or None to refuse it. It may be ``async def``.
+
+If it raises ``HTTPException``, the response has that status, those headers and that detail."""
+
+
+class AuthRefusedError(Exception):
+    """The application's login has raised ``refusal``. The dashboard's own ``HTTPException`` gets an error page."""
+
+    def __init__(self, refusal: HTTPException) -> None:
+        super().__init__(refusal.status_code)
+        self.refusal = refusal
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the login is unavailable, so that the session may still be valid."""
+        return self.refusal.status_code == 429 or self.refusal.status_code >= 500
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,12 +132,18 @@ class Sessions:
         self._revoked: dict[str, None] = {}
 
     async def viewer(self, request: Request) -> Viewer | None:
-        """The viewer of a request, or None. Raises the database's errors when it has to read the secret."""
+        """The viewer of a request, or None.
+
+        Raises ``AuthRefusedError``, and the database's errors when it has to read the secret.
+        """
         if self.access.open:
             return Viewer("anonymous", "admin")
         if self.access.auth is not None:
-            found = self.access.auth(request)
-            viewer = await found if inspect.isawaitable(found) else found
+            try:
+                found = self.access.auth(request)
+                viewer = await found if inspect.isawaitable(found) else found
+            except HTTPException as refusal:
+                raise AuthRefusedError(refusal) from refusal
             # If the application's login returns anything else, such as True, refuse it.
             return viewer if isinstance(viewer, Viewer) else None
         if self.has_token(request):

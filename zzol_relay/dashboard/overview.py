@@ -13,7 +13,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 
-from zzol_relay.dashboard.auth import Viewer
+from zzol_relay.dashboard.auth import AuthRefusedError, Viewer
 from zzol_relay.dashboard.charts import charts
 from zzol_relay.dashboard.consumer_rows import consumer_rows
 from zzol_relay.dashboard.forms import Form
@@ -99,7 +99,14 @@ class OverviewPages:
                     sample = await _next_unless_stopping(watching, server)
                 except TimeoutError:
                     return
-                if await self._site.sessions.viewer(request) is None:
+                try:
+                    viewer = await self._site.sessions.viewer(request)
+                except AuthRefusedError as refused:
+                    if refused.is_temporary:
+                        # The page reconnects. After "over" it would reload, and stay on the error.
+                        return
+                    viewer = None
+                if viewer is None:
                     yield b"event: over\ndata: \n\n"
                     return
                 await asyncio.sleep(0)
