@@ -202,13 +202,16 @@ def test_a_declined_replay_is_not_advised_again(start_consumer, engine, effects,
     visitor = visit(relay)
     visitor.log_in()
     paths = (f"/consumer-dead-letters/{number}", f"/events/{first.event_id}")
-    assert all("Fix the handler" in visitor.get(path).text for path in paths)
+    advice, highlight, traceback = "Fix the handler", 'class="main" name="do" value="replay', "in handle"
+    for path in paths:
+        page = visitor.get(path).text
+        assert (advice in page, highlight in page, traceback in page) == (True, True, True)
     relay.consumer_dead_letters.replay([number])
     wait_until(relay.consumer_dead_letters.count)
     for path in paths:
         page = visitor.get(path).text
         assert "by hand" in page
-        assert "Fix the handler" not in page
+        assert (advice in page, highlight in page, traceback in page) == (False, False, False)
 
 
 @pytest.mark.extended
