@@ -221,3 +221,32 @@ def test_a_process_counts_the_ages_of_published_events():
     counters(Published("after_commit", (), (0.0004, 0.0007, 700.0)))
     ages = counters.publish_ages()["after_commit"]
     assert (ages[0], ages[1], ages[-1], sum(ages)) == (1, 1, 1, 3)
+
+
+@pytest.mark.parametrize("retrying", [{"billing": 3}, {"": 3}, {"billing": 2, "": 1}])
+def test_the_advice_for_retries_never_pauses_a_stream(retrying):
+    (found,) = findings(overview=overview(retrying=retrying))
+    assert (found.name, found.level) == ("retries", "warning")
+    assert "stream" not in found.advice
+    assert ("pause only that consumer" in found.advice) == ("billing" in retrying)
+    assert ("If publishing fails" in found.advice) == ("" in retrying)
+
+
+@pytest.mark.parametrize(
+    ("process", "advice"),
+    [
+        (failing(1), "a failing event"),
+        (failing(9), "a failing event"),
+        (instance(declared={"consumers": {"billing": {"on_dead_letter": "block"}}}), "its dead letters"),
+        (instance(held={"billing": {"count": 1, "seconds": 90.0}}), "open transaction"),
+        (instance(failing={"mail": {"event_id": "e", "attempts": 9, "error": "no"}}), "more shards"),
+        (instance(age=900.0, failing={"billing": {"event_id": "e", "attempts": 9, "error": "no"}}), "more shards"),
+    ],
+)
+def test_the_advice_for_lag_names_what_the_events_wait_for(process, advice):
+    with_dead_letter = overview(backlog={"consumer_dead_letters": {"billing": 1}})
+    found = findings(redis=lag(90.0), instances=(process,), overview=with_dead_letter)
+    (behind,) = (each for each in found if each.name == "lag:billing")
+    assert behind.level == "warning"
+    assert advice in behind.advice
+    assert ("faster" in behind.advice) == (advice == "more shards")

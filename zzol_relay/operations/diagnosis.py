@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
@@ -395,11 +395,24 @@ def _retries(sample: Sample) -> Iterator[Finding]:
             "retries", "warning" if total >= _MIN_REPORTED_FAILURES else "notice",
             f"Events that have failed and will be tried again: {at_least}{total:,}"
             f" ({', '.join(sorted(name or 'publishing' for name in retrying))}).",
-            "Read their errors. An outage, such as a webhook's backend that refuses every request, uses up no attempts"
-            " and needs no pause. If another error takes time to fix, pause the consumer or the stream, so that the"
-            " events do not become dead letters.",
-            link="retries",
+            _retries_advice(retrying), link="retries",
         )  # fmt: skip
+
+
+def _retries_advice(names: Collection[str]) -> str:
+    """``names`` are the consumers that have retries, and '' for the outbox."""
+    advice = (
+        "Read their errors. An outage, such as a webhook's backend that refuses every request, uses up no attempts"
+        " and needs no pause."
+    )
+    if any(names):
+        advice += (
+            " If a consumer's error takes time to fix, pause only that consumer. All its events then wait, and do not"
+            " become dead letters. Clients and other consumers go on."
+        )
+    if "" in names:
+        advice += " If publishing fails, fix the cause, and replay the events that have become dead letters."
+    return advice
 
 
 def _waiting(sample: Sample, why: Wait) -> dict[str, list[WaitingEvent]]:
@@ -785,7 +798,6 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             )  # fmt: skip
     yield from _held_channels(sample, settings)
     yield from _full_consumers(sample, settings)
-    slow = {name for each in sample.instances if not is_silent(each, settings) for name in each.heartbeat.slow}
     interrupted = _interrupted_again(sample)
     shards = sample.redis.streams if sample.redis is not None else ()
     groups = [group for shard in shards for group in shard.groups]
@@ -793,21 +805,10 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
         behind = max(group.behind for group in groups if group.name == name)
         if behind > _CONSUMER_LAG_SECONDS and not any(pause.covers("consumer", name) for pause in sample.pauses):
             waiting = sum(group.pending + (group.lag or 0) for group in groups if group.name == name)
-            advice = (
-                "Check that a process with this consumer is running. If so, make its handler faster, start more"
-                " processes, or give the stream more shards."
-            )
-            if any(consumer == name for consumer, _ in sample.held_by_replays):
-                advice = "Wait for its replay first: it holds up the live events of some channels."
-            retries = interrupted.get(name, []) + _waiting(sample, Wait.ASKED).get(name, [])
-            if _holds_live_events(sample, name, retries):
-                advice = "Look at its retries first: some of them hold up their channels."
-            if name in slow:
-                advice = "Look at its slow handler first: a call has not returned, and later events wait for it."
             yield Finding(
                 f"lag:{name}", "warning",
                 f"The consumer {name} is {format_duration(behind)} behind. Waiting entries: {format_count(waiting)}.",
-                advice, link="#streams",
+                _lag_advice(sample, settings, name), link="#streams",
             )  # fmt: skip
     for name, failing in sorted(_most_failed(sample, settings).items()):
         has_own_finding = any(each.event_id == failing.event_id for each in interrupted.get(name, ()))
@@ -820,6 +821,34 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
                 " has become a dead letter, replay it.",
                 link=f"retries?consumer={name}",
             )  # fmt: skip
+
+
+def _lag_advice(sample: Sample, settings: Settings, name: str) -> str:
+    """Name what the consumer's events wait for. More capacity helps only if nothing holds them up."""
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    if any(name in each.heartbeat.slow for each in running):
+        return "Look at its slow handler first: a call has not returned, and later events wait for it."
+    retries = _interrupted_again(sample).get(name, []) + _waiting(sample, Wait.ASKED).get(name, [])
+    if _holds_live_events(sample, name, retries):
+        return "Look at its retries first: some of them hold up their channels."
+    if any(consumer == name for consumer, _ in sample.held_by_replays):
+        return "Wait for its replay first: it holds up the live events of some channels."
+    failing = {each.failing[name].event_id for each in running if name in each.failing}
+    replays = {each.event_id for each in retries if each.is_replay}
+    if failing - replays:
+        return (
+            "Look at its retries first: a failing event holds up the later events of its channel. Fix the cause of the"
+            " error, or discard the event if nobody needs it."
+        )
+    dead = sample.overview.backlog.consumer_dead_letters if sample.overview is not None else {}
+    if name in dead and _consumer_blocks(sample, name):
+        return "Replay or discard its dead letters first: they block their channels."
+    if any(name in each.heartbeat.held for each in running):
+        return "Look for the open transaction first: it holds up some of this consumer's channels."
+    return (
+        "Check that a process with this consumer is running. If so, make its handler faster, start more"
+        " processes, or give the stream more shards."
+    )
 
 
 def _skipped_versions(sample: Sample) -> Iterator[Finding]:
