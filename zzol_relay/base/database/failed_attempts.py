@@ -233,6 +233,18 @@ class FailedAttempts:
 
         return self._db.run("failures", work)
 
+    def last_error(self, consumer: str, event_id: uuid.UUID, min_attempts: int) -> str | None:
+        """The last error of an event that has failed at least so often, unless that error has cost no attempt."""
+        c = self._t.c
+        only_waited = or_(
+            c.last_error.startswith(Wait.ASKED.before("")),
+            c.last_error.startswith("PausedError: "),
+            waits_for_release_or_outage(self._db.tables),
+        )
+        chosen = select(c.last_error).where(c.consumer == consumer, c.event_id == event_id.bytes)
+        rows = self._db.read("failures", chosen.where(c.attempts >= min_attempts, ~only_waited))
+        return str(rows[0].last_error) if rows else None
+
     def end(self, connection: Connection, consumer: str, event_id: uuid.UUID) -> None:
         """Mark an event's retries as ended, although the inbox has no new outcome."""
         connection.execute(update(self._t).filter_by(consumer=consumer, event_id=event_id.bytes).values(status=ENDED))

@@ -159,8 +159,14 @@ class FailurePolicy:
         return LaneResult(batch, FailureKind.FAILED, text, alone=True, retry_in=delay)
 
     async def give_up(self, batch: LaneBatch) -> LaneResult:
+        """Make a dead letter of an entry that has no attempt left: after crashes, or a lowered ``max_attempts``."""
         (received,) = batch.entries
-        error = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
+        try:
+            stored = await self._recorder.last_error(received, self._settings.max_attempts)
+        except Exception as outage:
+            return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, repr(outage), alone=True)
+        crashed = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
+        error = stored or crashed
         result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, error))
         if result.failure_kind is FailureKind.DEAD:
             log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}

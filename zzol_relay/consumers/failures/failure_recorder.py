@@ -78,6 +78,20 @@ class FailureRecorder:
             return False
         return True
 
+    async def last_error(self, received: Received, min_attempts: int) -> str | None:
+        """The stored error of an event that has failed at least so often. Raises only in an outage."""
+        event = decode_or_none(self._consumer, received)
+        if event is None or event.event_id is None:
+            return None
+        read = self._stores.failures.last_error
+        try:
+            return await self._threads.run(read, self._consumer.name, event.event_id, min_attempts)
+        except Exception as problem:
+            if is_outage(problem):
+                raise
+            log_failure(_log, "could not read the last error of an event", problem, entry_id=received.id)
+            return None
+
     async def put_back(self, dead: Replay, text: str) -> None:
         """Make a replay that has failed a dead letter again."""
         await self._threads.run(self._stores.dead_letters.fail, dead, text)
