@@ -5,6 +5,9 @@ Lua scripts and its design note. All stand on ``base``, and ``app`` puts them to
 follows one event through the code, and has the map of all folders.
 """
 
+from zzol_relay.base import signals as _signals  # noqa: F401 - as PID 1, a command needs it before the slow imports
+
+# isort: split
 from zzol_relay import old_names, old_places
 from zzol_relay import tracing as tracing
 from zzol_relay.app import Relay

@@ -14,7 +14,7 @@ Nearly every module needs ``config``, ``errors``, ``telemetry``, ``log`` or ``ba
 
 ``retry_policy`` says when to try again, and ``http_client`` sends all HTTP requests. ``interruptions`` recognises
 exceptions that come from outside. ``lazy_names`` lets ``hub`` and ``projections`` load on their first use.
-``untraced`` keeps the relay's polling out of the application's traces.
+``untraced`` keeps the relay's polling out of the application's traces. ``signals`` stops the commands.
 ``private_access`` has the rule for the private names of other libraries.
 ``listening`` opens the sockets of ``serve`` and of the dashboard. ``pickling`` loads pickles that lack new fields.
 """

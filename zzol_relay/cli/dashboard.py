@@ -78,13 +78,19 @@ def _serve(app: Any, host: str, port: int, prefix: str) -> None:
         # Open pages keep a connection, which would delay the end.
         timeout_graceful_shutdown=2,
     )
+    server = uvicorn.Server(config)
+
+    def stop(*_: object) -> None:
+        server.should_exit = True
+
     # Listen before the address is printed, so that it works as soon as somebody reads it.
     with listen(host, port) as sockets:
         # uvicorn stops on these signals, and raises them again, which would end the process before the relay stops.
+        # A signal may also come before uvicorn has installed its handlers.
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: None)
+            signal.signal(number, stop)
         print(f"{http_url(host, sockets)}{prefix}/", flush=True)
-        uvicorn.Server(config).run(sockets=sockets)
+        server.run(sockets=sockets)
 
 
 def under_prefix(prefix: str, app: Any) -> Any:

@@ -5,11 +5,9 @@ from __future__ import annotations
 import functools
 import gc
 import os
-import queue
-import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from importlib.util import find_spec
 from typing import Annotated
 
@@ -22,18 +20,15 @@ from zzol_relay.base.database.early_tables import CONVERT_FIRST, EARLY
 from zzol_relay.base.database.migrate import current_revision, pending_revisions
 from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_duplicates
 from zzol_relay.cli.application import RelayOnLoop, import_relay
 from zzol_relay.cli.context import Options, make_relay, open_relay, options_of
 from zzol_relay.cli.failures import Exit, explain
 
 _log = get_logger("zzol_relay.cli")
 
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _STOP_TIMEOUT_SECONDS = 9.5
 _EXIT_GRACE_SECONDS = 1.5
-
-_StopReasons = queue.SimpleQueue[signal.Signals | BaseException]
-"""Why the worker has to stop."""
 
 
 def worker(
@@ -83,24 +78,27 @@ def worker(
         stop_within = relay.settings.shutdown_timeout + _EXIT_GRACE_SECONDS
     # The garbage collector need not rescan the imported modules: that slows down draining a backlog.
     gc.freeze()
-    stop_reasons: _StopReasons = queue.SimpleQueue()
-    _report_signals(stop_reasons)
+    stop_reasons = StopReasons()
+    # Otherwise nothing but SIGKILL would end a child of multiprocessing.
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=end_on_next_signal)
 
     def check_and_run() -> None:
         try:
             _check_schema(relay)
             run()
         except BaseException as error:
-            stop_reasons.put(error)
+            stop_reasons.add(error)
 
     # Serve the probes while the relay starts, runs and stops.
     with nullcontext() if probe_port is None else _probes(relay, probe_host, probe_port):
         try:
             # On a thread, so that a signal works even while the start waits for the database.
             threading.Thread(target=check_and_run, daemon=True).start()
-            first = _next(stop_reasons)
-            _end_on_next_signal()
+            first = stop_reasons.wait()
             _force_exit_after(stop_within)
+            wait_for_duplicates(first)
+            end_on_next_signal()
             if isinstance(first, BaseException):
                 raise first
             _log.info("stopping", extra={"signal": first.name})
@@ -167,31 +165,6 @@ def _check_schema(relay: Relay) -> None:
         raise SchemaError(CONVERT_FIRST)
     if not fits:
         raise SchemaError("the relay's tables are missing or too old; run 'zzol-relay migrate'")
-
-
-def _report_signals(stop_reasons: _StopReasons) -> None:
-    """Queue SIGTERM and SIGINT as reasons to stop.
-
-    The signals are not blocked, because the programs that a consumer starts would inherit that.
-    """
-    for number in _SIGNALS:
-        # A signal handler may interrupt the main thread anywhere. This kind of queue allows that.
-        signal.signal(number, lambda number, frame: stop_reasons.put(signal.Signals(number)))
-    # Otherwise nothing but SIGKILL would end a child of multiprocessing.
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=_end_on_next_signal)
-
-
-def _next(stop_reasons: _StopReasons) -> signal.Signals | BaseException:
-    while True:
-        # A signal that another thread receives does not wake this one.
-        with suppress(queue.Empty):
-            return stop_reasons.get(timeout=0.5)
-
-
-def _end_on_next_signal() -> None:
-    for number in _SIGNALS:
-        signal.signal(number, signal.SIG_DFL)
 
 
 def _force_exit_after(seconds: float) -> None:

@@ -19,6 +19,7 @@ from multiprocessing import resource_tracker
 from multiprocessing.util import get_temp_dir
 from pathlib import Path
 
+from zzol_relay.base.signals import DUPLICATE_WINDOW_SECONDS
 from zzol_relay.loadtest.deployment import Deployment
 from zzol_relay.loadtest.errors import EntryError, OpenFilesError, PlanError
 from zzol_relay.loadtest.faults import FaultRunner
@@ -294,8 +295,15 @@ def _enter(plan: LoadPlan, groups: Processes, watcher: Watcher, *, timeout: floa
 @contextlib.contextmanager
 def _interruption(interrupted: threading.Event) -> Iterator[None]:
     """The first SIGINT or SIGTERM sets the event. The second raises ``KeyboardInterrupt``."""
+    duplicates_until = 0.0
 
-    def on_signal(*_: object) -> None:
+    def on_signal(number: int, frame: object) -> None:
+        nonlocal duplicates_until
+        if number == signal.SIGTERM:
+            now = time.monotonic()
+            if now < duplicates_until:
+                return
+            duplicates_until = now + DUPLICATE_WINDOW_SECONDS
         if interrupted.is_set():
             raise KeyboardInterrupt
         interrupted.set()

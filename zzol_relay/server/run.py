@@ -25,6 +25,7 @@ from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.listening import http_url, listen
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.signals import DUPLICATE_WINDOW_SECONDS, STOP_SIGNALS
 from zzol_relay.hub import Forward, Hub
 from zzol_relay.hub.hub import per_user_validator_of
 from zzol_relay.hub.per_user_validation import empty_name
@@ -41,7 +42,6 @@ from zzol_relay.server.webhooks import declare_webhooks
 
 _log = get_logger("zzol_relay.server")
 
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _STOP_TIMEOUT_SECONDS = 25.0
 """Up to 10 s for the clients, 3 s for HTTP calls and 8 s for the poller."""
 _SWITCH_INTERVAL_SECONDS = 0.0005
@@ -155,23 +155,40 @@ def _probe(name: str, good: bool, reasons: tuple[str, ...]) -> Response:
 
 def _stop_on_signal() -> asyncio.Event:
     """The first signal sets the event. A second one ends the process at once, and so does a stop that hangs."""
+    loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
+    window: asyncio.Task[None] | None = None
 
     def end(why: str) -> None:
         _log.error("stopping at once; other servers take over", extra={"why": why})
         os._exit(1)
 
-    def on_signal() -> None:
-        if stopping.is_set():
-            end("a second signal")
+    def stop() -> None:
         _log.info("stopping")
         stopping.set()
+
+    async def stop_after_duplicates() -> None:
+        await asyncio.sleep(DUPLICATE_WINDOW_SECONDS)
+        # After a stall, the loop runs its timers first. Let it read the signals that came meanwhile.
+        await asyncio.sleep(0.001)
+        stop()
+
+    def on_signal(number: signal.Signals) -> None:
+        nonlocal window
+        if stopping.is_set() or (window and number is signal.SIGINT):
+            end("a second signal")
+        if window:
+            return
+        if number is signal.SIGTERM:
+            window = loop.create_task(stop_after_duplicates())
+        else:
+            stop()
         timer = threading.Timer(_STOP_TIMEOUT_SECONDS, end, ("it takes too long",))
         timer.daemon = True
         timer.start()
 
-    for number in _SIGNALS:
-        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    for number in STOP_SIGNALS:
+        loop.add_signal_handler(number, on_signal, number)
     return stopping
 
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import queue
-import signal
 import threading
 from argparse import ArgumentParser
 from collections.abc import Sequence
@@ -17,6 +15,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError, RelayError
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_duplicates
 from zzol_relay.cli import logs
 from zzol_relay.cli.failures import explain
 from zzol_relay.django.config import alias_of, configs
@@ -25,8 +24,6 @@ from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 
 _log = get_logger("zzol_relay.cli")
-
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 class RunningCommand(BaseCommand):
@@ -73,8 +70,7 @@ def _serve_probes(relays: Sequence[Relay], host: str, port: int, probes: ExitSta
 
 
 def _run(relays: Sequence[Relay]) -> None:
-    # A signal handler may use this kind of queue. Blocking the signals would pass on to the programs of handlers.
-    stop_reasons: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
+    stop_reasons = StopReasons()
 
     def start() -> None:
         try:
@@ -82,26 +78,16 @@ def _run(relays: Sequence[Relay]) -> None:
                 # A signal may have stopped it already.
                 process_of(relay).start(restart=False)
         except Exception as error:
-            stop_reasons.put(error)
+            stop_reasons.add(error)
 
-    for number in _SIGNALS:
-        signal.signal(number, lambda number, frame: stop_reasons.put(number))
     try:
         # On a thread, so that a signal works while the start waits for a server.
         threading.Thread(target=start, name="zzol-relay-start", daemon=True).start()
-        if isinstance(first := _next(stop_reasons), Exception):
+        first = stop_reasons.wait()
+        wait_for_duplicates(first)
+        end_on_next_signal()
+        if isinstance(first, BaseException):
             raise first
-        _log.info("stopping", extra={"signal": signal.Signals(first).name})
+        _log.info("stopping", extra={"signal": first.name})
     finally:
-        for number in _SIGNALS:
-            signal.signal(number, signal.SIG_DFL)
         stop_relays()
-
-
-def _next(stop_reasons: queue.SimpleQueue[int | Exception]) -> int | Exception:
-    while True:
-        try:
-            # A signal that another thread receives does not wake this one.
-            return stop_reasons.get(timeout=0.5)
-        except queue.Empty:
-            continue
