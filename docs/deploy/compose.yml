@@ -4,10 +4,23 @@ x-relay: &relay
   build: {context: ../.., dockerfile: docs/deploy/Dockerfile}
   environment: &environment
     ZZOL_DATABASE_URL_FILE: /run/secrets/database_url
-    ZZOL_REDIS_URL: redis://redis:6379/0
+    # A proxy on the host connects through the gateway of Docker's network. These are Docker's default address pools.
+    FORWARDED_ALLOW_IPS: &proxies 127.0.0.1,172.16.0.0/12,192.168.0.0/16
+  # This has ZZOL_REDIS_URL. To use another Redis, set that variable in "environment", which takes precedence.
+  env_file: [./secrets/redis.env]
   secrets: [database_url]
   restart: unless-stopped
   stop_grace_period: 15s
+
+# Your own Python backend. docs/running/deploy.md shows how to build its image.
+x-game: &game
+  image: game
+  profiles: [app]
+  env_file: [./secrets/redis.env, ./secrets/app.env]
+  restart: unless-stopped
+  depends_on:
+    migrate: {condition: service_completed_successfully}
+    redis: {condition: service_healthy}
 
 services:
   mariadb:
@@ -29,10 +42,15 @@ services:
 
   redis:
     image: redis:7.4
-    command: [redis-server, --appendonly, "yes", --appendfsync, everysec, --maxmemory, 1gb, --maxmemory-policy, noeviction]
+    # redis_config has the line "requirepass PASSWORD". As an option, the password would be in the host's process list.
+    command: [redis-server, /run/secrets/redis_config, --appendonly, "yes", --appendfsync, everysec,
+              --maxmemory, 1gb, --maxmemory-policy, noeviction]
+    secrets: [redis_config, redis_password]
     volumes: [redis:/data]
+    # For a backend that runs on the host.
+    ports: ["127.0.0.1:6380:6379"]
     healthcheck:
-      test: [CMD, redis-cli, ping]
+      test: [CMD-SHELL, "REDISCLI_AUTH=$$(cat /run/secrets/redis_password) redis-cli ping | grep -q PONG"]
       interval: 5s
       retries: 20
 
@@ -56,7 +74,7 @@ services:
   # If your Python backend embeds the relay, you need these in place of the server: docker compose up worker dashboard
   migrate:
     <<: *relay
-    profiles: [embedded]
+    profiles: [embedded, app]
     command: [migrate]
     restart: "no"
     depends_on:
@@ -84,6 +102,38 @@ services:
     depends_on:
       migrate: {condition: service_completed_successfully}
 
+  # To run that backend and its consumers here too: docker compose up app1 app2 consumers dashboard
+  # These are two services, so that each has a fixed port, and you can restart one at a time.
+  app1: &app
+    <<: *game
+    entrypoint: [uvicorn]
+    command: ["game.app:app", --host, 0.0.0.0, --port, "8000", --ws-max-size, "131072",
+              --ws-per-message-deflate, "false", --timeout-graceful-shutdown, "10"]
+    environment:
+      FORWARDED_ALLOW_IPS: *proxies
+    # Loopback of the host only; a proxy with TLS goes in front.
+    ports: ["127.0.0.1:8001:8000"]
+    # uvicorn listens only when your application has started.
+    healthcheck:
+      test: [CMD, python3, -c, "import socket; socket.create_connection(('127.0.0.1', 8000), 3)"]
+      interval: 5s
+      retries: 20
+    # Each client is an open file.
+    ulimits: {nofile: 65536}
+    stop_grace_period: 35s
+
+  app2:
+    <<: *app
+    ports: ["127.0.0.1:8002:8000"]
+
+  # These are workers too, so you do not need the service "worker" beside them.
+  consumers:
+    <<: *game
+    entrypoint: [zzol-relay]
+    command: [--log-json, worker, "game.consumers:relay", --probe-port, "9100", --probe-host, 0.0.0.0]
+    deploy: {replicas: 2}
+    stop_grace_period: 15s
+
 volumes:
   mariadb: {}
   redis: {}
@@ -91,6 +141,8 @@ volumes:
 secrets:
   database_url: {file: ./secrets/database_url}
   database_password: {file: ./secrets/database_password}
+  redis_password: {file: ./secrets/redis_password}
+  redis_config: {file: ./secrets/redis_config}
   token_key: {file: ./secrets/token_key}
   api_key: {file: ./secrets/api_key}
   dashboard_password: {file: ./secrets/dashboard_password}

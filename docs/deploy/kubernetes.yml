@@ -1,4 +1,4 @@
-# Two workers, and the job that migrates before them. An application gets the same probes from `serve_probes`.
+# Two workers, and the job that migrates before them. docs/deploy/kubernetes-app.yml adds your application and the dashboard.
 # The image of a job cannot be changed, so this one deletes itself a minute after its end. If it is still there, run
 # `kubectl delete job zzol-relay-migrate --ignore-not-found` before you apply this file again.
 apiVersion: batch/v1
@@ -37,6 +37,11 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 10001}
       containers:
         - name: worker
+          # To run your consumers too, use these lines instead of the next two. The secret then needs your application's
+          # variables, and a database user with the privileges of both an application and a worker.
+          #   image: game
+          #   command: [zzol-relay]
+          #   args: [--log-json, worker, "game.consumers:relay", --probe-port, "9100", --probe-host, 0.0.0.0]
           image: zzol-relay
           args: [--log-json, worker, --probe-port, "9100", --probe-host, 0.0.0.0]
           envFrom:

@@ -116,8 +116,8 @@ def test_keys_are_new_and_private(everything, tmp_path):
     folder, said = everything
     run_cli("init", str(tmp_path))
     keys = keys_in(folder) + keys_in(tmp_path)
-    # The database's password is in its URL too.
-    assert (len(keys), len(set(keys))) == (14, 13)
+    # The passwords of the database and of Redis are in three files each.
+    assert (len(keys), len(set(keys))) == (18, 14)
     assert [key for key in keys if key in said] == keys_in(folder / "relay-image") == []
     for name in ("relay-compose", "relay-kubernetes"):
         assert mode(folder / name / "secrets") == 0o700
@@ -174,6 +174,35 @@ def test_compose_finds_its_files_and_the_containers_can_read_them(everything):
     copies = re.findall(r"(?m)^COPY (.*) \S+$", (context / "Dockerfile").read_text())
     assert {*" ".join(copies).split(), "Dockerfile"} == set(os.listdir(context))
     assert mode(context / "relay.toml") == 0o644
+
+
+def test_each_service_of_compose_has_its_secrets_and_the_password_of_redis(everything):
+    folder = everything[0] / "relay-compose"
+    services = yaml.safe_load((folder / "compose.yml").read_text())["services"]
+    url = f"redis://:{(folder / 'secrets/redis_password').read_text().strip()}@redis:6379/0"
+    for service in services.values():
+        assert set(re.findall(r"/run/secrets/(\w+)", str(service))) <= set(service.get("secrets", []))
+    settings = {}
+    for name in services.keys() - {"mariadb", "redis"}:
+        text = "".join((folder / path).read_text() for path in services[name]["env_file"])
+        settings[name] = Settings.load(dict(re.findall(r"(?m)^(\w+)=(.*)", text)))
+        # It would compete with a ZZOL_REDIS_URL in the user's override file.
+        assert "ZZOL_REDIS_URL_FILE" not in services[name].get("environment", {})
+    assert {each.redis_url for each in settings.values()} == {url}
+    password = (folder / "secrets/database_password").read_text().strip()
+    assert {make_url(settings[name].database_url).password for name in ("app1", "app2", "consumers")} == {password}
+
+
+def test_compose_publishes_on_loopback_only_and_init_names_the_ports(everything):
+    folder, said = everything
+    services = yaml.safe_load((folder / "relay-compose/compose.yml").read_text())["services"]
+    addresses = [port.rpartition(":")[0] for service in services.values() for port in service.get("ports", [])]
+    assert len(set(addresses)) == len(addresses)
+    assert {address.partition(":")[0] for address in addresses} == {"127.0.0.1"}
+    for name in ("mariadb", "redis"):
+        host, published, default = services[name]["ports"][0].split(":")
+        assert published != default
+        assert f"{host}:{published}" in said
 
 
 def test_kubernetes_has_a_file_for_each_secret(everything):

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ import pytest
 import typer
 import yaml
 
+from tests.support.deploy_files import compose_commands, kubernetes_commands, systemd_commands
 from zzol_relay.base.config.settings import _SERVER_VARIABLES, Settings
 from zzol_relay.cli.program import app
 
@@ -30,16 +30,8 @@ UNITS = sorted((DOCS / "deploy").glob("*.service"))
 
 def commands() -> Iterator[list[str]]:
     """Every zzol-relay command line of the deploy files."""
-    for line in (line for unit in UNITS for line in unit.read_text().splitlines()):
-        if line.startswith(("ExecStart=", "ExecStartPre=")):
-            yield shlex.split(line.split("=", 1)[1])[1:]
-    compose = yaml.safe_load((DOCS / "deploy/compose.yml").read_text())
-    yield from (service["command"] for service in compose["services"].values() if "build" in service)
-    for name in ("kubernetes.yml", "kubernetes-serve.yml"):
-        for manifest in yaml.safe_load_all((DOCS / "deploy" / name).read_text()):
-            if manifest["kind"] in ("Job", "Deployment"):
-                pod = manifest["spec"]["template"]["spec"]
-                yield from (each["args"] for each in pod.get("initContainers", []) + pod["containers"])
+    for of_one_platform in (systemd_commands(), compose_commands(), kubernetes_commands()):
+        yield from (words[1:] for words in of_one_platform.values() if words[0] == "zzol-relay")
     yield json.loads(re.findall(r"^CMD (.*)$", (DOCS / "deploy/Dockerfile").read_text(), re.M)[0])
 
 

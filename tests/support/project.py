@@ -41,6 +41,10 @@ class Project:
         exported = self._env if with_variables else {}
         return self._run_child(_IN_PROJECT, str(self.folder), module, *words[1:], *more, **exported, **env)
 
+    def start_command(self, program, *arguments):
+        """Start a command that is not in the guide, with the guide's variables."""
+        return self._run_child(_IN_PROJECT, str(self.folder), program.replace("-", "_"), *arguments, **self._env)
+
     def run(self, beginning, *more, with_variables=True):
         return "\n".join(self.start(beginning, *more, with_variables=with_variables).output(200))
 

@@ -26,7 +26,9 @@ _NEXT = {
   3. zzol-relay serve --config {path} --check""",
     COMPOSE: """Run it in containers, with their own MariaDB and Redis. Their keys are in {path}/secrets.
   1. Set your streams and origins in {path}/relay.toml.
-  2. docker compose -f {path}/compose.yml up""",
+  2. docker compose -f {path}/compose.yml up
+  For a Python backend that embeds the relay, add "worker dashboard" to that command.
+  From this machine, MariaDB is at 127.0.0.1:3307, and Redis at 127.0.0.1:6380.""",
     KUBERNETES: """Run it on Kubernetes. Its keys are in {path}/secrets/zzol-relay.env.
   1. docker build -t REGISTRY/zzol-relay {image} && docker push REGISTRY/zzol-relay
   2. Set that image, your streams and your origins in {path}/kubernetes-serve.yml.

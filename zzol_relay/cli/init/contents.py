@@ -49,9 +49,21 @@ def image() -> Folder:
 
 def compose() -> Folder:
     password = secrets.token_hex(32)
-    values = _new_keys() | {"database_password": password, "database_url": f"mysql://app:{password}@mariadb/game"}
+    redis_password = secrets.token_hex(32)
+    values = _new_keys() | {
+        "database_password": password,
+        "database_url": f"mysql://app:{password}@mariadb/game",
+        "redis_password": redis_password,
+        "redis_config": f"requirepass {redis_password}",
+    }
     # Compose mounts each file as it is, and the containers run as other users. The folder keeps the host's users out.
     files = {name: File(f"{value}\n".encode(), 0o644) for name, value in values.items()}
+    variables = (
+        "# For your own backend in Compose. Name your database driver in the URL, and add your own variables.\n"
+        f"ZZOL_DATABASE_URL=mysql+pymysql://app:{password}@mariadb/game\n"
+    )
+    files["app.env"] = File(variables.encode(), 0o600)
+    files["redis.env"] = File(f"ZZOL_REDIS_URL=redis://:{redis_password}@redis:6379/0\n".encode(), 0o600)
     file = _changed("compose.yml", (r"build: \{context: .*", f"build: ../{IMAGE}"))
     return Folder({"compose.yml": file, "relay.toml": _in_container(), "secrets": _secrets(files)})
 
