@@ -50,7 +50,7 @@ class Login:
         # The session ends before its cookie does; the cookie still identifies a known browser afterwards.
         response.set_cookie(
             SESSION, await sessions.begin(form.get("name"), role), max_age=KNOWN_FOR, path=root(request) or "/",
-            httponly=True, samesite="lax", secure=request.url.scheme == "https",
+            httponly=True, samesite="lax", secure=_uses_https(request),
         )  # fmt: skip
         _log.info("login to the dashboard", extra={"client": client, "role": role})
         return response
@@ -67,6 +67,19 @@ class Login:
 
     def _render(self, request: Request, next_path: str, error: str = "", status: int = 200) -> Response:
         return self._site.render(request, "login.html", None, status=status, next=next_path, error=error)
+
+
+def _uses_https(request: Request) -> bool:
+    """Whether the client has sent this form over TLS, to this server or to a proxy.
+
+    By default, uvicorn ignores the headers of a proxy on another host. Here they need no trust: a client that lies only
+    restricts its own cookie.
+    """
+    headers = request.headers
+    # Each proxy on the way may add its own scheme. The first one is the client's.
+    forwarded_scheme = headers.get("x-forwarded-proto", "").partition(",")[0].strip()
+    is_from_https_page = "sec-fetch-site" in headers and headers.get("origin", "").startswith("https://")
+    return request.url.scheme == "https" or forwarded_scheme == "https" or is_from_https_page
 
 
 def local_path(next_path: str) -> str:
