@@ -5,10 +5,13 @@
 # - Allow WebSockets. Some controllers need a policy for that, or `appProtocol: kubernetes.io/ws` on the service's port.
 # - Let a connection be idle for longer than the time between the hub's pings (25 s).
 # - Do not buffer or compress the responses.
+# - Overwrite X-Forwarded-For and X-Forwarded-Proto.
 # - Keep query strings out of the logs, because they can hold a token.
 #
 # While no pod is ready the Gateway answers with an error, which closes a plain EventSource, but no ZzolEventSource.
 # See docs/clients/http.md.
+#
+# Do not add /dashboard or /api here. docs/running/proxies.md shows how operators reach the dashboard.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata:

@@ -4,6 +4,8 @@
 #
 # The controller's error log has whole addresses too, and so tokens: set error-log-path in its ConfigMap to /dev/null.
 # While no pod is ready it answers 503, which closes a plain EventSource, but no ZzolEventSource. See docs/clients/http.md.
+#
+# Do not add /dashboard or /api here. docs/running/proxies.md shows how operators reach the dashboard.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:

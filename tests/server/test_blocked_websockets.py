@@ -118,7 +118,6 @@ def test_clients_tap_and_recover_while_a_server_is_killed_and_redis_is_emptied(
         assert "GET /connection/websocket 403" in proxy.log
 
         serve_on(ports[1])
-        # nginx has found that server down, and leaves it out until its fail_timeout is over.
         wait_until(taps_reach_the_second_server, 60)
 
         first.kill()

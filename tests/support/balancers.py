@@ -27,6 +27,7 @@ class Balancer:
         self.pem.write_text(certificate.cert.read_text() + certificate.key.read_text())
         self.trust = ssl.create_default_context(cafile=authority.ca)
         self.port = free_port()
+        self.dashboard_port = free_port()
         self.url = f"https://127.0.0.1:{self.port}"
         self.socket_url = f"wss://127.0.0.1:{self.port}"
         self.log_file = directory / "balancer.log"
@@ -43,7 +44,10 @@ class Balancer:
 
 @contextmanager
 def balancer(name: str, directory: Path, ports: Sequence[int], changes: Mapping[str, str] = {}) -> Iterator[Balancer]:
-    """Beyond your ``changes``, it changes only addresses, files, and what needs root."""
+    """Beyond your ``changes``, it changes only addresses, files, and what needs root.
+
+    Both the clients' route and the dashboard's lead to ``ports``.
+    """
     program = find_program(name)
     if program is None:
         assert os.environ.get("CI") != "true", f"{name} is missing"
@@ -53,12 +57,14 @@ def balancer(name: str, directory: Path, ports: Sequence[int], changes: Mapping[
     local = {
         "listen 443": f"listen 127.0.0.1:{running.port}",
         "bind :443": f"bind 127.0.0.1:{running.port}",
+        "127.0.0.1:8443": f"127.0.0.1:{running.dashboard_port}",
         "/etc/ssl/private/game.pem": str(running.pem),
         "/var/log/nginx/hubs.log": str(running.log_file),
         "log /dev/log": "log stdout format raw",
         "user haproxy": "maxconn 400",
         "http {": "http {" + " ".join(temporary),
         **{f"10.0.0.{number}:8000": f"127.0.0.1:{hub}" for number, hub in enumerate(ports, 1)},
+        **{f"10.0.0.{number}:8550": f"127.0.0.1:{hub}" for number, hub in enumerate(ports, 1)},
     }
     text = next((ROOT / "docs/deploy").glob(f"{name}.*")).read_text()
     for old, new in changes.items():

@@ -22,11 +22,10 @@ pytestmark = [pytest.mark.browsers, pytest.mark.slow, pytest.mark.timeout(300)]
 
 GUNICORN = "from gunicorn.app.wsgiapp import run; run()"
 PROXY = {
-    "return 404;": "proxy_pass http://hubs;",
+    "location / {\n            return 404;": "location / { proxy_pass http://hubs;",
     # Like other proxies: a 502 while no hub is up, and only six connections for a browser.
     "error_page 502 504 = @come_back;": "",
     " http2;": ";",
-    "fail_timeout=2s": "max_fails=0",
     # Log the status 406 too.
     "~50[24] 1;": "~50[24] 1; 406 1;",
 }
