@@ -293,11 +293,11 @@ class ListPages:
 
         noun = _NOUNS[self._kind]
         title = f"{choice.action.capitalize()} {number:,} {noun}{'' if number == 1 else 's'}"
-        newest = await self._site.fetch(self._site.parts.audit.last_id)
+        site = self._site
         try:
-            job = self._site.jobs.start(
-                title, kind=self._kind, actor=actor, expected=number, above=newest, work=work
-            )  # fmt: skip
+            job = await site.fetch(
+                site.jobs.start, site.parts.audit, title, work, kind=self._kind, actor=actor, expected=number
+            )
         except Busy as busy:
             return self._site.render(request, "busy.html", viewer, status=409, id=busy.id)
         return RedirectResponse(f"{root(request)}/jobs/{job.id}", 303)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import copy
+import contextlib
 import functools
 import time
 from collections.abc import Sequence
+from datetime import UTC
 from typing import Any
 
+from sqlalchemy.exc import SQLAlchemyError
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
@@ -18,10 +20,10 @@ from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.failure_lists import CONSUMERS, EVENTS, RETRIES, UNDONE, ListPages
 from zzol_relay.dashboard.forms import Form
-from zzol_relay.dashboard.jobs import first_entry
+from zzol_relay.dashboard.jobs import BulkAction, first_entry
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.formatting import parse_number
-from zzol_relay.operations.job_results import JobTracker
+from zzol_relay.operations.job_results import JobResult, JobTracker
 from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome
 
 _BY_AUDIT_PREFIX = {"consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
@@ -29,6 +31,12 @@ _PAGE_SIZE = 50
 _CACHED_TRACKERS = 50
 _IDLE_TIMEOUT_SECONDS = 600.0
 """A page stops updating itself if its counts have not changed for this long."""
+_STALLED_AFTER_SECONDS = 30.0
+"""A job of another process counts as stalled if it has committed no batch for this long."""
+_CANNOT_STOP = (
+    "Nothing was stopped. This job belongs to an older release or to the command line, or it does not exist. "
+    "If it still runs, end the process that runs it."
+)
 
 
 class JobPages:
@@ -39,18 +47,15 @@ class JobPages:
         self._tracker = functools.lru_cache(_CACHED_TRACKERS)(self._new_tracker)
 
     async def job(self, request: Request, viewer: Viewer) -> Response:
-        """The page of a job. If another process runs it, the page shows what the audit knows."""
-        id = request.path_params["id"]
-        above = first_entry(id)
-        if above is None:
-            raise HTTPException(404, "There is no such job.")
+        """The page of a job. For one of the command line or of an earlier release, it shows only the batches."""
+        id, above = _parse_id(request)
         only = _parse_outcome(request.query_params.get("only", ""))
-        # Copied before the audit is read: if the job is done by now, the audit has all its entries.
-        job = copy.copy(self._site.jobs.get(id))
+        # Read before the batches: if the job is done by now, the audit has all its entries.
+        job = await self._site.fetch(self._site.jobs.get, self._site.parts.audit, id, above)
         tracker = self._tracker(id, above)
         result = await self._site.fetch(tracker.refresh)
         if job is None and result.is_complete and not result.action:
-            raise HTTPException(404, "This process does not know the job, and the audit has no entry of it.")
+            raise HTTPException(404, "The audit has no entry of this job. If it has just begun, reload this page.")
         prefix, _, action = result.action.rpartition("-")
         kind = job.kind if job else _BY_AUDIT_PREFIX.get(prefix, EVENTS)
         total = result.counts[only] if only else result.selected
@@ -59,9 +64,9 @@ class JobPages:
         ids = await self._site.fetch(tracker.ids, only, offset=(number - 1) * _PAGE_SIZE, limit=_PAGE_SIZE)
         moved = max(job.moved if job else 0, result.moved)
         is_replay = result.action in REPLAY_ACTIONS
-        is_running = job is not None and job.state == "running"
+        state = await self._state(job, result)
         # Another process may still add batches.
-        may_change = job is None or not result.is_finished or result.oldest_count_at is not None
+        may_change = state in ("elsewhere", "stalled") or not result.is_finished or result.oldest_count_at is not None
         is_idle = result.is_complete and time.time() - result.changed_at >= _IDLE_TIMEOUT_SECONDS
         stopped = await self._site.fetch(tracker.stopped_consumers, self._site.settings.heartbeat_interval)
         # Read last, so that the menu of the final update includes all that have failed again.
@@ -69,16 +74,36 @@ class JobPages:
         return self._site.render(
             request, "job.html", viewer, job=job, id=id, path=kind, results=await self._results(kind, ids),
             title=job.title if job else action.capitalize() or "Job",
-            actor=job.actor if job else result.actor,
+            actor=job.actor if job else result.actor, state=state,
             moved=moved, unchecked=max(0, moved - (result.counts.total() if is_replay else result.moved)),
             result=result, is_replay=is_replay, only=only, total=total, page=number, pages=pages,
-            polls=is_running or (may_change and not is_idle), may_change=may_change, stopped_consumers=stopped,
+            polls=state == "running" or (may_change and not is_idle), may_change=may_change,
+            stopped_consumers=stopped,
         )  # fmt: skip
 
     async def stop(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        id = request.path_params["id"]
-        self._site.jobs.stop(id)
+        """Request a stop. The job's page says "Stopped" only after the job's process has confirmed it."""
+        site = self._site
+        id, above = _parse_id(request)
+        actor = f"{viewer.name} (dashboard)"
+        request_stop = functools.partial(site.jobs.request_stop, site.parts.audit, id, above, actor)
+        if site.jobs.stop_if_local(id, actor):
+            # The job stops in any case. The record is for the pages of other processes.
+            with contextlib.suppress(SQLAlchemyError, HTTPException):
+                await site.fetch(request_stop)
+        elif await site.fetch(request_stop) is None:
+            raise HTTPException(409, _CANNOT_STOP)
         return RedirectResponse(f"{root(request)}/jobs/{id}", 303)
+
+    async def _state(self, job: BulkAction | None, result: JobResult) -> str:
+        if job is None:
+            return "elsewhere"
+        if job.is_local or job.state != "running" or not result.is_complete:
+            return job.state
+        now = await self._site.fetch(self._site.parts.audit.database.now)
+        active_at = result.last_batch_at.replace(tzinfo=UTC).timestamp() if result.last_batch_at else job.began
+        idle_seconds = now.replace(tzinfo=UTC).timestamp() - active_at
+        return "stalled" if idle_seconds >= _STALLED_AFTER_SECONDS else "running"
 
     def _new_tracker(self, id: str, above: int) -> JobTracker:
         return JobTracker(self._site.parts.audit.database, id, above=above)
@@ -96,7 +121,18 @@ def job_routes(site: Site) -> list[Route]:
     return [
         Route("/jobs/{id}", site.page(jobs.job, pauses=False)),
         Route("/jobs/{id}/stop", site.action(jobs.stop), methods=["POST"]),
+        # The button's path. Earlier releases refuse it; at the path above, they would accept the request and ignore it.
+        Route("/jobs/{id}/request-stop", site.action(jobs.stop), methods=["POST"]),
     ]
+
+
+def _parse_id(request: Request) -> tuple[str, int]:
+    """The job's id, and the id of the audit row that precedes its own."""
+    id = request.path_params["id"]
+    above = first_entry(id)
+    if above is None:
+        raise HTTPException(404, "There is no such job.")
+    return id, above
 
 
 def _detail(letter: Any) -> str | None:

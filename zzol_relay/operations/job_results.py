@@ -11,6 +11,7 @@ import secrets
 import threading
 import time
 from collections import Counter
+from datetime import datetime
 from typing import Any
 
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
@@ -43,6 +44,8 @@ class JobResult:
     oldest_count_at: float | None
     """None if all counts are current."""
     changed_at: float
+    last_batch_at: datetime | None
+    """By the clock of the database."""
 
     @property
     def is_finished(self) -> bool:
@@ -57,6 +60,7 @@ class JobResult:
 @dataclasses.dataclass(slots=True)
 class _Batch:
     audit_id: int
+    at: datetime
     moved: int
     selected: int = 0
     counts: Counter[Outcome] = dataclasses.field(default_factory=Counter)
@@ -102,6 +106,7 @@ class JobTracker:
                 is_complete=has_all_batches and all(batch.counted_at for batch in self._batches),
                 oldest_count_at=min((batch.counted_at for batch in due[limit:] if batch.counted_at), default=None),
                 changed_at=self._changed_at,
+                last_batch_at=self._batches[-1].at if self._batches else None,
             )
 
     def ids(self, outcome: Outcome | None, *, offset: int, limit: int) -> list[Any]:
@@ -137,9 +142,9 @@ class JobTracker:
     def _find_batches(self) -> bool:
         """Search the next part of the audit. Returns whether it ends there."""
         rows = self._audit.scan_for_tag(self._tag, above=self._searched_to, limit=_AUDIT_SCAN_LIMIT)
-        for audit_id, affected, is_tagged in rows:
+        for audit_id, at, affected, is_tagged in rows:
             if is_tagged:
-                self._batches.append(_Batch(audit_id, affected))
+                self._batches.append(_Batch(audit_id, at, affected))
                 self._searched_to = audit_id
         if len(rows) < _AUDIT_SCAN_LIMIT:
             return True

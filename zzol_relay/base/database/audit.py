@@ -1,8 +1,13 @@
-"""The audit log in ``relay_audit``: what operators did, and when."""
+"""The audit log in ``relay_audit``: what operators did, and when.
+
+The table also has job records, through which dashboard processes share a job. They are no entries of the log. Earlier
+releases list them, so a record has no ``tag``, no ids and no affected rows, and its actor is the job.
+"""
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import uuid
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -14,6 +19,14 @@ from sqlalchemy import Connection, Select, func, select
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
+
+
+class JobRecord(enum.StrEnum):
+    """The ``action`` of a job record."""
+
+    START = "job-start"
+    STOP_REQUEST = "job-stop-request"
+    END = "job-end"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -45,6 +58,7 @@ class AuditStore:
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.audit
+        self._is_entry = self._t.c.action.not_in([record.value for record in JobRecord])
 
     @property
     def database(self) -> Database:
@@ -52,35 +66,35 @@ class AuditStore:
 
     def page(self, *, below: int | None = None, limit: int = 50) -> list[AuditEntry]:
         """Entries with an id under ``below``, or the newest; newest first."""
-        chosen = select(self._t).order_by(self._t.c.id.desc()).limit(limit)
+        chosen = select(self._t).where(self._is_entry).order_by(self._t.c.id.desc()).limit(limit)
         return self._read(chosen if below is None else chosen.where(self._t.c.id < below))
 
     def get(self, id: int) -> AuditEntry | None:
         """None if the entry does not exist."""
         return next(iter(self._read(select(self._t).where(self._t.c.id == id))), None)
 
-    def scan_for_tag(self, tag: str, *, above: int, limit: int) -> Sequence[tuple[int, int, bool]]:
-        """For the ``limit`` entries after the id ``above``: ``id``, ``affected``, and whether it has this tag."""
+    def scan_for_tag(self, tag: str, *, above: int, limit: int) -> Sequence[tuple[int, datetime, int, bool]]:
+        """For the ``limit`` rows after the id ``above``: ``id``, ``at``, ``affected``, and whether it has the tag."""
         c = self._t.c
         is_tagged = func.instr(c.detail, b'"tag":' + orjson.dumps(tag)) > 0
-        chosen = select(c.id, c.affected, is_tagged).where(c.id > above).order_by(c.id).limit(limit)
+        chosen = select(c.id, c.at, c.affected, is_tagged).where(c.id > above).order_by(c.id).limit(limit)
         return self._db.read("audit", chosen)
 
     def reaches_back(self, since: datetime, among: int) -> bool:
         """Whether the ``among`` newest entries include all that were written since this time."""
-        c = self._t.c
-        older = select(c.at).where(c.id <= self.last_id() - among).order_by(c.id.desc()).limit(1)
-        return all(row.at < since for row in self._db.read("audit", older))
+        return all(row.at < since for row in self._entry_before_newest(among))
 
     def last_id(self) -> int:
-        """The id of the newest entry; 0 if there is none."""
+        """The id of the newest row; 0 if there is none."""
         newest = select(self._t.c.id).order_by(self._t.c.id.desc()).limit(1)
         return self._db.run("audit", lambda connection: connection.execute(newest).scalar() or 0)
 
     def about(self, event_id: uuid.UUID, among: int = 10_000) -> list[AuditEntry]:
         """The entries that name this event, oldest first, among the ``among`` newest."""
         t = self._t
-        named = (t.c.id > self.last_id() - among, func.instr(t.c.detail, str(event_id).encode()) > 0)
+        older = self._entry_before_newest(among)
+        above = older[0].id if older else 0
+        named = (t.c.id > above, func.instr(t.c.detail, str(event_id).encode()) > 0)
         found = self._read(select(t).where(*named).order_by(t.c.id))
         return [entry for entry in found if str(event_id) in entry.detail.get("event_ids", ())]
 
@@ -93,6 +107,28 @@ class AuditStore:
             ),
         )
 
+    def write_job_record(self, job_id: str, record: JobRecord, detail: Mapping[str, Any]) -> None:
+        self.write(actor=_job_actor(job_id), action=record.value, affected=0, detail=detail)
+
+    def job_records(self, job_id: str, *, above: int) -> dict[str, AuditEntry]:
+        """The records of a job by their action. Their ids are greater than ``above``."""
+        c = self._t.c
+        # Two queries, so that the scan does not load the large ``detail`` of each batch.
+        of_job = select(c.id).where(c.id > above, c.actor == _job_actor(job_id), ~self._is_entry)
+        ids = [row.id for row in self._db.read("audit", of_job)]
+        records = self._read(select(self._t).where(c.id.in_(ids)).order_by(c.id)) if ids else []
+        return {record.action: record for record in records}
+
+    def _entry_before_newest(self, among: int) -> Sequence[Any]:
+        """The ``id`` and ``at`` of the entry that precedes the ``among`` newest: one row, or none."""
+        c = self._t.c
+        newest_first = select(c.id, c.at).where(self._is_entry).order_by(c.id.desc())
+        return self._db.read("audit", newest_first.offset(max(0, among)).limit(1))
+
     def _read(self, chosen: Select[Any]) -> list[AuditEntry]:
         rows = self._db.read("audit", chosen)
         return [AuditEntry(r.id, r.at, r.actor, r.action, r.affected, orjson.loads(r.detail)) for r in rows]
+
+
+def _job_actor(job_id: str) -> str:
+    return f"job {job_id}"
