@@ -46,6 +46,7 @@ def test_only_dead_letters_that_match_are_discarded(producer, engine, admin):
     assert statuses(engine) == {"DISCARDED": 30, "DEAD_LETTER": 3}
     (entry,) = producer.dead_letters.audit()
     assert (entry.action, entry.affected, entry.actor) == ("discard", 30, "ann (dashboard)")
+    assert entry.detail["filter"].pop("failed_before") < entry.at.isoformat()
     assert entry.detail["filter"] == {"error": "LARGE"}
 
 

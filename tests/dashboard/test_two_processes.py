@@ -158,3 +158,15 @@ def test_the_main_actions_work_with_each_request_going_to_the_other_process(prod
     assert done == [(action, 1) for action in actions]
     submit("/logout", {})
     assert [visitor.get("/").status for _ in range(2)] == [303, 303]
+
+
+def test_a_confirmation_that_is_sent_again_spares_newer_dead_letters(producer, engine, admin, other):
+    record(producer, engine, count=2)
+    make_dead(engine)
+    preview = admin.post("/dead-letters/preview", {"do": "discard-matching"}).text
+    form = dict(re.findall(r'type="hidden" name="(do|expected|at)" value="([^"]+)"', preview))
+    wait_for_state(admin, admin.post("/dead-letters/act", form).place, "done")
+    record(producer, engine, count=2)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER' WHERE status = 'PENDING'")
+    wait_for_state(other, other.post("/dead-letters/act", form).place, "done")
+    assert statuses(engine) == {"DISCARDED": 2, "DEAD_LETTER": 2}

@@ -278,9 +278,9 @@ class ListPages:
         if not number:
             raise HTTPException(400, "There is nothing to do: nothing is selected.")
         which = choice.ids if choice.selected else choice.query.filter()
-        has_cutoff = self._kind == RETRIES or (self._kind == CONSUMERS and form.get("at"))
+        has_cutoff = self._kind == RETRIES or form.get("at")
         if has_cutoff and isinstance(which, DeadLetterFilter):
-            # These lists are not sorted by time, so the same number may mean other events by now.
+            # The same number may mean other events by now, as when the form is sent twice.
             which = dataclasses.replace(which, failed_before=parse_time(form.get("at")).replace(tzinfo=None))
         actor = f"{viewer.name} (dashboard)"
         move: Callable[..., int] = getattr(self.letters, choice.action)
