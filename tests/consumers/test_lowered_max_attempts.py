@@ -30,7 +30,9 @@ def error_after_a_restart(start_consumer, redis_client, max_attempts):
 def test_a_lowered_limit_keeps_the_error_of_the_handler(start_consumer, redis_client):
     add_numbers(redis_client, "A", [1])
     fail_four_times(start_consumer, KeyError("price"))
-    assert error_after_a_restart(start_consumer, redis_client, 2) == "KeyError: 'price'"
+    assert error_after_a_restart(start_consumer, redis_client, 2) == (
+        "KeyError: 'price' (then max_attempts was lowered, or a later attempt crashed)"
+    )
 
 
 @pytest.mark.parametrize(

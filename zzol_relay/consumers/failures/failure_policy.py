@@ -166,7 +166,8 @@ class FailurePolicy:
         except Exception as outage:
             return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, repr(outage), alone=True)
         crashed = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
-        error = stored or crashed
+        # The stored count includes attempts that only waited, so a crash is not ruled out.
+        error = f"{stored} (then max_attempts was lowered, or a later attempt crashed)" if stored else crashed
         result = await self._record(batch, lambda transaction: transaction.dead_letter(batch, error))
         if result.failure_kind is FailureKind.DEAD:
             log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
