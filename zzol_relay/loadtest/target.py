@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import socket
+
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.listening import ALL_ADDRESSES
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.plan import SOCKET_PATH
 from zzol_relay.server.config import Config
 
-_ANY_ADDRESS = {"0.0.0.0": "127.0.0.1", "": "127.0.0.1", "::": "::1"}  # noqa: S104
+_LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104
 _OWN_STREAM = '[streams.loadtest] with publish = "user"'
 
 
@@ -15,8 +18,19 @@ def address_of(config: Config) -> str:
     """Where a server with this file listens."""
     if not config.port:
         raise PlanError("the file has port = 0, so give the server's address with --target")
-    host = _ANY_ADDRESS.get(config.host, config.host)
+    host = _host_to_connect_to(config.host)
     return f"ws://{f'[{host}]' if ':' in host else host}:{config.port}{SOCKET_PATH}"
+
+
+def _host_to_connect_to(host: str) -> str:
+    """The loopback address for a wildcard in any spelling, such as ``0`` or ``::0``. Other hosts stay as they are."""
+    if host in (ALL_ADDRESSES, ""):
+        return "127.0.0.1"
+    try:
+        *_, address = socket.getaddrinfo(host, None, flags=socket.AI_NUMERICHOST)[0]
+    except (OSError, UnicodeError):
+        return host
+    return _LOOPBACK_OF_WILDCARD.get(str(address[0]), host)
 
 
 def stream_of(config: Config, wanted: str | None) -> str:

@@ -24,11 +24,14 @@ _MAX_ERROR_CHARS = 120
 
 
 class _CookieJar(aiohttp.CookieJar):
-    """Like a browser, it sends ``Secure`` cookies to this machine also without TLS."""
+    """Like a browser, it sends values back unchanged, and ``Secure`` cookies to this machine also without TLS."""
 
     def filter_cookies(self, request_url: URL) -> BaseCookie[str]:  # type: ignore[override]
         is_trusted = _is_this_machine(request_url.host or "")
-        return super().filter_cookies(request_url.with_scheme("https") if is_trusted else request_url)
+        # aiohttp adds quotes to a value such as a/b. With quote_cookie=False, it removes those of the server.
+        received = {(cookie.key, cookie.value): cookie for cookie in self}
+        selected = super().filter_cookies(request_url.with_scheme("https") if is_trusted else request_url)
+        return BaseCookie({name: received.get((name, cookie.value), cookie) for name, cookie in selected.items()})
 
 
 def _is_this_machine(host: str) -> bool:
