@@ -23,6 +23,7 @@ from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.client_data import data_of, model_of, normalized_by_model
 from zzol_relay.hub.control.server_subscriptions import Connecting, ServerSubscriptions
+from zzol_relay.hub.dropped_sends import DroppedSends
 from zzol_relay.hub.forwarding import Forwarded, Forwarder, OnEnd
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
@@ -62,6 +63,7 @@ class Commands:
         if "publish" not in backend:
             # This is called for every input, and without a backend the result is the same in all channels.
             self.forwards = lambda name: forwarder is not None
+        self.dropped_sends = DroppedSends()
         self._backend = backend
         self._forwarder = forwarder
         self._server_subscriptions = server_subscriptions

@@ -1,11 +1,13 @@
 """Limits for clients and rooms. All of them are on by default.
 
-A *strike* is a command above the rate limit.
+A *strike* is a command above the rate limit that no network stall explains.
 """
 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
+from typing import Any, TypeVar
 
 from zzol_relay.base.config.parsing.values import read_limit
 from zzol_relay.base.early.lazy_adapters import with_old_names
@@ -13,10 +15,41 @@ from zzol_relay.base.errors import ConfigurationError
 
 _MAX_BACKLOG_SECONDS = 15.0
 """How long a client's commands may queue in a lagging hub without counting as strikes."""
+_MAX_STALL_SECONDS = 30.0
+"""How long they may queue in the network. TCP's backoff can double an outage, so this covers one of 15 s."""
+
+T = TypeVar("T")
+
+
+def with_stable_pickles(cls: type[T]) -> type[T]:
+    """Pickle ``messages_burst`` after the fields of a subclass, and let a pickle lack it.
+
+    The pickle is a list of values, so a new field of ``Limits`` would shift those of a subclass.
+    """
+    # Some versions of Python replace these methods if the class defines them itself.
+    cls.__getstate__ = _get_state  # type: ignore[method-assign, assignment]
+    cls.__setstate__ = _set_state  # type: ignore[attr-defined]
+    return cls
+
+
+def _pickled_names(limits: Limits) -> list[str]:
+    others = [field.name for field in dataclasses.fields(limits) if field.name != "messages_burst"]
+    return [*others, "messages_burst"]
+
+
+def _get_state(limits: Limits) -> list[object]:
+    return [getattr(limits, name) for name in _pickled_names(limits)]
+
+
+def _set_state(limits: Limits, state: Sequence[object]) -> None:
+    object.__setattr__(limits, "messages_burst", None)
+    for name, value in zip(_pickled_names(limits), state, strict=False):
+        object.__setattr__(limits, name, value)
 
 
 # old_names.attach() wraps the constructor: old calls go to compat.hub.values.limits.
 @with_old_names  # compat
+@with_stable_pickles
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Limits of a hub. Times are in seconds, sizes in bytes. Raises ``ConfigurationError`` if one is not positive."""
@@ -27,15 +60,17 @@ class Limits:
     max_data: int = 16 * 1024
     """Size of the data that a client publishes, or sends with a call or a subscription."""
     messages_per_second: float = 20.0
-    """Publications and calls of a client, with a burst of the same number. Further ones are refused with error 111.
-    Other commands have the same rate, with a burst of four for each of ``subscriptions``."""
+    """Inputs of a client: ``publish``, ``rpc`` and ``send``. When ``messages_burst`` is used up, further ones are
+    refused with error 111, and a ``send`` is dropped and logged. Other commands have the same rate, with a burst of
+    four for each of ``subscriptions``."""
     strikes: int = 40
-    """Commands above the rate within about 20 s, after which the client is closed with 3013."""
+    """Commands above the rate within about 20 s, after which the client is closed with 3013. Commands that arrive
+    together after a network stall of up to 15 s do not count, if the client's average rate is within the limit."""
     frames_per_second: float = 200.0
     """WebSocket frames of a client, including pings and fragments. The client is closed with 3013 if it sends more and
     ``frames_burst`` is used up. Works with the websockets library only."""
     frames_burst: int = 1000
-    """Frames that a client may send at once."""
+    """Frames that a client may send at once. Unfragmented messages that a network stall has delayed come on top."""
     connections: int = 10_000
     """Connections of this hub. Further ones are refused with 503."""
     subscriptions: int = 128
@@ -82,12 +117,23 @@ class Limits:
     """Size of these entries."""
     position_interval: float = 10.0
     """How often the hub records in Redis which rooms are quiet. Keep it well below the retention of the streams."""
+    messages_burst: int | None = None
+    """Inputs that a client may send at once. Unset, it is ``messages_per_second``. To lose no input in a network stall,
+    multiply the client's rate by the stall's length: 15 inputs per second for 5 s need 75."""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super(Limits, cls).__init_subclass__(**options)
+        # dataclass(slots=True) replaces these methods if a class only inherits them.
+        for name in ("__getstate__", "__setstate__"):
+            setattr(cls, name, getattr(cls, name))
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
+            if value is None and field.name == "messages_burst":
+                continue
             if not isinstance(value, int | float):
-                value = read_limit(field.name, value, whole=field.type in (int, "int"))
+                value = read_limit(field.name, value, whole=field.type in (int, "int", "int | None"))
                 object.__setattr__(self, field.name, value)
             # "not value > 0" refuses NaN too.
             if not value > 0:
@@ -112,25 +158,71 @@ class TokenBucket:
         return True
 
 
+class StallTolerantBucket(TokenBucket):
+    """A token bucket that also saves the tokens that overflow, for up to ``_MAX_STALL_SECONDS``.
+
+    After a network stall, TCP delivers all delayed messages at once. A client within the rate has left a token unused
+    for each of them. A client that floods has not, and a new connection has saved none.
+    """
+
+    _saved = 0.0
+
+    def take(self, now: float) -> bool:
+        self._refill(now)
+        if self._tokens < 1:
+            return False
+        self._tokens -= 1
+        return True
+
+    def take_delayed(self, now: float) -> bool:
+        """Take a saved token, or else an ordinary one."""
+        self._refill(now)
+        if self._saved >= 1:
+            self._saved -= 1
+        elif self._tokens >= 1:
+            self._tokens -= 1
+        else:
+            return False
+        return True
+
+    def _refill(self, now: float) -> None:
+        if now > self._updated:
+            self._tokens += (now - self._updated) * self._rate
+        self._updated = now
+        if self._tokens > self._burst:
+            overflow = self._tokens - self._burst
+            self._saved = min(_MAX_STALL_SECONDS * self._rate, self._saved + overflow)
+            self._tokens = self._burst
+
+
+def input_bucket(limits: Limits, now: float) -> StallTolerantBucket:
+    burst = limits.messages_burst or limits.messages_per_second
+    return StallTolerantBucket(limits.messages_per_second, max(1.0, burst), now)
+
+
 class CommandLimiter:
     """Decides which commands of a client to refuse, and when to close it."""
 
     def __init__(self, limits: Limits, now: float) -> None:
         rate = limits.messages_per_second
         # A client that reconnects subscribes to all its channels at once, and may ask for their presence and history.
-        self._burst = 4 * limits.subscriptions + rate
-        self._inputs = TokenBucket(rate, max(1.0, rate), now)
-        self._others = TokenBucket(rate, self._burst, now)
+        others_burst = 4 * limits.subscriptions + rate
+        self._max_unanswered = 4 * limits.subscriptions + max(rate, limits.messages_burst or 0)
+        self._inputs = input_bucket(limits, now)
+        self._others = StallTolerantBucket(rate, others_burst, now)
         self._strikes = TokenBucket(limits.strikes / 20.0, limits.strikes, now)
         self._backlog = TokenBucket(rate, _MAX_BACKLOG_SECONDS * rate, now)
 
     def allows(self, is_input: bool, unanswered: int, now: float) -> bool:
         bucket = self._inputs if is_input else self._others
-        return unanswered < self._burst and bucket.take(now)
+        return unanswered < self._max_unanswered and bucket.take(now)
 
     def has_room_for(self, waiting: int) -> bool:
-        return waiting <= self._burst
+        return waiting <= self._max_unanswered
 
-    def tolerates_refusal(self, now: float, *, hub_is_late: bool = False) -> bool:
+    def tolerates_refusal(self, now: float, *, is_input: bool = True, hub_is_late: bool = False) -> bool:
         """Whether the client may stay after one more refusal. A lagging hub reads queued commands in a burst."""
+        bucket = self._inputs if is_input else self._others
+        if bucket.take_delayed(now):
+            return True
         return (hub_is_late and self._backlog.take(now)) or self._strikes.take(now)

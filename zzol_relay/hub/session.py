@@ -19,6 +19,7 @@ from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, wait_to_leave
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.control.server_subscriptions import Connecting
+from zzol_relay.hub.dropped_sends import ABOVE_LIMIT, OVERLOADED
 from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.keepalive import close_if_late
 from zzol_relay.hub.limits import CommandLimiter, Limits
@@ -132,12 +133,14 @@ class Session:
         is_input = name in INPUTS
         unanswered = len(self._running) + len(self._forwarded)
         if not self._limiter.allows(is_input, unanswered, time.monotonic()):
-            self._refuse_as_too_many(command)
+            self._refuse_as_too_many(command, name)
             return
         if is_input and client.connected and not self._overload.takes_input(client.id):
             # Not in a method of its own, because refusing must cost little.
             self._observe(_OVERLOAD)
-            if command.id and name != "send":
+            if name == "send":
+                self._commands.dropped_sends.record(OVERLOADED, client.user, time.monotonic())
+            elif command.id:
                 client.reply({"id": command.id, "error": _OVERLOADED})
             return
 
@@ -154,10 +157,13 @@ class Session:
         if not self._limiter.has_room_for(len(waiting)):
             self._client.close(CloseCode.FLOOD, "far too many messages")
 
-    def _refuse_as_too_many(self, command: Command) -> None:
+    def _refuse_as_too_many(self, command: Command, name: str) -> None:
+        now = time.monotonic()
+        if name == "send" and self._client.connected:
+            self._commands.dropped_sends.record(ABOVE_LIMIT, self._client.user, now)
         if command.id:
             self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
-        if not self._limiter.tolerates_refusal(time.monotonic(), hub_is_late=self._overload.is_late):
+        if not self._limiter.tolerates_refusal(now, is_input=name in INPUTS, hub_is_late=self._overload.is_late):
             self._client.close(CloseCode.FLOOD, "far too many messages")
 
     def _on_early_or_faulty(self, command: Command, name: str, request: Request) -> None:

@@ -18,6 +18,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.hub import Backend, Limits, Tokens
 from zzol_relay.hub.backend.calls import check_backend
+from zzol_relay.hub.limits import with_stable_pickles
 from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
 from zzol_relay.hub.wire.origins import checked_origins
 from zzol_relay.server.webhooks import ServedWebhook, load_webhook
@@ -52,6 +53,7 @@ class ServedStream(Stream, frozen=True, kw_only=True):
             raise ConfigurationError(f"[streams.{self.name}]: {error}") from None
 
 
+@with_stable_pickles
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLimits(Limits):
     """The limits of the hub, and those of the HTTP API. ``Limits`` checks them all."""
@@ -116,7 +118,7 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> L
     limits = _table("[limits]", values.get("limits", {}))
     field_types = get_type_hints(ServerLimits)
     check_names("[limits]", limits, field_types)
-    limits = {name: read_limit(name, value, whole=field_types[name] is int) for name, value in limits.items()}
+    limits = {name: read_limit(name, value, whole=field_types[name] is not float) for name, value in limits.items()}
     tables = {"streams", "webhooks", "backend", "limits"}
     plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - tables}
     if isinstance(plain.get("host"), str):

@@ -18,7 +18,7 @@ from zzol_relay.compat.hub.connections import OldConnection
 from zzol_relay.compat.hub.tokens import room_of
 from zzol_relay.compat.hub.values import timeouts_of
 from zzol_relay.hub.auth.tokens import Grant, TokenError, TokenExpiredError
-from zzol_relay.hub.limits import TokenBucket
+from zzol_relay.hub.limits import TokenBucket, input_bucket
 from zzol_relay.hub.wire.codes import CloseCode, RefusedError
 
 _log = get_logger("zzol_relay.hub")
@@ -40,8 +40,8 @@ class Session:
         self._attachments = attachments
         self._client = client
         self._limits = limits = attachments.hub.limits
-        rate, now = limits.messages_per_second, time.monotonic()
-        self._messages = TokenBucket(rate, max(1.0, rate), now)
+        now = time.monotonic()
+        self._messages = input_bucket(limits, now)
         self._strikes = TokenBucket(limits.strikes / 20.0, limits.strikes, now)
 
     @property
@@ -73,7 +73,8 @@ class Session:
                     continue
                 if not self._messages.take(time.monotonic()):
                     self.refuse("rate", f"more than {self._limits.messages_per_second:g} messages a second")
-                    self._strike(codes.CLOSE_FLOOD, "far too many messages")
+                    if not self._messages.take_delayed(time.monotonic()):
+                        self._strike(codes.CLOSE_FLOOD, "far too many messages")
                     continue
                 decoded, problem = messages.decode(message, self._attachments.decoder)
                 if not problem:

@@ -20,10 +20,11 @@ from typing import Any
 
 from websockets.asyncio.server import Server, ServerConnection
 from websockets.exceptions import SecurityError
+from websockets.frames import Frame, Opcode
 from websockets.protocol import OPEN, Event
 from websockets.server import ServerProtocol
 
-from zzol_relay.hub.limits import Limits, TokenBucket
+from zzol_relay.hub.limits import Limits, StallTolerantBucket
 from zzol_relay.hub.wire.codes import CloseCode
 from zzol_relay.hub.wire.request_limits import HEAD_TOO_LARGE, MAX_HEAD, RefusalLog
 
@@ -57,7 +58,7 @@ class BoundedServerConnection(ServerConnection):
         **options: Any,
     ) -> None:
         super().__init__(protocol, server, **options)
-        self._frames = TokenBucket(limits.frames_per_second, limits.frames_burst, time.monotonic())
+        self._frames = StallTolerantBucket(limits.frames_per_second, limits.frames_burst, time.monotonic())
         self._refused = refused
         self._log = log
         self._head_bytes_left = MAX_HEAD
@@ -100,17 +101,20 @@ class BoundedServerConnection(ServerConnection):
 
     def process_event(self, event: Event) -> None:
         """The library calls this with the handshake, and with each frame."""
-        if self._admits_frame():
+        is_message = isinstance(event, Frame) and event.fin and event.opcode in (Opcode.TEXT, Opcode.BINARY)
+        if self._admits_frame(is_message=is_message):
             self._process_admitted(event)
 
     def _process_admitted(self, event: Event) -> None:
         super().process_event(event)
 
-    def _admits_frame(self) -> bool:
+    def _admits_frame(self, *, is_message: bool) -> bool:
         """Count a frame. If it is one too many, close the connection."""
         if self._flooded:
             return False
-        if self._frames.take(time.monotonic()):
+        # Only whole messages may use the tokens that a network stall has saved. The session limits those itself.
+        take = self._frames.take_delayed if is_message else self._frames.take
+        if take(time.monotonic()):
             return True
         self._close_for_flood()
         return False

@@ -55,7 +55,7 @@ class DirectServerConnection(BoundedServerConnection):
         if self._between_frames and self._on_message is not None:
             message = _whole_message(data)
             if message is not None:
-                if self._admits_frame():
+                if self._admits_frame(is_message=True):
                     self._on_message(message)
                 return
         self._between_frames = False
