@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import socket
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -525,3 +526,15 @@ async def test_an_old_render_does_not_see_the_field_of_per_user(start, redis_cli
     assert await asyncio.wait_for(bob.websocket.recv(), 30) == 'text: {"turn":3}'
     message = await bob.next()
     assert (message["data"], message["hands"]) == ({"turn": 3}, {"bob": [2]})
+
+
+async def test_messages_that_a_network_stall_has_delayed_are_no_flood(start, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("zzol_relay.compat.hub.session.time", clock)
+    client = await (await start()).client()
+    clock.monotonic = lambda: 15.0
+    for _ in range(300):
+        await client.send()
+    refused = 0
+    while refused < 280:
+        refused += (await client.next()).get("code") == "rate"
