@@ -250,3 +250,12 @@ def test_the_advice_for_lag_names_what_the_events_wait_for(process, advice):
     assert behind.level == "warning"
     assert advice in behind.advice
     assert ("faster" in behind.advice) == (advice == "more shards")
+
+
+def test_ignored_entries_are_named_only_in_the_lag_of_their_consumer():
+    ignoring = (instance(ignoring=["billing"]),)
+    assert findings(redis=lag(1.0), instances=ignoring) == []
+    (behind,) = findings(redis=lag(90.0), instances=ignoring)
+    assert "separate stream" in behind.advice
+    (behind,) = findings(redis=lag(90.0), instances=(instance(ignoring=["mail"]),))
+    assert "separate stream" not in behind.advice

@@ -183,6 +183,7 @@ class Consumers(Part):
             slow={name: calls for name, timer in self._timers.copy().items() if (calls := timer.report_slow())},
             activity={name: recent for name, window in self._activity.copy().items() if (recent := window.report(now))},
             full={runner.name: count for runner in list(self._running.values()) if (count := runner.filled_by())},
+            ignoring=[runner.name for runner in list(self._running.values()) if runner.ignores_most()],
         )
 
     def _create_handler_engine(self, given_url: str) -> Engine:

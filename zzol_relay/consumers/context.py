@@ -7,6 +7,7 @@ import dataclasses
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.monitoring.ignored_entries import IgnoredEntries
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
 
@@ -22,3 +23,4 @@ class ConsumerContext:
     """The queues of its channels."""
     refunds_early_tries: bool = True
     """False for ``run_consumers``: each of its calls is a retry that the test has asked for, and not a deploy."""
+    ignored: IgnoredEntries = dataclasses.field(default_factory=IgnoredEntries)

@@ -171,6 +171,10 @@ class ConsumerRunner:
         """How many channels wait, if they keep it from reading. Otherwise 0. Thread-safe."""
         return self._lanes.buffer.filled_by
 
+    def ignores_most(self) -> bool:
+        """Whether it ignores most entries of a busy shard. Thread-safe."""
+        return any(shard.ignores_most for shard in self._shards)
+
     def problem(self) -> str | None:
         """A sentence for operators, if events wait and the consumer makes no progress. Thread-safe."""
         seconds = self._progress.stalled_for()

@@ -80,6 +80,7 @@ class ShardReader:
         self._number = shard.number
         self._token = token
         self._lanes = context.lanes
+        self._ignored = context.ignored
         self._drain = ShardDrain(context.lanes, group.key)
         self._linger = linger
         self._flow = flow
@@ -112,6 +113,11 @@ class ShardReader:
     def keeps_lease(self) -> bool:
         """Whether this process has the lease, and is not handing it over."""
         return self._has_lease and self._should_read
+
+    @property
+    def ignores_most(self) -> bool:
+        """Whether this process reads the shard, which is busy with entries that the consumer ignores."""
+        return self._has_lease and self._ignored.are_most_of(self.group.key)
 
     async def confirm_lease(self) -> bool:
         """``keeps_lease``, after a renewal."""
@@ -421,6 +427,7 @@ class ShardReader:
         return self._has_lease and not self._safeguards.must_resume(self.group.key)
 
     def _add(self, received: list[Received]) -> int:
+        self._ignored.count(self._consumer, received)
         return sum(self._lanes.add(lane_of(self._consumer.stream.name, one), one) for one in received)
 
     async def _trim(self, retention: float) -> float:

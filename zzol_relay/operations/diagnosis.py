@@ -808,7 +808,7 @@ def _consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             yield Finding(
                 f"lag:{name}", "warning",
                 f"The consumer {name} is {format_duration(behind)} behind. Waiting entries: {format_count(waiting)}.",
-                _lag_advice(sample, settings, name), link="#streams",
+                _lag_advice(sample, settings, name) + _ignored_entries_advice(sample, settings, name), link="#streams",
             )  # fmt: skip
     for name, failing in sorted(_most_failed(sample, settings).items()):
         has_own_finding = any(each.event_id == failing.event_id for each in interrupted.get(name, ()))
@@ -848,6 +848,18 @@ def _lag_advice(sample: Sample, settings: Settings, name: str) -> str:
     return (
         "Check that a process with this consumer is running. If so, make its handler faster, start more"
         " processes, or give the stream more shards."
+    )
+
+
+def _ignored_entries_advice(sample: Sample, settings: Settings, name: str) -> str:
+    """An addition to the advice for lag. It is no finding of its own, because nothing piles up without lag."""
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    if not any(name in each.heartbeat.ignoring for each in running):
+        return ""
+    return (
+        " This consumer ignores most entries of a busy stream. Redis keeps them while an earlier event of their shard"
+        " waits, and can run out of memory. Move frequent direct events to a separate stream with a short retention"
+        " and without groups=True. See docs/guides/direct.md."
     )
 
 

@@ -155,6 +155,8 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """Why the worker cannot handle a lossy failover of the database (a "setback") yet."""
     redis_url: str = ""
     """The URL of the process's Redis, for operators, without the password."""
+    ignoring: Sequence[str] = ()
+    """The consumers that ignore most entries of a busy stream."""
 
     @classmethod
     def read(cls, stored: Mapping[str, Any]) -> Heartbeat:
