@@ -173,6 +173,16 @@ class Program:
         """SIGKILL."""
         self.stop(0.0)
 
+    def terminate(self, timeout: float, interrupted: threading.Event) -> bool:
+        """Send SIGTERM, and SIGKILL after ``timeout`` seconds or when ``interrupted``. True if SIGTERM was enough."""
+        deadline = time.monotonic() + timeout
+        with self._lock:
+            if self._process is not None:
+                self._process.kill(signal.SIGTERM)
+            while self.pid is not None and time.monotonic() < deadline and not interrupted.is_set():
+                time.sleep(0.05)
+            return self.stop(0.0) != -signal.SIGKILL
+
     def stop(self, timeout: float = 15.0) -> int:
         """SIGTERM, and SIGKILL if it does not end in time. Returns the exit code, which is -9 after SIGKILL."""
         with self._lock:

@@ -9,14 +9,18 @@ import contextlib
 import dataclasses
 import os
 import secrets
+import signal
 import socket
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, NamedTuple
 
 import orjson
+import psutil
 
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings
 from zzol_relay.embedded import RedisServer, Server
@@ -27,6 +31,8 @@ from zzol_relay.loadtest.plan import SOCKET_PATH, LoadPlan
 from zzol_relay.loadtest.temporary import temporary_database
 from zzol_relay.server import schema
 from zzol_relay.server.config import load_config
+
+_POLL_INTERVAL_SECONDS = 0.05
 
 
 class Program(Server):
@@ -47,6 +53,32 @@ class Program(Server):
         # The fault will start it again, with a new log.
         self._earlier_crash = self.crash
         super().kill()
+
+    def terminate(self, timeout: float, interrupted: threading.Event) -> bool:
+        """Send SIGTERM, and SIGKILL after ``timeout`` seconds or when ``interrupted``. True if SIGTERM was enough."""
+        self._earlier_crash = self.crash
+        child = self._resources.child
+        if child is None:
+            return True
+        deadline = time.monotonic() + timeout
+        child.signal(signal.SIGTERM)
+        try:
+            # A shell exits at once, while the server that it has started still drains.
+            while _session_is_running(child.pid):
+                if time.monotonic() > deadline or interrupted.wait(_POLL_INTERVAL_SECONDS):
+                    return False
+            return True
+        finally:
+            super().kill()
+
+
+def _session_is_running(session_id: int) -> bool:
+    for pid in psutil.pids():
+        with contextlib.suppress(OSError, psutil.Error):
+            # In a container without an init process, an orphan that has exited stays a zombie.
+            if os.getsid(pid) == session_id and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+                return True
+    return False
 
 
 class _Serve(Program):

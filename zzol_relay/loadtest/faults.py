@@ -24,6 +24,7 @@ FAULTS: Kinds = {
     "flush-redis": (None, "Redis loses its memory (FLUSHALL)"),
     "mysql-restart": (None, "the database is killed, and started at once"),
     "kill-instance": (1.0, "a server is killed, and started when the time is over"),
+    "rolling-restart": (None, "each server is stopped with SIGTERM and started again, one at a time"),
 }
 WORKER_FAULTS: Kinds = {
     "kill-worker": (1.0, "the workers are killed, and started when the time is over"),
@@ -38,6 +39,8 @@ DURABLE = {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentag
 before it replies. With ``everysec`` a write may wait in the process for two seconds."""
 
 _POLL_INTERVAL_SECONDS = 0.005
+_SHUTDOWN_TIMEOUT_SECONDS = 30.0
+"""The default grace period of Kubernetes. ``serve`` needs at most 25 seconds."""
 _FAULT = re.compile(r"^([a-z-]+)@(\d+(?:\.\d+)?)(?::(\d+(?:\.\d+)?))?$")
 
 
@@ -80,6 +83,9 @@ class Killable(Protocol):
     name: str
 
     def kill(self) -> None: ...
+
+    def terminate(self, timeout: float, interrupted: threading.Event) -> bool:
+        """Send SIGTERM, and SIGKILL after ``timeout`` seconds or when ``interrupted``. True if SIGTERM was enough."""
 
     def start(self) -> object: ...
 
@@ -139,6 +145,7 @@ class FaultRunner:
         for fault in sorted(faults, key=lambda fault: fault.at):
             victims = {
                 "kill-instance": [rng.choice(targets.servers)],
+                "rolling-restart": targets.servers,
                 "kill-worker": targets.workers,
                 # The work of a webhook is done in the backend. It dies first, so that it cannot finish a request.
                 "kill-busy-worker": [*targets.backends, *targets.workers],
@@ -237,6 +244,8 @@ class FaultRunner:
                 targets.database.start()
             case "kill-instance" | "kill-worker" | "kill-backend":
                 self._restart(killed, after=fault.seconds)
+            case "rolling-restart":
+                self._restart_gracefully(killed)
             case "kill-busy-worker":
                 self.backlogs_at_kills.append(self._make_workers_busy(fault))
                 self._restart(killed, after=0.0)
@@ -250,6 +259,18 @@ class FaultRunner:
             return left
         # No round has ended meanwhile, or its timer has hung together with the workers. So wait for the next one.
         return self._delay_until(targets.count_backlog, fault.waits_for_work)
+
+    def _restart_gracefully(self, servers: Sequence[Killable]) -> None:
+        for server in servers:
+            has_exited = server.terminate(_SHUTDOWN_TIMEOUT_SECONDS, self._hurrying)
+            server.start()
+            if self._hurrying.is_set():
+                return
+            if not has_exited:
+                raise TimeoutError(
+                    f"the {server.name} did not exit within {_SHUTDOWN_TIMEOUT_SECONDS:g} s after SIGTERM, and was"
+                    " killed. Check what its shutdown waits for."
+                )
 
     def _restart(self, programs: Sequence[Killable], *, after: float) -> None:
         for program in programs:
