@@ -14,7 +14,7 @@ pytestmark = pytest.mark.load
 @pytest.mark.parametrize(
     ("host", "expected"),
     [
-        *((host, "127.0.0.1") for host in ("*", "", "0.0.0.0", "0", "0.0")),  # noqa: S104
+        *((host, "127.0.0.1") for host in ("*", "", "0.0.0.0", "0", "0.0")),
         *((host, "[::1]") for host in ("::", "::0", "0:0:0:0:0:0:0:0")),
         ("127.0.0.2", "127.0.0.2"),
         ("::1", "[::1]"),
@@ -29,8 +29,7 @@ def test_only_a_wildcard_host_becomes_the_loopback_address(host, expected):
 @pytest.mark.parametrize("value", ["ab/c+d==", '"ab/c+d=="', "plain", '"plain"', r'"a\054b c"', "a%20b@c", ""])
 async def test_a_cookie_is_sent_back_as_the_server_has_set_it(value):
     async def log_in(request):
-        cookies = [f"node={value}; Path=/; HttpOnly; Secure", "node=other; Path=/admin"]
-        return web.Response(headers=[("Set-Cookie", cookie) for cookie in cookies])
+        return web.Response(headers={"Set-Cookie": await request.json()})
 
     async def echo(request):
         return web.json_response(request.headers["Cookie"])
@@ -40,7 +39,8 @@ async def test_a_cookie_is_sent_back_as_the_server_has_set_it(value):
     async with TestServer(app, host="127.0.0.1") as server:
         browser = Browser(f"ws://127.0.0.1:{server.port}/ws", 50)
         try:
-            await browser.request("POST", "/login", {}, None, None)
+            for cookie in (f"node={value}; Path=/; HttpOnly; Secure", "node=other; Path=/admin"):
+                await browser.request("POST", "/login", {}, cookie, None)
             assert await browser.request("GET", "/echo", {}, None, None) == f"node={value}"
             assert browser.cookie_header() == {"Cookie": f"node={value}"}
         finally:
