@@ -1,4 +1,4 @@
-import type { RoomEvent, RoomInput } from "./events";
+import type { LiveEvent, RoomEvent, RoomInput } from "./events";
 declare const Centrifuge: typeof import("centrifuge").Centrifuge;
 
 const list = document.querySelector("ul")!;
@@ -11,7 +11,7 @@ function show() {
   list.replaceChildren(...Object.entries(scores).map(([name, score]) => line(`${name}: ${score}`)));
 }
 
-function apply({ type, data }: RoomEvent) {
+function apply({ type, data }: RoomEvent | LiveEvent) {
   switch (type) {
     case "joined":
       scores[data.player] = 0;
@@ -34,8 +34,10 @@ room.on("subscribed", ({ recovered, data }) => {
   if (!recovered) scores = data;
   show();
 });
-room.on("publication", ({ tags, data }) => apply({ type: tags?.type, data } as RoomEvent));
-room.subscribe();
+for (const channel of [client.newSubscription("live:lobby"), room]) {
+  channel.on("publication", ({ tags, data }) => apply({ type: tags?.type, data } as RoomEvent | LiveEvent));
+  channel.subscribe();
+}
 client.connect();
 
 const send = (input: RoomInput) => room.publish(input).catch((error) => (news.value = error.message));
