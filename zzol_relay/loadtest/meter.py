@@ -62,10 +62,15 @@ class Meter:
 
     @property
     def error_percent(self) -> float | None:
-        """Errors per 100 requests, or None without either. A connection can also be lost without a request."""
+        """Errors per 100 requests, or None without either. A connection can also be lost without a request.
+
+        Sends are no requests, because their refusals are unknown. With sends alone and no error, it is 0.
+        """
         errors = self.counts["errors"]
         total = max(errors, self.requests)
-        return 100 * errors / total if total else None
+        if total:
+            return 100 * errors / total
+        return 0.0 if self.counts["sends"] else None
 
     def percentile(self, metric: str, fraction: float) -> float | None:
         """A latency percentile in milliseconds. None without samples."""

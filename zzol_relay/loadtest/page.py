@@ -52,7 +52,12 @@ def render(result: Result) -> str:
     }
     distributions = {label: took[metric].percentile for label, metric in result.distributed.items() if took.get(metric)}
     inputs = rates(
-        acknowledged=result.input_name, refused="refused", uncertain="uncertain", committed="commits", failed="failed"
+        acknowledged=result.input_name,
+        sends="sends",
+        refused="refused",
+        uncertain="uncertain",
+        committed="commits",
+        failed="failed",
     )
     cpu = over_time(
         lambda _, span: max(100 * statistics.fmean(of[span.start : span.stop]) for of in result.cpu.values())

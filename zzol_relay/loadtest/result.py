@@ -265,7 +265,12 @@ class Result:
         if percent := self.total.error_percent:
             counts = f"{self.total.counts['errors']:,} in {self.total.requests:,} requests"
             sentences.append(f"Errors: {rounded(percent)} % ({counts}).")
-        return " ".join(sentences)
+        return " ".join([*sentences, *self.warnings])
+
+    @property
+    def warnings(self) -> list[str]:
+        """Sentences for the headline, about signs of a broken game that fail no run."""
+        return []
 
     @property
     def delivery_headline(self) -> str:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import abc
 import asyncio
+import base64
 import time
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import cast
+from typing import Any, cast
 
 import centrifuge
 
+from zzol_relay.base.private_access import require
 from zzol_relay.hub.wire.codes import ErrorCode
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
@@ -87,6 +89,16 @@ def new_client(
         proxy=None,
         name="zzol-relay loadtest",
     )
+
+
+async def send_message(client: centrifuge.Client, data: Any) -> None:
+    """Write the command ``send``, for which the SDK has no method. With Protobuf, ``data`` is bytes."""
+    require("centrifuge-python", client, "_send_commands")
+    payload = base64.b64encode(data) if isinstance(data, bytes) else data
+    await client._send_commands([{"send": {"data": payload}}])
+    # The SDK raises nothing if the connection has ended.
+    if client.state != centrifuge.ClientState.CONNECTED:
+        raise ConnectionError("the connection has ended")
 
 
 class ChannelClient(centrifuge.SubscriptionEventHandler, abc.ABC):

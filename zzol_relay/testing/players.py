@@ -79,7 +79,8 @@ class Players:
         target = f"ws://{HOST}:{self._port}/{path.removeprefix('/')}"
         group = secrets.token_hex(4)
         room: dict[str, Any] = {}
-        devices = [Device(target, Browser(target, patience)) for _ in range(count)]
+        first = len(self._devices)
+        devices = [Device(target, Browser(target, patience), number=first + seat) for seat in range(count)]
         self._devices += devices
         return [Player(shared, device, f"test-{group}-{seat}", seat, room) for seat, device in enumerate(devices)]
 

@@ -77,6 +77,7 @@ class Capacity:
             # Thresholds limit this rate. It also has the errors between turns, such as lost connections.
             if percent := step.result.samples.error_percent:
                 sentences.append(f"Errors {at_size}: {rounded(percent)} % of requests.")
+            sentences += step.result.warnings
         return " ".join(sentences)
 
     @property

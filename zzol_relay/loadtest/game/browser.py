@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
 from http.cookies import BaseCookie
 from typing import Any
@@ -19,6 +19,7 @@ from zzol_relay.loadtest.game.shared import ServerError
 
 _KEEP_ALIVE_SECONDS = 1.0
 """Servers close idle connections after as little as two seconds. A request that is sent just then would fail."""
+_REDIRECT_STATUSES = (301, 302, 303, 307, 308)
 _MAX_ERROR_CHARS = 120
 """How much of an error response's body is shown."""
 
@@ -66,7 +67,13 @@ class Browser:
         return {"Cookie": text} if text else {}
 
     async def request(
-        self, method: str, path: str, headers: Mapping[str, str], json: Any, form: Mapping[str, str] | None
+        self,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        json: Any,
+        form: Mapping[str, str] | None,
+        on_redirect: Callable[[], None] | None = None,
     ) -> Any:
         """Send a request.
 
@@ -89,6 +96,8 @@ class Browser:
             raise ConnectionError(f"no answer within {self._timeout:g} s") from None
         except aiohttp.ClientError as error:
             raise ConnectionError(f"the request failed: {type(error).__name__}") from None
+        if on_redirect and response.status in _REDIRECT_STATUSES:
+            on_redirect()
         # A login may answer "303 See Other". With these two, the server has not done what was asked.
         must_repeat = response.status in (HTTPStatus.TEMPORARY_REDIRECT, HTTPStatus.PERMANENT_REDIRECT)
         if must_repeat:

@@ -47,7 +47,7 @@ class Channel:
 
     def begin_segment(self, position: centrifuge.StreamPosition | None, snapshot: Any, *, recovered: bool) -> None:
         position = position or centrifuge.StreamPosition(offset=0, epoch="")
-        segment = Segment("entered", position.offset, has_snapshot=snapshot is not None)
+        segment = Segment("entered", position.offset, has_snapshot=snapshot is not None, subscribed_at=time.monotonic())
         if self.membership.segments:
             segment.began = "recovered" if recovered else "told"
             self.reloads += not recovered

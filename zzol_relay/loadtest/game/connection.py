@@ -14,9 +14,17 @@ import orjson
 
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
+from zzol_relay.loadtest.game.outages import Outages
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, UnansweredError
 from zzol_relay.loadtest.plan import redact_url
-from zzol_relay.loadtest.sdk import MAX_BACKOFF_SECONDS, ConnectionEvents, PlayerError, failure_of, new_client
+from zzol_relay.loadtest.sdk import (
+    MAX_BACKOFF_SECONDS,
+    ConnectionEvents,
+    PlayerError,
+    failure_of,
+    new_client,
+    send_message,
+)
 
 _READ_THE_LOG = "The game has failed or is overloaded; read its log."
 
@@ -37,7 +45,9 @@ class Connection:
         channel: str,
         token: str,
         headers: Mapping[str, str],
+        outages: Outages,
     ) -> None:
+        self._outages = outages
         self._shared = shared
         self._player = player
         self._show = show
@@ -99,6 +109,8 @@ class Connection:
     async def connect(self) -> None:
         """Connect, and wait until the player is in its channels, is rejected, or times out."""
         self._connect_started_at = time.monotonic()
+        if self._entered.membership.state == "away":
+            self._outages.disconnection.start(self._connect_started_at)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._shared.patience):
                 await self._client.connect()
@@ -127,6 +139,20 @@ class Connection:
     async def rpc(self, method: str, data: Any) -> Any:
         result = await self._command("rpc", self._client.rpc(method, self._encoded(data)))
         return self._decoded(result.data)
+
+    async def send(self, data: Any) -> None:
+        await self._command("send", self._write(self._encoded(data)))
+
+    async def _write(self, encoded: Any) -> None:
+        try:
+            async with asyncio.timeout(self._shared.patience):
+                await self._client.ready()
+                # A send would overtake the subscribe, and the game would find the player in no room.
+                while self._entered.membership.state == "away" and not self.is_rejected:
+                    await self._wait_for_change()
+                await send_message(self._client, encoded)
+        except TimeoutError:
+            raise ConnectionError(f"the connection was not ready within {self._shared.patience:g} s") from None
 
     def begin_load(self) -> list[str]:
         """Expect all later events, after a join during the ramp-up. Returns the subscribed channels."""
@@ -247,6 +273,11 @@ class Connection:
                 return orjson.loads(data)
         return data
 
+    def _mark_lost(self, channel: Channel) -> None:
+        if channel is self._entered and channel.membership.state == "inside":
+            self._outages.disconnection.start(time.monotonic())
+        channel.mark_disconnected()
+
     # What the SDK reports
 
     def record_failure(self, failure: PlayerError, is_terminal: bool) -> None:
@@ -256,7 +287,7 @@ class Connection:
         if is_terminal:
             self.is_rejected = True
             for channel in self._channels.values():
-                channel.mark_disconnected()
+                self._mark_lost(channel)
         self._changed.set()
 
     def on_interrupted(self, name: str) -> None:
@@ -267,7 +298,7 @@ class Connection:
                 self.is_cut_off = True
                 self._shared.meter.counts["cut off"] += 1
                 self._shared.meter.counts["errors"] += 1
-        channel.mark_disconnected()
+        self._mark_lost(channel)
 
     def on_subscribed(self, name: str, ctx: centrifuge.SubscribedContext | centrifuge.ServerSubscribedContext) -> None:
         channel = self._channels.get(name)
@@ -275,6 +306,8 @@ class Connection:
             channel = self._add(name)
         channel.is_server_side = isinstance(ctx, centrifuge.ServerSubscribedContext)
         meter = self._shared.meter
+        if channel is self._entered:
+            self._outages.disconnection.stop(time.monotonic())
         if channel is self._entered and channel.membership.segments:
             meter.counts["recovered" if ctx.recovered else "not_recovered"] += 1
             meter.counts["back after a cut"] += self.is_cut_off
@@ -289,6 +322,7 @@ class Connection:
     def on_publication(self, name: str, publication: centrifuge.Publication) -> None:
         data = self._decoded(publication.data)
         self._channels[name].receive(publication, data)
+        self._outages.on_event(time.monotonic())
         self._show(data)
         self._changed.set()
 
@@ -308,7 +342,7 @@ class Connection:
     def on_removed(self, name: str) -> None:
         """Handle an unsubscribe by the server. That is normal, except for the player's main channel."""
         channel = self._channels[name]
-        channel.mark_disconnected()
+        self._mark_lost(channel)
         if channel is not self._entered:
             channel.membership.state = "left"
         self._changed.set()

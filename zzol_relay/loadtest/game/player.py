@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -13,6 +14,7 @@ from typing import Any
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.browser import Browser, HandshakeHeaders
 from zzol_relay.loadtest.game.connection import Connection
+from zzol_relay.loadtest.game.outages import Outages
 from zzol_relay.loadtest.game.shared import ServerError, Shared, is_error
 
 STEP = "step "
@@ -22,6 +24,7 @@ ACTIVE_TURN = "active turn"
 
 _MAX_STEPS = 50
 _READING_METHODS = ("GET", "HEAD")
+_NOT_ENTERED = "the player is in no channel yet: first call 'await player.enter(channel, token)'"
 _NOT_ASYNC = "watch() takes a plain function: write 'def', not 'async def'"
 
 
@@ -32,10 +35,14 @@ class Device:
     target: str
     browser: Browser
     connection: Connection | None = None
+    number: int = 0
+    outages: Outages = dataclasses.field(default_factory=Outages)
     is_in_doubt: bool = False
     """Its last input got no answer. So the server may be silent, although the connection is open."""
     was_used: bool = False
-    """In this turn, the player has sent something, or waited for something."""
+    """In this turn, the player has sent something that has a reply, or waited for something."""
+    has_called_send: bool = False
+    """In this turn, the player has called ``Player.send``."""
     last_input_failed: bool = False
     """The last input of this turn got an internal error or no answer, even if the test script has caught that."""
     has_tried_to_move: bool = False
@@ -84,6 +91,12 @@ class Player:
         self._watcher: Callable[[Any], object] | None = None
         self._own_cookies: dict[str, str] | None = None
 
+    # Cached, so that a file may assign this name itself, on a player or on the class.
+    @functools.cached_property
+    def number(self) -> int:
+        """Its number in the run, from 0. It is unique across rooms and processes, so it can choose a test account."""
+        return self._device.number
+
     @property
     def cookies(self) -> dict[str, str]:
         """A copy of its cookies by name, for example to send a CSRF cookie back as a header."""
@@ -97,7 +110,7 @@ class Player:
     async def request(self, method: str, path: str, *, json: Any = None, form: Mapping[str, str] | None = None) -> Any:
         """Send an HTTP request to the host of ``--target``, or to a whole URL. Returns the answer's JSON or text."""
         is_move = method.upper() not in _READING_METHODS
-        answer = self._device.browser.request(method, path, self.headers, json, form)
+        answer = self._device.browser.request(method, path, self.headers, json, form, self._count_redirect)
         return await self._send(answer, is_move=is_move)
 
     async def enter(self, channel: str, token: str = "") -> Any:
@@ -110,7 +123,14 @@ class Player:
             await device.connection.close()
         headers = HandshakeHeaders(device.browser, self.headers)
         device.connection = Connection(
-            self._shared, self.name, self._show, target=device.target, channel=channel, token=token, headers=headers
+            self._shared,
+            self.name,
+            self._show,
+            target=device.target,
+            channel=channel,
+            token=token,
+            headers=headers,
+            outages=device.outages,
         )
         return await device.connection.open()
 
@@ -145,6 +165,25 @@ class Player:
     async def rpc(self, method: str, data: Any = None) -> Any:
         """Call the hub's callback ``rpc``, and return its answer."""
         return await self._send(self._connection().rpc(method, data))
+
+    async def send(self, data: Any) -> None:
+        """Send data to the hub's callback ``send``. There is no reply, so the player does not learn of a refusal.
+
+        It waits only while the player reconnects, or while its socket's buffer is full.
+        """
+        device = self._device
+        if device.connection is None:
+            raise RuntimeError(_NOT_ENTERED)
+        device.has_called_send = True
+        self._begin_input()
+        try:
+            await device.connection.send(data)
+        except ConnectionError as error:
+            if self._is_under_load():
+                self._count_error(error)
+                device.last_input_failed = True
+            raise
+        self._shared.meter.counts["sends"] += self._is_under_load()
 
     async def wait_for(
         self, type: str | None, where: Callable[[Any], object] | None = None, *, channel: str | None = None
@@ -214,17 +253,23 @@ class Player:
     def _connection(self) -> Connection:
         self._device.was_used = True
         if self._device.connection is None:
-            raise RuntimeError("the player is in no channel yet: first call 'await player.enter(channel, token)'")
+            raise RuntimeError(_NOT_ENTERED)
         return self._device.connection
 
-    async def _send(self, answer: Awaitable[Any], *, is_move: bool = True) -> Any:
-        self._device.was_used = True
-        self._device.has_tried_to_move |= is_move
+    def _is_under_load(self) -> bool:
+        return self._shared.load_has_begun and not self._device.is_joining
+
+    def _begin_input(self) -> None:
         # What came before cannot be the answer, and would make the step look too fast.
         if self._device.connection and self._next_input_begins_step:
             self._device.connection.forget()
         self._next_input_begins_step = False
-        if not self._shared.load_has_begun or self._device.is_joining:
+
+    async def _send(self, answer: Awaitable[Any], *, is_move: bool = True) -> Any:
+        self._device.was_used = True
+        self._device.has_tried_to_move |= is_move
+        self._begin_input()
+        if not self._is_under_load():
             return await answer
         self._shared.meter.counts["inputs begun"] += 1
         try:
@@ -243,6 +288,9 @@ class Player:
             raise
         self._count_input("acknowledged", broke=False, is_move=is_move)
         return result
+
+    def _count_redirect(self) -> None:
+        self._shared.meter.counts["redirects"] += self._is_under_load()
 
     def _count_error(self, error: Exception) -> None:
         if is_error(error):

@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from typing import Any, ClassVar
 
+from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, SILENCE
 from zzol_relay.loadtest.game.player import ACTIVE_TURN, STEP
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Latencies
@@ -22,7 +23,15 @@ _MAX_PLOTTED_STEPS = 3
 
 
 def mostly_broken(turns: Counter[Turn]) -> str:
-    """A failure message if more than half of the turns are broken. Otherwise it is empty."""
+    """A failure message if more than half of the turns are broken. Otherwise it is empty.
+
+    Turns that only send are judged apart. They succeed whatever the game does, and would hide the others.
+    """
+    sending = Counter({turn: count for turn, count in turns.items() if turn.only_sends})
+    return _mostly_broken(turns - sending) or _mostly_broken(sending)
+
+
+def _mostly_broken(turns: Counter[Turn]) -> str:
     broken = sum(count for turn, count in turns.items() if turn.broken)
     if broken <= turns.total() / 2:
         return ""
@@ -66,7 +75,34 @@ class GameResult(Result):
     @property
     def rows(self) -> list[Row]:
         returns = [Row(LATENCY_LABELS["return"], self.figures("return"), 0)] if "return" in self.latencies else []
-        return [*self.steps.values(), *returns]
+        rows = [*self.steps.values(), *returns]
+        if SILENCE in self.latencies:
+            label = "longest time without events" if self._has_step_named_silence else SILENCE
+            rows.append(Row(label, self.figures(SILENCE), 0))
+        return rows
+
+    @property
+    def latencies(self) -> dict[str, dict[str, Any]]:
+        silence = {SILENCE: self.figures(SILENCE)} if self.total.took.get(SILENCE) else {}
+        return super().latencies | silence
+
+    @property
+    def _has_step_named_silence(self) -> bool:
+        # A threshold finds its row in upper or lower case.
+        return any(name.lower() == SILENCE for name in self.steps)
+
+    @property
+    def warnings(self) -> list[str]:
+        sentences = []
+        if disconnections := self.total.took.get(LONG_DISCONNECTION):
+            sentences.append(
+                f"{disconnections.total():,} of {self.plan.clients:,} players were disconnected"
+                f" for up to {disconnections.percentile(1.0) / 1000:,.0f} s."
+            )
+        counts = self.total.counts
+        if counts["redirects"]:
+            sentences.append(f"{counts['redirects']:,} of {counts['sent']:,} inputs were redirected.")
+        return sentences
 
     @property
     def load_name(self) -> str:
@@ -86,6 +122,8 @@ class GameResult(Result):
             rows[name] = meter.took.get(f"{STEP}{name}", Latencies())
         # In a turn-based game, most iterations send nothing. Counting them would hide the slow requests.
         rows["play"] = self.measured.took.get(ACTIVE_TURN, Latencies())
+        if not self._has_step_named_silence:
+            rows[SILENCE] = self.total.took.get(SILENCE, Latencies())
         return Samples(self.measured.error_percent, rows, in_turns, {LATENCY_LABELS["return"]: "return"})
 
     @property
@@ -100,9 +138,11 @@ class GameResult(Result):
     @property
     def untested(self) -> str:
         counts = self.total.counts
-        if not counts["sent"]:
+        if not counts["sent"] and not counts["sends"]:
             return "the players sent nothing"
-        if not counts["acknowledged"]:
+        if counts["timed out"] and not counts["sent"]:
+            return f"the game answered none of {counts['timed out']:,} inputs"
+        if counts["sent"] and not counts["acknowledged"]:
             return f"the game accepted none of {counts['sent']:,} inputs"
         # A named step says more than the turn around it.
         for name, row in reversed(self.steps.items()):
@@ -167,6 +207,13 @@ class GameResult(Result):
                 f"{verdict['replaced']:,} direct events that a player lacked after it came back. That is right only if"
                 " you publish them with 'latest'."
             )
+        if verdict["replaced_in_subscribe"]:
+            lines.append(
+                f"{verdict['replaced_in_subscribe']:,} direct events that were skipped while a player subscribed,"
+                " before a newer one of their type. That is right only if you publish them with 'latest'."
+            )
+        if sends := self.total.counts["sends"]:
+            lines.append(f"Whether the game accepted {sends:,} sends, unless a player waited for their effect.")
         if verdict["direct"]:
             lines.append(
                 "Whether all players of a room missed the same direct event, unless one of them waited for it."
@@ -179,8 +226,8 @@ class GameResult(Result):
         idle_turns = self.figures(f"{STEP}play")["count"] - self.figures(ACTIVE_TURN)["count"]
         if idle_turns and any(each.row == "play" for each in self.evaluations):
             remarks.append(
-                f"Thresholds leave out the {idle_turns:,} turns in which a player did nothing; the row play has them."
-                " To limit a single step, name it, as in 'STEP.p95<100ms'."
+                f"Thresholds leave out the {idle_turns:,} turns in which a player waited for nothing; the row play"
+                " has them. To limit a single step, name it, as in 'STEP.p95<100ms'."
             )
         if self.verdict["lost_by_all"]:
             remarks.append(
@@ -191,6 +238,11 @@ class GameResult(Result):
             remarks.append(
                 "Players waited for events that did not come. The errors name the line. If the game is only slow,"
                 " raise --patience. If such an event need not come, catch TimeoutError."
+            )
+        if counts["redirects"]:
+            remarks.append(
+                "Players follow no redirect, and 301, 302 and 303 count as acknowledged. If these lead to your login"
+                " page, the moves had no effect. To fail such a run, let play() wait for the event of its move."
             )
         if counts["refused"]:
             remarks.append(f"The game refused {counts['refused']:,} of {counts['sent']:,} inputs.")
@@ -204,7 +256,8 @@ class GameResult(Result):
     def summary(self) -> list[tuple[str, str]]:
         counts = self.total.counts
         inputs = counted(*((counts[name], name) for name in ("sent", "acknowledged", "refused", "uncertain")))
-        return [("inputs", inputs), *self._summary_of_deliveries()]
+        sends = [("sends", f"{counts['sends']:,}, which have no reply")] if counts["sends"] else []
+        return [("inputs", inputs), *sends, *self._summary_of_deliveries()]
 
     def _deliveries_per_second(self) -> float:
         """The delivery rate, without the overtime after the planned end."""
@@ -217,6 +270,7 @@ class GameResult(Result):
             del found[name]
         return found | {
             "inputs": {name: self.total.counts[name] for name in ("sent", "acknowledged", "refused", "uncertain")},
+            "sends": self.total.counts["sends"],
             "steps": {name: {"failed": row.failed, **row.figures} for name, row in self.steps.items()},
             "not_judged": self.not_judged,
             "traceback": self.traceback,

@@ -2,6 +2,7 @@
 
 - A *turn* is one iteration: one call of the script's ``play``. A *seat* is a player's index in its room.
 - An *input* is a request of a player: HTTP, publish or RPC. A *move* may change state: any input but GET or HEAD.
+  A *send* has no reply, so it is neither.
 - A turn is *broken* by a server error, a timeout or a lost connection. A refusal by a game rule is not a failure, and
   neither is ``SentAwayError`` (the server has kicked the player).
 
@@ -11,15 +12,17 @@ A ``Device`` is a player's client state, and ``plan.patience`` is the player tim
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.browser import Browser
+from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, LONG_DISCONNECTION_SECONDS, SILENCE
 from zzol_relay.loadtest.game.player import Device, Player
 from zzol_relay.loadtest.game.schedule import Schedule
 from zzol_relay.loadtest.game.script import Script
@@ -54,7 +57,7 @@ class Room:
         common: dict[str, Any] = {}
         for seat in range(plan.players):
             target = plan.targets[(number + seat) % len(plan.targets)]
-            device = Device(target, Browser(target, plan.patience))
+            device = Device(target, Browser(target, plan.patience), number=number * plan.players + seat)
             self.devices.append(device)
             self._players.append(Player(shared, device, plan.user(number, seat), seat, common))
 
@@ -87,16 +90,37 @@ class Room:
                 tasks.create_task(self._keep_playing(player, device, end))
                 for player, device in zip(self._players, self.devices, strict=True)
             ]
-            await asyncio.sleep(end - time.monotonic())
-            if not may_finish.is_set():
-                self._planned_until = math.inf
-                await may_finish.wait()
-                self._planned_until = time.monotonic()
+            with self._measuring_outages(load_began=end - self._plan.duration):
+                await asyncio.sleep(end - time.monotonic())
+                if not may_finish.is_set():
+                    self._planned_until = math.inf
+                    await may_finish.wait()
+                    self._planned_until = time.monotonic()
             # Each turn has a time limit, so this ends.
             while any(began < self._planned_until for began in self.open_turns):
                 await asyncio.sleep(_POLL_INTERVAL_SECONDS)
             for seat in player_tasks:
                 seat.cancel()
+
+    @contextlib.contextmanager
+    def _measuring_outages(self, load_began: float) -> Iterator[None]:
+        """Measure from the end of the ramp-up to the end of the block, also if the load is stopped early."""
+        since = max(time.monotonic(), load_began + self._plan.measured_from)
+        for device in self.devices:
+            device.outages.measure_from(since)
+        try:
+            yield
+        finally:
+            now = time.monotonic()
+            if now > since:
+                self._record_outages(now)
+
+    def _record_outages(self, now: float) -> None:
+        for device in self.devices:
+            self._meter.took[SILENCE].add(device.outages.silence.longest(now))
+            disconnected = device.outages.disconnection.longest(now)
+            if disconnected >= LONG_DISCONNECTION_SECONDS:
+                self._meter.took[LONG_DISCONNECTION].add(disconnected)
 
     async def _keep_playing(self, player: Player, device: Device, end: float) -> None:
         """Run a player's turns and disconnects.
@@ -137,6 +161,7 @@ class Room:
     async def _turn(self, player: Player, device: Device, load_began: float) -> Outcome:
         began = self._turn_began[player.seat] = time.monotonic()
         device.was_used = False
+        device.has_called_send = False
         device.last_input_failed = False
         device.has_tried_to_move = False
         device.last_move_failed = False
@@ -158,7 +183,7 @@ class Room:
             del self._turn_began[player.seat]
         new_errors = self._count_errors(device, uncaught)
         # In a turn-based game, most iterations send nothing. Counting them would hide the moves that fail.
-        is_idle = cause is None and not device.was_used
+        is_idle = cause is None and not device.was_used and not device.has_called_send
         if is_idle:
             return "ok"
         # A script that catches the game's refusals also catches its internal errors.
@@ -172,6 +197,7 @@ class Room:
             refused=isinstance(cause, RefusedError),
             is_move=device.has_tried_to_move,
             room=self.number,
+            only_sends=device.has_called_send and not device.was_used,
         )
         self._turns[turn] += 1
         if cause is None and device.has_moved and not turn.broken:

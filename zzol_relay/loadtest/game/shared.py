@@ -38,6 +38,7 @@ class Turn(NamedTuple):
     It is ``broken`` if an internal error, a timeout or a lost connection has ended it, and ``unanswered`` if that was
     an ``UnansweredError``. It is ``refused`` if a ``RefusedError`` has ended it. It ``is_move`` if the player
     has sent an input other than a GET or HEAD request. ``room`` is the number of its room.
+    It ``only_sends`` if the player has called ``Player.send``, and has waited for no reply or event.
     """
 
     began: int
@@ -47,6 +48,7 @@ class Turn(NamedTuple):
     refused: bool = False
     is_move: bool = True
     room: int = 0
+    only_sends: bool = False
 
 
 @dataclasses.dataclass(slots=True)

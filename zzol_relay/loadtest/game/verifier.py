@@ -8,16 +8,20 @@ Recorded and direct events are verified separately, because a durable stream kee
 
 A durable stream recovers only recorded events. A missing event is not lost if it is "announced" (the player was told to
 reload), "live_only" (not recoverable), "replaced" (by a newer one) or "unreached" (the player never reconnected).
+It is "replaced_in_subscribe" if it was among the events with which a subscribe catches up, and a newer one followed.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.hub.rooms.positions import entry_id_of
 from zzol_relay.loadtest.game.log import ChannelLog, LoggedEvent, Membership, Segment
 from zzol_relay.loadtest.sql.recorded import PublishedRow
 
@@ -175,6 +179,8 @@ class Verifier:
         is_in_doubt = any(since <= gap.event.known_since < until for since, until in self._in_doubt)
         if is_in_doubt and self._log.durable and gap.event in self._direct:
             return "live_only"
+        if not returns and self._may_be_replaced_in_subscribe(gap.event, membership.segments[first]):
+            return "replaced_in_subscribe"
         if not returns or gap.event in self._recorded:
             return "lost"
         if self._log.durable:
@@ -182,6 +188,29 @@ class Verifier:
         # Clients do not see the mark "latest", with which a newer direct event replaces an older one in a recovery.
         newer = (event for segment in returns for event in segment.events if event.offset >= gap.event.offset)
         return "replaced" if any(event not in self._recorded for event in newer) else "lost"
+
+    def _may_be_replaced_in_subscribe(self, event: LoggedEvent, segment: Segment) -> bool:
+        """Whether the hub was right to skip the event, if it has the mark "latest". Clients do not see that mark."""
+        if self._log.durable or event in self._recorded:
+            return False
+        if self._published_by(event) > segment.subscribed_at:
+            return False
+        newer = (each for each in segment.events if each.offset > event.offset)
+        return any(each.type == event.type and each not in self._recorded for each in newer)
+
+    def _published_by(self, event: LoggedEvent) -> float:
+        """The latest ``time.monotonic()`` at which the event can have been published.
+
+        Its first arrival is too late a bound if the other players lag, as on a slower server.
+        """
+        added_at = _redis_time(event)
+        return event.known_since if added_at is None else added_at + self._clock_offset
+
+    @functools.cached_property
+    def _clock_offset(self) -> float:
+        """Our clock minus that of Redis, plus the latency of the channel's fastest delivery."""
+        times = ((event.known_since, _redis_time(event)) for event in self._direct)
+        return min(arrived_at - added_at for arrived_at, added_at in times if added_at is not None)
 
     def _began_before(self, segment: Segment, event: LoggedEvent) -> bool:
         """Whether the segment's start offset proves that it began before the event."""
@@ -192,6 +221,12 @@ class Verifier:
         # A snapshot can hold a recorded event that reaches the stream only later.
         may_be_in_snapshot = segment.has_snapshot and event in self._recorded
         return event.offset > segment.offset and not may_be_in_snapshot
+
+
+def _redis_time(event: LoggedEvent) -> float | None:
+    """When Redis added the event, in seconds on its own clock. None if the offset names no entry."""
+    entry_id = entry_id_of(event.offset) if event.offset else None
+    return entry_order(entry_id)[0] / 1000 if entry_id else None
 
 
 def _received(membership: Membership, among: Collection[LoggedEvent]) -> list[LoggedEvent]:

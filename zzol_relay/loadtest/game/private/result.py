@@ -183,7 +183,7 @@ class PrivateGameResult(GameResult):
         if self.interrupted or self.traceback or self.problems:
             return "The run ended before the players could show it."
         if self.turns and not _moves_among(self.turns):
-            return "The players sent no move. GET and HEAD requests do not show that the game works."
+            return "The players sent no move. Sends, GET and HEAD requests do not show that the game works."
         # Each player has a turn within this time, and the seconds of a turn are rounded down.
         had_time = self.calm_from + 1 / self.plan.rate + 1 < self.seconds
         if not had_time:
@@ -276,6 +276,8 @@ def _what_players_got(meter: Meter) -> list[str]:
     )
     without_any = "none was answered" if counts["inputs begun"] else "none was sent"
     lines = [f"Inputs: {counted(*(each for each in inputs if each[0])) or without_any}."]
+    if counts["sends"]:
+        lines.append(f"Sends, which have no reply: {counts['sends']:,}.")
     if slowest := meter.percentile(_TURN, 1.0):
         lines.append(f"The slowest turn took {slowest / 1000:.1f} s.")
     if counts["cut off"]:
