@@ -195,3 +195,21 @@ async def test_closing_answers_every_call_even_if_it_is_cancelled(publisher, red
     assert [type(answer) for answer in answers] == kinds
     await asyncio.sleep(0)
     assert len(asyncio.all_tasks()) == 1
+
+
+@pytest.mark.parametrize("limit", [{"direct_queue": 3}, {"direct_queue_bytes": 3500, "max_payload_bytes": 2000}])
+async def test_refused_events_give_their_room_in_the_queue_back(limit, publisher, redis_server, redis_client):
+    def fill_queue():
+        calls = [sender.publish(tap(data="x" * 1000)) for _ in range(4)]
+        return asyncio.gather(*calls, return_exceptions=True)
+
+    redis_client.acl_setuser("player", enabled=False, passwords=["+p"], keys=["*"], commands=["+@all"], reset=True)
+    sender = publisher(url=redis_server.url.replace("redis://", "redis://player:p@"), **limit)
+    *queued, extra = await fill_queue()
+    assert all("cannot be reached" in str(each) for each in queued)
+    assert "3 events wait" in str(extra)
+    redis_client.execute_command("ACL", "SETUSER", "player", "on")
+    await sender.available()
+    *queued, extra = await fill_queue()
+    assert queued == [entry.entry_id for entry in entries(redis_client)]
+    assert "3 events wait" in str(extra)
