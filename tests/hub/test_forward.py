@@ -18,6 +18,7 @@ from tests.support.hub import add, key
 from tests.support.timeouts import SHORT
 from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError
+from zzol_relay.base.background.loop_timer import LoopTimer
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.events.inbound_event import decode_event
@@ -333,7 +334,7 @@ async def test_errors_say_whether_a_retry_is_safe(first, serve, players, redis_s
         if first == "redis_timeout":
             patch.setattr(pipeline, "_timeout", 0.01)
             pipeline._watchdog.cancel()
-            pipeline._watch()
+            pipeline._watchdog = LoopTimer(0.01, pipeline._on_timeout)
         await until(lambda: len(answers(wire)) == 2, 30)
     assert [each["error"]["temporary"] for each in answers(wire)] == [False, first == "redis_timeout"]
     redis_server.resume()
@@ -355,8 +356,7 @@ def test_a_callback_that_blocks_the_loop_is_no_outage_of_redis(sqlite_engine, ma
         def block():
             loop.remove_reader(one)
             pipeline._watchdog.cancel()
-            pipeline._timeout = time.monotonic() - pipeline._sent[0].at + 0.05
-            pipeline._watch()
+            pipeline._watchdog = LoopTimer(0.05, pipeline._on_timeout)
             redis_server.resume()
             wait_until(lambda: redis_client.xlen("zzol:{room:0}") == 2)
             # Blocks the loop past the timeout.

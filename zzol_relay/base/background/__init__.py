@@ -7,6 +7,8 @@
 5. ``thread_pool``: runs blocking calls for asyncio code, outside the application's executor.
 6. ``liveness``: knows when each loop last made progress.
 7. ``event_loop``: creates the event loop of a background thread. Under gevent, it loads ``greenlet_loops``.
+8. ``loop_calls``: passes calls from other threads to an event loop.
+9. ``loop_timer``: timeouts that leave out the time in which the event loop was blocked.
 
 These are all loops, with their default periods. Their names are those in logs, metrics and ``health()``.
 

@@ -19,6 +19,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 from redis.exceptions import RedisError
 
+from zzol_relay.base.background.loop_timer import loop_timeout
 from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
@@ -196,7 +197,7 @@ class Guards:
             retention_ms,
         )
         try:
-            async with asyncio.timeout(self._timeout):
+            async with loop_timeout(self._timeout):
                 client = await self._client(keys)
                 (reply,) = await client.execute(command)
         except (BrokerUnavailableError, RedisError, OSError) as error:

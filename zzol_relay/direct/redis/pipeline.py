@@ -17,15 +17,18 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
 from hiredis import pack_command
 from redis.exceptions import InvalidResponse, RedisError
 
+from zzol_relay.base.background.loop_calls import no_loop_error
+from zzol_relay.base.background.loop_timer import LoopTimer, loop_timeout
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError, PublishUncertainError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.redis.connections.async_client import TIMEOUT_GRACE_SECONDS, Connection, Connector, checked
+from zzol_relay.base.redis.connections.async_client import Connection, Connector, checked
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.telemetry import DirectFailed, DirectPublished, Observer
@@ -63,6 +66,7 @@ class _Sent(NamedTuple):
     at: float
     worked: float
     """The CPU time that the loop had used by then."""
+    watchdog_time: float
 
 
 @dataclasses.dataclass(slots=True)
@@ -129,7 +133,9 @@ class DirectPipeline:
         self._last_sent = 0.0
         self._load = LoopLoad()
         self._gathering: asyncio.TimerHandle | None = None
-        self._watchdog: asyncio.TimerHandle | None = None
+        self._watchdog: LoopTimer | None = None
+        # When a connection last failed with pipelines in flight.
+        self._cut_at = -math.inf
         self._wake = asyncio.Event()
         self._sender: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -150,9 +156,10 @@ class DirectPipeline:
             sender = self._sender
             if sender is not None and sender.get_loop() is asyncio.get_running_loop():
                 self._wake.set()
-                _, unfinished = await asyncio.wait((sender,), timeout=self._timeout)
-                for task in unfinished:
-                    task.cancel()
+                with suppress(TimeoutError):
+                    async with loop_timeout(self._timeout):
+                        await asyncio.wait((sender,))
+                sender.cancel()
                 await asyncio.gather(sender, return_exceptions=True)
             await self._circuit.close()
         finally:
@@ -167,7 +174,10 @@ class DirectPipeline:
         Raises ``BrokerUnavailableError``.
         """
         self._admit(prepared.size)
-        loop = asyncio.get_running_loop()
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            raise no_loop_error("publish_soon()", "use relay.publish_sync()") from None
         if self._sender is None or self._sender.done():
             self._loop = loop
             self._wake = asyncio.Event()
@@ -199,7 +209,9 @@ class DirectPipeline:
             reason = "closed"
             why = "the publisher was closed"
         elif self._circuit.is_open:
-            self._circuit.keep_testing()
+            # A thread without a loop cannot start the test writes. It is refused all the same.
+            with suppress(RuntimeError):
+                self._circuit.keep_testing()
             reason = "circuit"
             why = f"Redis is unavailable: {self._circuit.reason}"
         elif not self._budget.has_room(size):
@@ -259,10 +271,12 @@ class DirectPipeline:
             _log.exception("a pipeline of direct events failed", extra={"events": len(events)})
             self._fail(events, "unavailable", describe(error))
             return
-        self._sent.append(_Sent(events, now, self._load.work_clock()))
-        self._last_sent = now
+        # One shared timer costs less than one per pipeline.
         if self._watchdog is None:
-            self._watch()
+            self._watchdog = LoopTimer(self._timeout, self._on_timeout)
+        self._sent.append(_Sent(events, now, self._load.work_clock(), self._watchdog.now()))
+        self._watchdog.started = self._sent[0].watchdog_time
+        self._last_sent = now
 
     def _pack(self, events: Sequence[PreparedEvent]) -> bytes:
         parts: list[bytes] = []
@@ -287,6 +301,8 @@ class DirectPipeline:
             own = self._replies[:count]
             self._replies = self._replies[count:]
             self._dispatch_replies(self._sent.popleft().events, own)
+        if self._sent and self._watchdog is not None:
+            self._watchdog.started = self._sent[0].watchdog_time
         if self._replies and not self._sent:
             raise InvalidResponse("Redis sent an unexpected reply.")
         self._resume_sending()
@@ -294,26 +310,21 @@ class DirectPipeline:
     def _on_failure(self, error: BaseException) -> None:
         if not isinstance(error, RedisError | OSError):
             _log.error("a pipeline of direct events failed", exc_info=error)
+        if self._sent:
+            self._cut_at = time.monotonic()
         # A cut connection alone does not open the circuit: the next one may work.
         self._disconnect(describe(error))
         self._resume_sending()
 
-    def _watch(self, was_overdue: _Sent | None = None) -> None:
-        """Give up if the oldest pipeline is overdue. One shared timer costs less than one per pipeline."""
+    def _on_timeout(self) -> None:
         self._watchdog = None
         if not self._sent:
             return
-        oldest = self._sent[0]
-        left = oldest.at + self._timeout - time.monotonic()
-        if left > 0:
-            self._watchdog = asyncio.get_running_loop().call_later(left, self._watch)
-        elif oldest is not was_overdue:
-            self._watchdog = asyncio.get_running_loop().call_later(TIMEOUT_GRACE_SECONDS, self._watch, oldest)
-        else:
-            reason = self._describe(TimeoutError())
-            self._disconnect(reason)
-            self._give_up(oldest.events[0].key, reason)
-            self._resume_sending()
+        key = self._sent[0].events[0].key
+        reason = self._describe(TimeoutError())
+        self._disconnect(reason)
+        self._give_up(key, reason)
+        self._resume_sending()
 
     def _resume_sending(self) -> None:
         if self._pending and not self._flush_is_due and self._gathering is None:
@@ -342,23 +353,21 @@ class DirectPipeline:
     async def _connect_and_send(self) -> None:
         key = self._failed_key
         try:
-            if self._commands.keys.is_stale():
-                async with asyncio.timeout(self._timeout):
+            async with loop_timeout(self._connect_timeout()):
+                if self._commands.keys.is_stale():
                     await asyncio.wrap_future(self._commands.keys.check_soon())
-            if self._keys is not self._commands.keys.by_stream:
-                self._move_pending()
-            while self._pending and self._pending[0].cancelled:
-                self._budget.remove(self._pending.popleft().size)
-            if not self._pending or self._sent:
-                return
-            key = self._pending[0].key
-            connection = self._connection
-            if connection is None or connection.failed:
-                # Counted from the first call, which may have waited for an earlier pipeline that failed.
-                async with asyncio.timeout(self._pending[0].since + self._timeout - time.monotonic()):
+                if self._keys is not self._commands.keys.by_stream:
+                    self._move_pending()
+                while self._pending and self._pending[0].cancelled:
+                    self._budget.remove(self._pending.popleft().size)
+                if not self._pending or self._sent:
+                    return
+                key = self._pending[0].key
+                connection = self._connection
+                if connection is None or connection.failed:
                     connection = await self._reconnect()
-                if connection.failed:
-                    raise ConnectionError("the new connection was closed or replaced at once")
+                    if connection.failed:
+                        raise ConnectionError("the new connection was closed or replaced at once")
         except (RedisError, OSError) as error:
             self._give_up(key, self._describe(error))
         except Exception as error:
@@ -367,6 +376,13 @@ class DirectPipeline:
         else:
             self._send(connection, time.monotonic())
             self._resume_sending()
+
+    def _connect_timeout(self) -> float:
+        """The timeout, less the time that the first event has waited for an earlier pipeline that failed."""
+        if self._connection is not None:
+            return self._timeout
+        since = next((each.since for each in self._pending if not each.cancelled), math.inf)
+        return self._timeout - max(0.0, self._cut_at - since)
 
     def _move_pending(self) -> None:
         self._keys = self._commands.keys.by_stream

@@ -20,6 +20,7 @@ from hiredis import Reader, pack_command
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
+from zzol_relay.base.background.loop_timer import LoopTimer, loop_timeout
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.client_limit import is_client_limit
@@ -33,9 +34,6 @@ from zzol_relay.base.redis.formats import REFUSED, UnknownFormatError
 
 Command = tuple[Any, ...]
 """The name and arguments of a Redis command: str, bytes or int."""
-TIMEOUT_GRACE_SECONDS = 0.01
-"""Seconds between a timeout and giving up. If the event loop was blocked, the reply may be waiting in the socket, and
-uvloop runs timers before it reads."""
 
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
@@ -74,7 +72,7 @@ class Connector:
 
     async def open(self) -> Connection:
         """Connect and log in. Raises ``OSError`` (also on timeout) or ``RedisError``."""
-        async with asyncio.timeout(self._timeout):
+        async with loop_timeout(self._timeout):
             address = None if self._locate is None else await self._thread.run(self._locate)
             # Never connected: it only holds what the URL says.
             options: Any = self._pool.make_connection()
@@ -166,15 +164,8 @@ class Connection(asyncio.Protocol):
             if len(replies) == count:
                 self._finish(None)
 
-        timer: asyncio.TimerHandle
-
-        def overdue() -> None:
-            nonlocal timer
-            timer = loop.call_later(TIMEOUT_GRACE_SECONDS, self._finish, TimeoutError())
-
-        # asyncio.timeout() would cost more.
-        loop = asyncio.get_running_loop()
-        timer = loop.call_later(timeout, overdue)
+        # loop_timeout() would cost more.
+        timer = LoopTimer(timeout, lambda: self._finish(TimeoutError()))
         try:
             await self._run(on_reply, packed)
         finally:
@@ -188,39 +179,22 @@ class Connection(asyncio.Protocol):
         ``on_replies`` calls ``send`` with the next commands and returns True to go on, or returns False to end. Raises
         what it raises, ``TimeoutError`` if nothing arrives for ``silence`` seconds, and otherwise as ``exchange``.
         """
-        loop = asyncio.get_running_loop()
-        last_reply = loop.time()
         self._expected = len(commands)
-        timer: asyncio.TimerHandle
         replies: list[Any] = []
 
         def on_reply(reply: Any) -> None:
-            nonlocal last_reply, replies
+            nonlocal replies
             replies.append(reply)
             if len(replies) < self._expected:
                 return
-            last_reply = loop.time()
             complete = replies
             replies = []
             if not on_replies(complete):
                 self._finish(None)
-
-        def check_silence() -> None:
-            nonlocal timer
-            left = last_reply + silence - loop.time()
-            if left <= 0:
-                timer = loop.call_later(TIMEOUT_GRACE_SECONDS, give_up_if_silent)
-            else:
-                timer = loop.call_later(left, check_silence)
-
-        def give_up_if_silent() -> None:
-            if loop.time() < last_reply + silence:
-                check_silence()
-            else:
-                self._finish(TimeoutError(f"no answer for {silence:g} s"))
+            timer.started = timer.now()
 
         # One timer that checks periodically costs less than one for each reply.
-        timer = loop.call_later(silence, check_silence)
+        timer = LoopTimer(silence, lambda: self._finish(TimeoutError(f"no answer for {silence:g} s")))
         try:
             await self._run(on_reply, pack(commands))
         finally:
