@@ -1,6 +1,8 @@
 """A connected client, and its membership in a channel. Your callbacks get these.
 
 "Latest only" messages are conflated: a lagging client gets only the newest of each *kind* (conflation key).
+Unsent bytes wait in three places: the client's *backlog*, where they are conflated; the connection's buffer; and
+*downstream*, in the web server and the kernel. ``lag_bytes`` counts the last two, and ``max_buffered`` the first two.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from zzol_relay.hub.rooms.repairs import State, news
 from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.scheduler import DISCONNECT_COST_BYTES, FairScheduler
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
-from zzol_relay.hub.wire.connection import Connection, Frames, join_frames
+from zzol_relay.hub.wire.connection import Connection, Frames, join_frames, unsent_downstream
 from zzol_relay.hub.wire.protocol import Codec, Reply
 
 _log = get_logger("zzol_relay.hub")
@@ -83,6 +85,10 @@ class Client:
         # A single message above this size, such as the presence of a full room, is allowed on top of max_buffered.
         self._large_message_bytes = limits.max_buffered // 2
         self._max_unsent_bytes = limits.max_buffered
+        # Allowed on top of that: the largest backlog that was held although the connection could have taken it.
+        self._held_early_bytes = 0
+        # The lag as last measured, plus all that was written since. It saves most measurements.
+        self._max_lag_bytes = 0
 
     @property
     def user(self) -> str:
@@ -107,6 +113,11 @@ class Client:
     @property
     def unsent(self) -> int:
         """The bytes that wait for the client to read."""
+        if self._backlog is None:
+            return self.connection.buffered
+        return self._buffered_bytes() + unsent_downstream(self.connection)
+
+    def _buffered_bytes(self) -> int:
         return self.connection.buffered + (0 if self._backlog is None else self._backlog.size)
 
     def disconnect(self, code: int = CloseCode.FORCE_DISCONNECT, reason: str = "") -> None:
@@ -117,6 +128,8 @@ class Client:
     def close(self, code: int, reason: str, *, abort: bool = False) -> None:
         if not abort:
             self.flush()
+            if self._backlog is not None and not self._is_buffer_lagging():
+                self._release_backlog(self._backlog)
         if not self.closed:
             self.closed_with = code
         self.dismissed = True
@@ -177,7 +190,7 @@ class Client:
             raise try_again("the client has not read the earlier messages yet") from None
 
     def _has_space(self) -> bool:
-        return self.unsent + self._queued_bytes <= self._limits.max_buffered // 4
+        return self._buffered_bytes() + self._queued_bytes <= self._limits.max_buffered // 4
 
     def write(self, frames: Frames) -> None:
         """Write at the end of this loop iteration, batched with the client's other messages."""
@@ -226,44 +239,75 @@ class Client:
         limits = self._limits
         try:
             buffered = connection.buffered
-            if not buffered and self._backlog is None and len(frames.wire) <= self._large_message_bytes:
+            size = len(frames.wire)
+            must_hold = self._backlog is not None or (frames.kinds and self._is_lagging())
+            if not buffered and not must_hold and size <= self._large_message_bytes:
+                self._max_lag_bytes += size
                 connection.write(frames)
                 return
             if self._backlog is None and buffered <= self._large_message_bytes:
                 self._max_unsent_bytes = limits.max_buffered
-            too_slow = buffered > self._max_unsent_bytes
-            if len(frames.wire) > self._large_message_bytes:
+            too_slow = buffered > self._max_unsent_bytes + self._held_early_bytes
+            if size > self._large_message_bytes:
                 # With max_buffered = 1 MiB, a message of 3 MiB lets 4 MiB wait, until at most half a MiB is left.
                 largest = max(map(len, frames.messages))
                 if largest > self._large_message_bytes:
                     self._max_unsent_bytes = max(self._max_unsent_bytes, limits.max_buffered + largest)
-            if self._backlog is not None or (frames.kinds and buffered > limits.lag_bytes):
+            if must_hold:
                 self._add_to_backlog(frames)
             elif too_slow:
                 self.close(CloseCode.SLOW, "too slow", abort=True)
             else:
+                self._max_lag_bytes += size
                 connection.write(frames)
         except Exception:
             _log.warning("writing to a connection failed", exc_info=True)
             self.close(CloseCode.WRITE_ERROR, "write failed", abort=True)
 
+    def _is_buffer_lagging(self) -> bool:
+        return self.connection.buffered > self._limits.lag_bytes
+
+    def _is_lagging(self) -> bool:
+        if self._is_buffer_lagging():
+            return True
+        if self._max_lag_bytes > self._limits.lag_bytes:
+            self._max_lag_bytes = self.connection.buffered + unsent_downstream(self.connection)
+        return self._max_lag_bytes > self._limits.lag_bytes
+
+    def _is_burst(self, backlog: _Backlog) -> bool:
+        """Whether the backlog is so large that it needs the space downstream. To hold it could close the client."""
+        return backlog.size > self._limits.max_buffered // 4
+
     def _add_to_backlog(self, frames: Frames) -> None:
         if self._backlog is None:
-            self._backlog = _Backlog()
-            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL_SECONDS, self._send_backlog)
-        self._backlog.add(frames)
-        if self.unsent > self._max_unsent_bytes:
-            self.close(CloseCode.SLOW, "too slow", abort=True)
+            self._backlog = _Backlog(self._send_backlog_later())
+        backlog = self._backlog
+        backlog.add(frames)
+        if self._is_buffer_lagging():
+            if self._buffered_bytes() > self._max_unsent_bytes + self._held_early_bytes:
+                self.close(CloseCode.SLOW, "too slow", abort=True)
+        elif self._is_burst(backlog):
+            self._release_backlog(backlog)
+        else:
+            self._held_early_bytes = max(self._held_early_bytes, backlog.size)
+
+    def _send_backlog_later(self) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL_SECONDS, self._send_backlog)
 
     def _send_backlog(self) -> None:
-        if self._backlog is None or self.closed:
+        backlog = self._backlog
+        if backlog is None or self.closed:
             return
-        if self.connection.buffered > self._limits.lag_bytes:
-            asyncio.get_running_loop().call_later(_BACKLOG_INTERVAL_SECONDS, self._send_backlog)
+        must_hold = self._is_buffer_lagging() if self._is_burst(backlog) else self._is_lagging()
+        if must_hold:
+            backlog.timer = self._send_backlog_later()
         else:
-            backlog = self._backlog
-            self._backlog = None
-            self._send(Frames(tuple(backlog.messages.values()), self.codec.binary))
+            self._release_backlog(backlog)
+
+    def _release_backlog(self, backlog: _Backlog) -> None:
+        backlog.timer.cancel()
+        self._backlog = None
+        self._send(Frames(tuple(backlog.messages.values()), self.codec.binary))
 
 
 def send_backlog(client: Client) -> None:
@@ -279,7 +323,8 @@ async def wait_to_leave(client: Client) -> None:
 class _Backlog:
     """The messages for a client that lags, in order. A "latest only" message removes the older one of its kind."""
 
-    def __init__(self) -> None:
+    def __init__(self, timer: asyncio.TimerHandle) -> None:
+        self.timer = timer
         self.messages: dict[Hashable, bytes] = {}
         self.size = 0
 

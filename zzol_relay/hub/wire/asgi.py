@@ -12,9 +12,10 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, Protocol
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.hub.wire.asgi_server import ConnectionHandle
+from zzol_relay.hub.wire.asgi_server import ConnectionHandle, find_transport
 from zzol_relay.hub.wire.codes import CloseCode
 from zzol_relay.hub.wire.connection import Frames
+from zzol_relay.hub.wire.send_queue import unsent_in_kernel
 
 _log = get_logger("zzol_relay.hub")
 
@@ -39,6 +40,7 @@ class AsgiConnection:
     def __init__(self, socket: AsgiSocket) -> None:
         self._socket = socket
         self._server = ConnectionHandle(getattr(socket, "scope", {}))
+        self._transport = find_transport(socket)
         self._queue: deque[bytes] = deque()
         self._bytes = 0
         self._binary = False
@@ -50,6 +52,12 @@ class AsgiConnection:
     @property
     def buffered(self) -> int:
         return self._bytes
+
+    def _unsent_downstream(self) -> int:
+        transport = self._transport
+        if transport is None or transport.is_closing():
+            return 0
+        return transport.get_write_buffer_size() + unsent_in_kernel(transport)
 
     @property
     def closed(self) -> bool:

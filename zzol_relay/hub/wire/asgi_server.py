@@ -1,4 +1,4 @@
-"""Two things that ASGI lacks: to learn that the server is stopping, and to abort a connection.
+"""What ASGI lacks: to learn that the server is stopping, to abort a connection, and to see its unsent bytes.
 
 uvicorn stops listening, for example after ``--limit-max-requests``, and then waits for all responses before it tells
 the application. So a streaming response would block the shutdown. It also waits for ever for a socket whose client
@@ -12,6 +12,9 @@ Private names that this file relies on:
 - uvicorn's ``Server.server_state.connections``, and of each its ``transport``, ``scope``, ``client`` and ``pipeline``.
 
 If uvicorn does not have them, the log says so, and all else works. ``test_server_stops.py`` covers them.
+
+``find_transport`` needs uvicorn's connection as the ``self`` of the handler's task, or of Starlette's ``_receive``.
+Without both, conflation begins only when the server's buffers are full. ``test_conflation.py`` covers them.
 """
 
 from __future__ import annotations
@@ -62,6 +65,29 @@ class ConnectionHandle:
         """Abort the connection if its client has not read all bytes within ``after`` seconds."""
         if self._watch is not None:
             asyncio.get_running_loop().call_later(after, self._watch.abort_soon, self)
+
+
+def find_transport(socket: object) -> asyncio.WriteTransport | None:
+    """uvicorn's transport of the WebSocket that this task serves. It does not scan the server's connections."""
+    state = getattr(socket, "scope", {}).get("state")
+    if state is None:
+        return None
+    for candidate in _possible_connections(socket):
+        is_of_uvicorn = any(base.__module__.startswith("uvicorn.") for base in type(candidate).__mro__)
+        scope = getattr(candidate, "scope", None) or {}
+        if is_of_uvicorn and scope.get("state") is state:
+            return getattr(candidate, "transport", None)
+    return None
+
+
+def _possible_connections(socket: object) -> Iterator[object]:
+    # This fails if a middleware wraps ``receive``.
+    yield getattr(getattr(socket, "_receive", None), "__self__", None)
+    # This fails if the application serves the socket in a task of its own.
+    task = asyncio.current_task()
+    frame = getattr(task and task.get_coro(), "cr_frame", None)
+    if frame is not None:
+        yield frame.f_locals.get("self")
 
 
 class _ServerWatcher:

@@ -87,3 +87,12 @@ class Connection(Protocol):
     async def read(self, on_message: Callable[[bytes], None]) -> None:
         """Call ``on_message`` with each message, text as UTF-8. Returns when the connection is closed."""
         ...
+
+
+def unsent_downstream(connection: Connection) -> int:
+    """The bytes that have left ``buffered``, and still wait in the web server or the kernel. It takes a system call.
+
+    0 for a connection that cannot measure them, such as an application's own.
+    """
+    measure = getattr(connection, "_unsent_downstream", None)
+    return 0 if measure is None else int(measure())

@@ -30,6 +30,7 @@ from zzol_relay.hub.scheduler import FairScheduler
 from zzol_relay.hub.wire.connection import Frames, select_subprotocol
 from zzol_relay.hub.wire.libraries import WEBSOCKETS
 from zzol_relay.hub.wire.request_limits import RefusalLog
+from zzol_relay.hub.wire.send_queue import unsent_in_kernel
 from zzol_relay.hub.wire.websockets_departures import DepartingServerConnection
 from zzol_relay.hub.wire.websockets_guards import HOOKS, BoundedServerConnection
 from zzol_relay.hub.wire.websockets_shortcuts import DirectServerConnection, send_frames, write_frames
@@ -42,7 +43,7 @@ _log = get_logger("zzol_relay.hub")
 
 _CLOSE_TIMEOUT_SECONDS = 5.0
 KERNEL_UNSENT = 128 * 1024
-"""Without this limit the kernel takes megabytes, and the hub does not see that a client lags."""
+"""Without this limit the kernel takes megabytes, which ``max_buffered`` does not count."""
 
 
 def server_options(
@@ -105,6 +106,9 @@ class WebSocketConnection:
     @property
     def buffered(self) -> int:
         return self._transport.get_write_buffer_size()
+
+    def _unsent_downstream(self) -> int:
+        return unsent_in_kernel(self._transport)
 
     @property
     def closed(self) -> bool:
