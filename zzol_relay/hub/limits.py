@@ -101,7 +101,8 @@ class Limits:
     """A client with more unsent bytes lags. It gets only the newest of each kind of "latest only" events."""
     max_buffered: int = 1024 * 1024
     """Unsent bytes of a connection. The client is closed with 3008 if there are more. It can recover half as much.
-    One message of more than half this size is allowed on top."""
+    One message of more than half this size is allowed on top, and up to a quarter more once a client has lagged
+    behind "latest only" events."""
     replay_entries: int = 256
     """Entries of a room that are kept in memory for clients that reconnect."""
     replay_bytes: int = 256 * 1024
