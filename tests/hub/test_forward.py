@@ -129,14 +129,13 @@ async def test_an_answer_waits_for_its_publication_but_not_for_long(serve, playe
     assert (connect.writes, [list(each)[-1] for each in wire.take()]) == ([wire], ["publish", "push"])
 
 
-async def test_a_write_from_another_thread_fails_and_does_not_silence_the_client(serve, players):
+async def test_a_write_from_another_thread_arrives_and_does_not_silence_the_client(serve, players):
     server = await serve()
     (wire,) = await players(server, 1, "A")
-    with pytest.raises(RuntimeError):
-        await asyncio.to_thread(server.hub.members("room:A")[0].send, 1)
+    await asyncio.to_thread(server.hub.members("room:A")[0].send, 1)
     server.hub.send("room:A", 2)
-    await until(lambda: wire.messages)
-    assert wire.take()[-1]["push"]["pub"]["data"] == 2
+    await until(lambda: len(wire.messages) == 2)
+    assert [each["push"]["pub"]["data"] for each in wire.take()] == [1, 2]
 
 
 async def test_a_client_that_lags_gets_the_newest_of_a_kind_also_of_one_iteration(serve, players):

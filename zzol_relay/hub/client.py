@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import math
 import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from threading import get_ident
 from typing import Any
 
+from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
 from zzol_relay.base.early.lazy_adapters import with_old_names
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.log import get_logger
@@ -75,6 +78,9 @@ class Client:
         # Unix time, because other hubs compare it with theirs.
         self.opened_at = time.time()
         self._limits = limits
+        self._loop = OwnerLoop()
+        # The hot paths compare the thread first, which costs less than looking up the running loop.
+        self._thread = get_ident()
         self._backlog: _Backlog | None = None
         self._scheduler = scheduler
         self._queued: list[Frames] = []
@@ -126,6 +132,11 @@ class Client:
         self.close(code, reason)
 
     def close(self, code: int, reason: str, *, abort: bool = False) -> None:
+        if self._loop.hand_over(functools.partial(self.close, code, reason, abort=abort)):
+            # The caller sees ``closed`` at once, as on the loop.
+            if not self.closed:
+                self.closed_with = code
+            return
         if not abort:
             self.flush()
             if self._backlog is not None and not self._is_buffer_lagging():
@@ -149,6 +160,7 @@ class Client:
 
     def ping(self) -> int:
         """Send a ping after all that was written. Returns its number."""
+        require_loop("client.ping()")
         self.reply({})
         self.pings += 1
         return self.pings
@@ -159,6 +171,8 @@ class Client:
 
     def acknowledge(self, reply: Reply) -> None:
         """Acknowledge a publish after a short delay, so that the reply can share a system call with the event."""
+        if get_ident() != self._thread and self._loop.hand_over(self.acknowledge, reply):
+            return
         frames = Frames((self.codec.encode(reply),), self.codec.binary)
         # A pending flush would include the reply, but the scheduled flush of a big room may come too late.
         if not self._queued or self._has_scheduled_flush:
@@ -194,6 +208,8 @@ class Client:
 
     def write(self, frames: Frames) -> None:
         """Write at the end of this loop iteration, batched with the client's other messages."""
+        if get_ident() != self._thread and self._loop.hand_over(self.write, frames):
+            return
         if self._queued_bytes > _MAX_JOINED_BYTES:
             self.flush()
         self._queued.append(frames)
@@ -204,6 +220,8 @@ class Client:
 
     def write_in_turn(self, channel: str, frames: Frames) -> None:
         """Write when the scheduler serves the channel, or with any earlier flush, so that the order is kept."""
+        if get_ident() != self._thread and self._loop.hand_over(self.write_in_turn, channel, frames):
+            return
         if self._queued_bytes > self._large_message_bytes:
             self.flush()
         # One scheduled flush is enough, even if another write has emptied the queue since.
@@ -220,6 +238,8 @@ class Client:
 
     def flush(self) -> int:
         """Write what is queued now. Returns its size."""
+        if get_ident() != self._thread and self._loop.hand_over(self.flush):
+            return 0
         queued = self._queued
         size = self._queued_bytes
         self._flush_is_due = False
@@ -417,10 +437,20 @@ class Member:
     def send(self, data: Any) -> None:
         """Send a publication to this member alone. It has no offset, and is never recovered."""
         if self.subscribed:
-            self.client.write(pushes_for(self, (publication_in(self.rules, data),)))
+            self._write(pushes_for(self, (publication_in(self.rules, data),)))
+
+    def _write(self, frames: Frames) -> None:
+        client = self.client
+        if get_ident() != client._thread and client._loop.hand_over(self._write, frames):
+            return
+        # It may have left while the call waited for the loop.
+        if self.subscribed:
+            client.write(frames)
 
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
         """Remove it from the channel. Its connection stays, and it does not subscribe again by itself."""
+        if self.client._loop.hand_over(functools.partial(self.unsubscribe, reason, code=code)):
+            return
         if self.subscribed and self.by_server and code == UnsubscribeCode.SUBSCRIBE_AGAIN:
             # Only a new connection makes a client ask again for such a subscription.
             self.client.close(CloseCode.INSUFFICIENT_STATE, "insufficient state")
@@ -448,7 +478,7 @@ class Member:
         return news(publications, self._state, self.snapshot_sequence)
 
     def end(self) -> None:
-        if not self.ended:
+        if not self.ended and not self.client._loop.hand_over(self.end):
             self.ended = True
             self._on_end(self)
 

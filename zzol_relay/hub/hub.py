@@ -17,6 +17,7 @@ from typing import Any, Self
 
 from websockets.asyncio.server import ServerConnection
 
+from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.database.connections.errors import outage_text
@@ -52,7 +53,7 @@ from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.presence.presence import Presence, PresenceListener
 from zzol_relay.hub.redis.registry import HubRegistry
 from zzol_relay.hub.rooms.positions import offset_of
-from zzol_relay.hub.rooms.publication import Renderer, publication_in
+from zzol_relay.hub.rooms.publication import Publication, Renderer, publication_in
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.session import Session
@@ -76,6 +77,9 @@ class Hub:
 
     Connect it to your server with ``websocket_handler`` (the websockets library), ``asgi`` (Starlette, FastAPI) or
     ``serve`` (anything else). Use it on one event loop. ``len(hub)`` is the number of its connections.
+
+    Any thread may call ``send``, ``Member.send``, ``Member.unsubscribe`` and ``Client.disconnect``. The loop then runs
+    the calls in order. They raise ``RuntimeError`` while 10,000 calls of the hub, or of that client, wait for it.
 
     ``http`` is an ASGI application for clients without a WebSocket: ``app.mount("/realtime", hub.http)``. It needs the
     setting ``http_transports``.
@@ -187,6 +191,7 @@ class Hub:
         )
         self._overload = Overload(limits.max_delay, self._rooms.reader_is_behind)
         self._running = False
+        self._loop = OwnerLoop()
         self._tasks: list[asyncio.Task[None]] = []
         self._signals: list[DrainSignal] = []
         self._watched_signals: set[signal.Signals] = set()
@@ -210,6 +215,7 @@ class Hub:
         if self._running:
             return self
         self._lifecycle.on_start()
+        self._loop = OwnerLoop()
         self._authenticator.log_warnings()
         allow_long_header_lines()
         if self._serves_http:
@@ -313,6 +319,7 @@ class Hub:
 
         Works in the main thread only. Elsewhere, for example under a test client, it logs a warning and does nothing.
         """
+        require_loop("hub.drain_on()")
         signals = signals or (signal.SIGTERM,)
         drain_signal = DrainSignal(lambda: self.drain(deadline), signals)
         self._signals.append(drain_signal)
@@ -480,6 +487,13 @@ class Hub:
         if room:
             publication = publication_in(self._rules.of(room.channel), data)
             publication.latest = latest
+            self._publish(room.channel, publication)
+
+    def _publish(self, channel: str, publication: Publication) -> None:
+        if self._loop.hand_over(self._publish, channel, publication):
+            return
+        room = self._rooms.get(channel)
+        if room:
             deliveries = room.publish((publication,))
             self._observe(HubDelivered(room.shard.stream, 0, deliveries))
 

@@ -80,6 +80,8 @@ class AttachClient(Client):
     def close(self, code: int, reason: str, *, abort: bool = False) -> None:
         if not self.closed:
             self.why = self.why or _WHY.get(code, "")
+        if self._loop.hand_over(lambda: self.close(code, reason, abort=abort)):
+            return
         super().close(code, reason, abort=abort)
         # Not at once: a room may be going through its members.
         asyncio.get_running_loop().call_soon(self._on_close, self)
