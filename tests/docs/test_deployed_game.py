@@ -29,7 +29,7 @@ pytestmark = pytest.mark.docs
 def use_the_lifespan_of_the_checklist(path, probe_port):
     (lifespan,) = re.findall(r"(?s)```python\n(.*?)```", Page("running/deploy.md").text)
     lifespan = lifespan.replace("9101", str(probe_port)).replace("0.0.0.0", "127.0.0.1")
-    code = re.sub(r"(?s)@asynccontextmanager.*dispose\(\)\n", lifespan, path.read_text())
+    code = re.sub(r"(?s)@asynccontextmanager.*?yield\n", lifespan, path.read_text())
     code = code.replace('app.mount("/relay", relay.dashboard())', "")
     path.write_text(f"from zzol_relay.probes import serve_probes\n{code}")
 
