@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,7 @@ async def send_frames(server):
         await asyncio.sleep(0)
 
 
-async def lagging_peer(server):
+async def lagging_peer(server, unread_bytes=0):
     """A client that has read none of the frames."""
     small = socket.socket()
     # Linux doubles it.
@@ -46,6 +47,8 @@ async def lagging_peer(server):
     small.connect(("127.0.0.1", server.port))
     peer = await server.peer("A", sock=small)
     peer.websocket.transport.pause_reading()
+    if unread_bytes:
+        send(server, "x" * unread_bytes)
     await send_frames(server)
     return peer
 
@@ -164,6 +167,31 @@ async def test_a_disconnect_sends_the_backlog_that_the_connection_can_take(adapt
     peer.websocket.transport.resume_reading()
     assert await peer.closed() == CloseCode.FORCE_DISCONNECT
     assert peer.data[-2:] == [frame(FRAMES), "game over"]
+
+
+@ON_LINUX
+@pytest.mark.extended
+async def test_a_kick_does_not_wait_for_a_backlog_that_the_connection_can_take(serve):
+    server = await serve(kick_wait=600)
+    peer = await lagging_peer(server, unread_bytes=40_000)
+    (client,) = server.hub.clients
+    await server.hub.disconnect(client.user)
+    await until(lambda: client.closed, timeout=20)
+    peer.websocket.transport.resume_reading()
+    assert await peer.closed() == CloseCode.FORCE_DISCONNECT
+    assert peer.data[-1] == frame(FRAMES)
+
+
+@ON_LINUX
+@pytest.mark.extended
+async def test_a_vanished_client_with_a_backlog_is_closed_for_its_missing_pong(serve):
+    server = await serve(ping_timeout=0.4)
+    peer = await lagging_peer(server, unread_bytes=40_000)
+    (client,) = server.hub.clients
+    client.owes_pong_since = time.monotonic()
+    await until(lambda: client.closed)
+    peer.websocket.transport.resume_reading()
+    assert client.closed_with == CloseCode.NO_PONG
 
 
 async def test_only_latest_events_measure_the_send_queue_and_once_per_lag_bytes(serve, monkeypatch):

@@ -139,8 +139,7 @@ class Client:
             return
         if not abort:
             self.flush()
-            if self._backlog is not None and not self._is_buffer_lagging():
-                self._release_backlog(self._backlog)
+            send_backlog(self)
         if not self.closed:
             self.closed_with = code
         self.dismissed = True
@@ -331,8 +330,11 @@ class Client:
 
 
 def send_backlog(client: Client) -> None:
-    """Write what was held back for a client, unless it still lags. As a method this would be public."""
-    client._send_backlog()
+    """Write what was held back for a client, if its connection's buffer has space. As a method this would be public."""
+    # The buffer may have just taken the previous backlog.
+    max_buffered = client._limits.lag_bytes + client._held_early_bytes
+    if client._backlog is not None and client.connection.buffered <= max_buffered:
+        client._release_backlog(client._backlog)
 
 
 async def wait_to_leave(client: Client) -> None:

@@ -79,7 +79,7 @@ class Maintenance:
         limits = self._limits
         if client.owes_pong_since is not None and now - client.owes_pong_since > limits.ping_timeout:
             may_still_come = self._pong_may_still_come(client, client.owes_pong_since, limits.ping_timeout)
-            if client.unsent and not may_still_come:
+            if client.connection.buffered and not may_still_come:
                 # The ping is still queued after data that the client has not read.
                 client.close(CloseCode.SLOW, "too slow", abort=True)
             elif self._pong_may_be_lost(client, client.owes_pong_since):

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Collection
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.client import Client, Member, send_backlog
 from zzol_relay.hub.rooms.rooms import Rooms
 
 _log = get_logger("zzol_relay.hub")
@@ -25,9 +25,11 @@ async def send_last_events(rooms: Rooms, client: Client, members: Collection[Mem
                 for member in members:
                     tasks.create_task(_reach_end(rooms, member), name="zzol-relay-hub-order")
             client.flush()
+            send_backlog(client)
             # What is held back for a client that lags would be dropped with its connection.
             while client.unsent > client.connection.buffered and not client.closed:
                 await asyncio.sleep(_POLL_SECONDS)
+                send_backlog(client)
     except TimeoutError:
         _log.info("a client is removed without its last events, after Limits.kick_wait")
 
