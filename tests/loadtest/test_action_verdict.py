@@ -50,6 +50,17 @@ def test_only_a_direct_event_that_a_subscribe_may_replace_is_excused(began, subs
     assert (+findings.counts).keys() - {"expected", "direct"} == {kind}
 
 
+def test_an_event_from_before_a_players_return_is_not_excused_by_its_subscribe():
+    events = [LoggedEvent(str(at), "chat", None, offset_of(f"{1_800_000_000 + at}000-0"), at) for at in range(1, 6)]
+    recovery = Segment("recovered", events=[events[0], events[-1]], requested_at=3.5, subscribed_at=4.5)
+    witness = Membership("ann", True, [Segment("entered", events=events)], "inside")
+    returned = Membership("bob", True, [recovery], "inside")
+    log = ChannelLog(events={each.id: each for each in events}, memberships=[witness, returned])
+    findings = Findings()
+    Verifier("room:A", log, [], {"chat"}).add_to(findings)
+    assert (findings.counts["lost"], findings.counts["replaced_in_subscribe"]) == (2, 1)
+
+
 @pytest.mark.parametrize(("events", "longest"), [([], 10), ([1, 16, 18], 6), ([11, 18], 7), ([1, 11, 12], 8)])
 def test_silence_includes_both_ends_of_the_load_but_not_the_ramp_up(events, longest):
     outages = Outages()

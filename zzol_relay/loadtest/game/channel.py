@@ -45,9 +45,12 @@ class Channel:
             self.membership.state = "away"
             self.was_disconnected = True
 
-    def begin_segment(self, position: centrifuge.StreamPosition | None, snapshot: Any, *, recovered: bool) -> None:
+    def begin_segment(
+        self, position: centrifuge.StreamPosition | None, snapshot: Any, *, recovered: bool, requested_at: float
+    ) -> None:
         position = position or centrifuge.StreamPosition(offset=0, epoch="")
         segment = Segment("entered", position.offset, has_snapshot=snapshot is not None, subscribed_at=time.monotonic())
+        segment.requested_at = requested_at
         if self.membership.segments:
             segment.began = "recovered" if recovered else "told"
             self.reloads += not recovered

@@ -58,6 +58,7 @@ class Connection:
         self.is_rejected = False
         """The server has ended the connection or the entered channel, and the SDK does not try again."""
         self._connect_started_at = 0.0
+        self._failed_at = 0.0
         self.is_cut_off = False
         """The connection was lost unexpectedly."""
         self.is_closed = False
@@ -284,6 +285,7 @@ class Connection:
         self._shared.meter.record_error(str(failure))
         self._shared.meter.counts["errors"] += failure.is_overload or failure.code == HTTPStatus.SERVICE_UNAVAILABLE
         self._failure = failure
+        self._failed_at = time.monotonic()
         if is_terminal:
             self.is_rejected = True
             for channel in self._channels.values():
@@ -314,7 +316,8 @@ class Connection:
             meter.took["return"].add(time.monotonic() - self._connect_started_at)
             self.is_cut_off = False
         snapshot = self._decoded(ctx.data)
-        channel.begin_segment(ctx.stream_position, snapshot, recovered=ctx.recovered)
+        requested_at = max(self._connect_started_at, self._failed_at)
+        channel.begin_segment(ctx.stream_position, snapshot, recovered=ctx.recovered, requested_at=requested_at)
         if snapshot is not None:
             self._show(snapshot)
         self._changed.set()

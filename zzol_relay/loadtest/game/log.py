@@ -31,6 +31,8 @@ class Segment:
     offset: int = 0
     has_snapshot: bool = False
     events: list[LoggedEvent] = dataclasses.field(default_factory=list)
+    requested_at: float = -math.inf
+    """The earliest time at which the player can have sent the subscribe that succeeded."""
     subscribed_at: float = -math.inf
     """When the player got the reply to its subscribe."""
 

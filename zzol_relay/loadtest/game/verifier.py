@@ -193,7 +193,10 @@ class Verifier:
         """Whether the hub was right to skip the event, if it has the mark "latest". Clients do not see that mark."""
         if self._log.durable or event in self._recorded:
             return False
-        if self._published_by(event) > segment.subscribed_at:
+        published_at = self._published_by(event)
+        # A recovery begins where the player left. Any other segment begins at the position of its subscribe.
+        was_away = segment.began == "recovered" and published_at < segment.requested_at
+        if was_away or published_at > segment.subscribed_at:
             return False
         newer = (each for each in segment.events if each.offset > event.offset)
         return any(each.type == event.type and each not in self._recorded for each in newer)
