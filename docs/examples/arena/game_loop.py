@@ -12,6 +12,7 @@ import asyncio
 import logging
 import random
 import time
+import traceback
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -23,7 +24,7 @@ import orjson
 from msgspec.structs import replace
 from sqlalchemy.orm import Session
 
-from zzol_relay import BrokerError, Entry, Event, EventError, InvalidEventError, Relay
+from zzol_relay import BrokerError, Entry, Event, InvalidEventError, Relay
 from zzol_relay.hub import NotRecoverableError
 
 State = TypeVar("State")
@@ -90,13 +91,16 @@ def apply(room: Room | None, entry: Entry) -> tuple[Room | None, bool]:
             return replace(room, owner=owner, token=token + 1, expires_at=expires_at), False
         return room, False
     is_from_owner = (owner, token) == (room.owner, room.token) and not has_expired
-    # A higher token proves that Redis has lost a claim before this process read it.
-    if not (is_from_owner or token > room.token):
+    # Redis may have lost a claim before this process read it. Then the owner that has come further wins.
+    is_from_unknown_owner = token >= room.token and (owner, token) != (room.owner, room.token)
+    if not (is_from_owner or (is_from_unknown_owner and tick > room.tick)):
         return room, False
     if entry.type == "loop.released":
         return replace(room, expires_at=0), False
     if room.has_finished:
         return room, False
+    if entry.type == "loop.renewed":
+        return replace(room, expires_at=expires_at), False
     if entry.type == "loop.closed":
         return None, True
     has_finished = entry.type == "loop.finished"
@@ -114,6 +118,16 @@ class _OwnRoom(Generic[State, Input]):
     has_failed: bool = False
     has_finished: bool = False
     has_tried_saving: bool = False
+
+    def holds(self, room: Room | None) -> bool:
+        claim = self.claim
+        return room is not None and (room.match, room.owner, room.token) == (claim.match, claim.owner, claim.token)
+
+
+def _log_error(action: str, key: str, error: Exception) -> None:
+    # The error's message may quote a hidden state.
+    stack = "".join(traceback.format_tb(error.__traceback__))
+    log.error("%s of room %s failed with %s\n%s", action, key, type(error).__name__, stack)
 
 
 class GameLoop(Generic[State, Input]):
@@ -164,7 +178,9 @@ class GameLoop(Generic[State, Input]):
 
     async def open(self, key: str, state: State) -> bool:
         """Begin a match. Returns False if the room already has one. Raises ``BrokerError`` without Redis."""
-        data = (uuid.uuid4().hex, "", 0, 0, orjson.Fragment(msgspec.json.encode(state)))
+        encoded = msgspec.json.encode(state)
+        self._decode_state(encoded)  # Raises if no owner could read it.
+        data = (uuid.uuid4().hex, "", 0, 0, orjson.Fragment(encoded))
         change = await self.rooms.publish(f"{self._frames}:{key}", "loop.opened", data)
         return change.before is None
 
@@ -186,6 +202,8 @@ class GameLoop(Generic[State, Input]):
         """For the hub. Players get ``{"frame": view}``, and at the end ``{"result": ...}`` or ``{"closed": true}``."""
         if not entry.type.startswith("loop."):
             return entry.data
+        if entry.type not in ("loop.frame", "loop.closed"):
+            return None
         try:
             change = self.rooms.change(entry)
         except LookupError:
@@ -200,24 +218,22 @@ class GameLoop(Generic[State, Input]):
 
     async def _run(self) -> None:
         interval = 1 / self._game.ticks_per_second
+        lead = min(INPUT_LEAD_SECONDS, interval / 4)
         while True:
             # The wall clock aligns the ticks of all processes. Missed ticks are skipped.
-            await asyncio.sleep(interval - (time.time() + INPUT_LEAD_SECONDS) % interval)
-            self._send_inputs()
-            await asyncio.sleep(INPUT_LEAD_SECONDS)
-            try:
-                self._tick()
-            except Exception:
-                log.exception("a tick failed")
-
-    def _send_inputs(self) -> None:
-        while self._unsent:
-            key, batch = self._unsent.popitem()
-            try:
-                with suppress(BrokerError):
-                    self._relay.publish_soon(f"{self._inputs}:{key}", "inputs", batch)
-            except EventError as error:
-                log.warning("the inputs of room %s are dropped: %s", key, error)
+            await asyncio.sleep(interval - (time.time() + lead) % interval)
+            while self._unsent:
+                key, batch = self._unsent.popitem()
+                try:
+                    with suppress(BrokerError):
+                        self._relay.publish_soon(f"{self._inputs}:{key}", "loop.inputs", batch)
+                except Exception as error:
+                    _log_error("sending the inputs", key, error)
+            await asyncio.sleep(lead)
+            if self.rooms.available:
+                self._own = {key: own for key, own in self._own.items() if own.holds(self.rooms.get(key))}
+                for key, room in self.rooms.items():
+                    self._tick(key, room)
 
     def _receive_inputs(self, stream: str, entries: Sequence[Entry]) -> None:
         for entry in entries:
@@ -227,48 +243,41 @@ class GameLoop(Generic[State, Input]):
                     for user, inputs in self._decode_batch(entry.data).items():
                         own.inputs[user] = [*own.inputs.get(user, ()), *inputs][-MAX_INPUTS_PER_TICK:]
 
-    def _tick(self) -> None:
-        if not self.rooms.available:
-            return
-        previous = self._own
-        self._own = {}
-        for key, room in self.rooms.items():
-            if self.rooms.now(key) >= room.expires_at:
-                if key not in self._claims:
-                    delay = random.uniform(0, CLAIM_JITTER_SECONDS)
-                    self._claims[key] = asyncio.get_running_loop().call_later(delay, self._claim, key, room)
-            elif room.owner == self.id:
-                own = previous.get(key)
-                if own is None or (own.claim.match, own.claim.token) != (room.match, room.token):
-                    own = _OwnRoom(room, room.tick, room.data.encode())
-                self._own[key] = own
-                if not room.has_finished:
-                    self._advance(key, own)
-                elif not own.has_tried_saving and key not in self._saves and len(self._saves) < MAX_CONCURRENT_SAVES:
-                    # If it fails, the lease expires, and the next owner tries again.
-                    own.has_tried_saving = True
-                    self._saves[key] = asyncio.create_task(self._save(key, room))
+    def _tick(self, key: str, room: Room) -> None:
+        if self.rooms.now(key) >= room.expires_at:
+            if key not in self._claims:
+                delay = random.uniform(0, CLAIM_JITTER_SECONDS)
+                self._claims[key] = asyncio.get_running_loop().call_later(delay, self._claim, key, room)
+        elif room.owner == self.id:
+            if key not in self._own:
+                self._own[key] = _OwnRoom(room, room.tick, room.data.encode())
+            own = self._own[key]
+            if not room.has_finished:
+                self._advance(key, own)
+            elif not own.has_tried_saving and key not in self._saves and len(self._saves) < MAX_CONCURRENT_SAVES:
+                # If it fails, the lease expires, and the next owner tries again.
+                own.has_tried_saving = True
+                self._saves[key] = asyncio.create_task(self._save(key, room))
 
     def _claim(self, key: str, room: Room) -> None:
         del self._claims[key]
         self._publish(key, "loop.claimed", room, room.tick)
 
     def _advance(self, key: str, own: _OwnRoom[State, Input]) -> None:
-        own.tick += 1
         own.idle_ticks += 1
-        if own.has_finished:
-            self._publish(key, "loop.finished", own.claim, own.tick, own.data)
-        elif own.idle_ticks > IDLE_TIMEOUT_SECONDS * self._game.ticks_per_second:
-            self._publish(key, "loop.closed", own.claim, own.tick)
-        else:
-            try:
+        try:
+            if own.has_finished:  # The first entry may be lost.
+                self._publish(key, "loop.finished", own.claim, own.tick, own.data)
+            elif own.idle_ticks > IDLE_TIMEOUT_SECONDS * self._game.ticks_per_second:
+                self._publish(key, "loop.closed", own.claim, own.tick)
+            else:
                 self._step(key, own)
-            except Exception:
-                if not own.has_failed:
-                    log.exception("a step of room %s failed; it keeps its last state", key)
-                own.has_failed = True
-                own.state = None  # The step may have changed a part of it.
-                self._publish(key, "loop.frame", own.claim, own.tick, own.data)
+        except Exception as error:
+            if not own.has_failed:
+                _log_error("a step", key, error)
+            own.has_failed = True
+            own.state = None  # The step may have changed a part of it.
+            self._publish(key, "loop.renewed", own.claim, own.tick)
 
     def _step(self, key: str, own: _OwnRoom[State, Input]) -> None:
         inputs = own.inputs
@@ -278,7 +287,8 @@ class GameLoop(Generic[State, Input]):
         result = self._game.step(own.state, inputs)
         has_finished = result is not None
         data = msgspec.json.encode(result if has_finished else own.state)
-        self._publish(key, "loop.finished" if has_finished else "loop.frame", own.claim, own.tick, data)
+        self._publish(key, "loop.finished" if has_finished else "loop.frame", own.claim, own.tick + 1, data)
+        own.tick += 1
         own.data = data
         own.has_finished = has_finished
         if inputs:
@@ -295,7 +305,7 @@ class GameLoop(Generic[State, Input]):
             if not await asyncio.to_thread(self._commit_result, key, room):
                 self._relay.publish_soon(Event(f"{self._frames}:{key}", "loop.saved", correlation_id=room.match))
         except Exception as error:
-            log.error("the result of room %s is not saved yet: %s", key, type(error).__name__)
+            _log_error("saving the result", key, error)
         finally:
             del self._saves[key]
 
