@@ -1,0 +1,36 @@
+"""Runs the arena with a private database and Redis, and prints its address. Ctrl-C stops it and deletes its data."""
+
+import argparse
+import os
+import secrets
+
+import uvicorn
+
+from zzol_relay.embedded import RedisServer, start_database
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--host", default="127.0.0.1")
+    parser.add_argument("--port", type=int, default=8000)
+    options = parser.parse_args()
+
+    with start_database() as database, RedisServer() as redis:
+        os.environ.update(ZZOL_DATABASE_URL=database.url, ZZOL_REDIS_URL=redis.url, ARENA_KEY=secrets.token_hex())
+        os.environ.pop("ZZOL_SCHEMA", None)
+        from db import create_tables  # It reads these variables.
+
+        create_tables()
+        print(f"Play at http://{options.host}:{options.port}", flush=True)
+        uvicorn.run(
+            "app:app",
+            host=options.host,
+            port=options.port,
+            workers=1 if database.kind == "sqlite" else 2,
+            access_log=False,
+            ws_per_message_deflate=False,  # It would compress each frame again for each player.
+        )
+
+
+if __name__ == "__main__":
+    main()

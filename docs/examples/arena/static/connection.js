@@ -1,0 +1,148 @@
+// A small client of the Centrifuge protocol (version 2, JSON) for plain pages. It needs no build step and no other file.
+// It connects again by itself, and gets what its channels have missed. See game_server/README.md#the-client.
+
+const FIRST_WAIT = 400;
+const LONGEST_WAIT = 8000;
+const TIMEOUT = 15000;
+const TOKEN_EXPIRED = 109;
+const LOST = { code: 0, message: "lost: the connection has ended", temporary: true };
+
+/** After these close codes the server does not want the client back. */
+const isFinal = (code) => code === 1009 || (code >= 3500 && code < 4000) || (code >= 4500 && code < 5000);
+/** Random from the first try on, or all clients of a restarted server would come back at the same moment. */
+const backoff = (tries) => Math.min(LONGEST_WAIT, FIRST_WAIT * 2 ** tries) * (0.5 + Math.random() / 2);
+const valueOf = (option) => (typeof option === "function" ? option() : option);
+/** An expired token is no reason to give up if a function can get a new one. */
+const mayRetry = (error, token) => (error.code === TOKEN_EXPIRED ? typeof token === "function" : error.temporary || error instanceof Error);
+
+export class Connection {
+  /** "connecting", "open", "closed" (it will try again) or "stopped" (it will not). */
+  state = "connecting";
+  #url; #token; #onState; #socket; #timer; #deadline; #silence; #opened;
+  #tries = 0; #id = 0; #calls = new Map(); #channels = new Map();
+
+  /** `url` is a string or a function. `token` is a string, or a function that may be async. */
+  constructor(url, { token, onState } = {}) {
+    this.#url = url; this.#token = token; this.#onState = onState;
+    this.#open();
+    // A phone that was locked has slept through its timers.
+    globalThis.addEventListener?.("visibilitychange", () => this.#wake());
+    globalThis.addEventListener?.("online", () => this.#wake());
+  }
+
+  /** `options`: token, data, onSubscribed({ recovered, data }), onPublication(data, tags), onUnsubscribed({ code, reason }). */
+  subscribe(channel, options) {
+    this.unsubscribe(channel);
+    const subscription = { ...options, channel, tries: 0 };
+    this.#channels.set(channel, subscription);
+    this.#subscribe(subscription);
+  }
+
+  unsubscribe(channel) { if (this.#channels.delete(channel) && this.state === "open") this.#send("unsubscribe", { channel }); }
+  publish(channel, data) { return this.call("publish", { channel, data }); }
+  async rpc(method, data) { return (await this.call("rpc", { method, data })).data; }
+  /** A message without an answer. It is dropped if the connection is not open. */
+  send(data) { if (this.state === "open") this.#socket.send(JSON.stringify({ send: { data } })); }
+
+  /** Send any command, such as "presence" or "history". Rejects with { code, message, temporary }. */
+  call(command, request) {
+    return new Promise((resolve, reject) => (this.state === "open" ? this.#send(command, request, resolve, reject) : reject(LOST)));
+  }
+
+  /** Connect again now, for example because `url` has changed. */
+  reconnect() { this.#end("connecting"); this.#open(); }
+  close() { this.#end("stopped"); }
+
+  #open() {
+    const socket = this.#socket = new WebSocket(valueOf(this.#url));
+    const current = (handler) => (value) => { if (socket === this.#socket) handler(value); };
+    const failed = current((error) => this.#closed(!mayRetry(error, this.#token)));
+    const connect = current((token) => this.#send("connect", { token }, (reply) => this.#connected(reply), failed));
+    const receive = current((line) => { if (line) this.#receive(JSON.parse(line)); });
+    socket.onopen = () => Promise.resolve(this.#token).then(valueOf).then(connect, failed);
+    socket.onmessage = ({ data }) => data.split("\n").forEach(receive);
+    socket.onclose = current(({ code }) => this.#closed(isFinal(code)));
+    this.#opened = Infinity;
+    this.#expect(TIMEOUT);
+  }
+
+  #connected({ ping }) {
+    this.#opened = Date.now();
+    this.#expect(ping ? ping * 1000 + TIMEOUT : 2 ** 30);
+    this.state = "open";
+    for (const subscription of this.#channels.values()) this.#subscribe(subscription);
+    this.#onState?.(this.state);
+  }
+
+  async #subscribe(subscription) {
+    if (this.state !== "open") return;
+    const { channel, data, position } = subscription, socket = this.#socket;
+    const current = (handler) => (value) => { if (socket === this.#socket && subscription === this.#channels.get(channel)) handler(value); };
+    const failed = current((error) => {
+      if (mayRetry(error, subscription.token)) setTimeout(current(() => this.#subscribe(subscription)), backoff(subscription.tries++));
+      else this.#unsubscribed(subscription, { code: error.code, reason: error.message });
+    });
+    const subscribed = current((reply) => {
+      Object.assign(subscription, { active: true, tries: 0, position: { recover: true, offset: reply.offset ?? 0, epoch: reply.epoch } });
+      subscription.onSubscribed?.({ recovered: Boolean(reply.recovered), data: reply.data });
+      for (const publication of reply.publications ?? []) this.#deliver(subscription, publication);
+    });
+    subscription.active = false;
+    const send = current((token) => this.#send("subscribe", { channel, token, data, ...position }, subscribed, failed));
+    await Promise.resolve(subscription.token).then(valueOf).then(send, failed);
+  }
+
+  #unsubscribed(subscription, why) { this.#channels.delete(subscription.channel); subscription.onUnsubscribed?.(why); }
+
+  #deliver(subscription, { offset, data, tags }) {
+    if (offset) subscription.position.offset = offset;
+    // If the page's code throws, the publications that follow must still arrive.
+    try { subscription.onPublication?.(data, tags ?? {}); } catch (error) { reportError(error); }
+  }
+
+  /** With callbacks and not a promise: a reply must be handled before the next line of the same message. */
+  #send(command, request, resolve, reject) {
+    this.#calls.set(++this.#id, { command, resolve, reject });
+    this.#socket.send(JSON.stringify({ id: this.#id, [command]: request }));
+  }
+
+  #receive(message) {
+    this.#expect(this.#silence);
+    const { id, error, push } = message, call = this.#calls.get(id), subscription = this.#channels.get(push?.channel);
+    this.#calls.delete(id);
+    if (call) return error ? call.reject?.(error) : call.resolve?.(message[call.command] ?? {});
+    if (!id && !push) return this.#socket.send("{}");
+    if (push?.disconnect) return this.#closed(isFinal(push.disconnect.code));
+    if (!subscription?.active) return;
+    if (push.pub) this.#deliver(subscription, push.pub);
+    else if (push.unsubscribe?.code >= 2500) this.#subscribe(subscription);
+    else if (push.unsubscribe) this.#unsubscribed(subscription, push.unsubscribe);
+  }
+
+  /** Browsers keep dead sockets open. Give this one up if the server, which pings, is silent for too long. */
+  #expect(milliseconds) {
+    this.#silence = milliseconds;
+    this.#deadline = Date.now() + milliseconds;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#closed(false), milliseconds);
+  }
+
+  #wake() { if (this.state === "closed" || (this.state === "open" && Date.now() > this.#deadline)) this.reconnect(); }
+
+  #closed(final) {
+    this.#end(final ? "stopped" : "closed");
+    // A server that accepts and then closes at once is no better than one that is away.
+    if (Date.now() - this.#opened > LONGEST_WAIT) this.#tries = 0;
+    if (this.state === "closed") this.#timer = setTimeout(() => this.#open(), backoff(this.#tries++));
+  }
+
+  #end(state) {
+    clearTimeout(this.#timer);
+    this.#socket?.close();
+    this.#socket = null;
+    for (const { reject } of this.#calls.values()) reject?.(LOST);
+    this.#calls.clear();
+    this.state = state;
+    this.#onState?.(state);
+  }
+}
