@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from loadtest.bench import (
     adapters,
+    arena,
     calls,
     capacity,
     cards,
@@ -47,6 +48,7 @@ _MODULES = (
     taps,
     calls,
     cards,
+    arena,
     game,
     shards,
     slow,

@@ -28,7 +28,8 @@ def bench(
     seconds: Annotated[
         float,
         typer.Option(
-            min=0, help="Duration of adapters, dashboard, fanout, game, slow, taps, whole_way and writers. 0: default."
+            min=0,
+            help="Duration of adapters, arena, dashboard, fanout, game, slow, taps, whole_way and writers. 0: default.",
         ),
     ] = 0,
     events: Annotated[

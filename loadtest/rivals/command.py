@@ -6,10 +6,12 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from rich.console import Console
 from typer import Option
 
 from loadtest.harness.commands import console_for, exit_on_errors, write_json
 from loadtest.rivals import to_clients, to_stream
+from loadtest.rivals.arena import ARENAS, compare_arenas
 from loadtest.rivals.installed import INSTALL, require
 from loadtest.rivals.outboxes import OUTBOXES
 from loadtest.rivals.taps import TAPPED, compare_taps, plot
@@ -32,6 +34,9 @@ def rivals(
     backlog: Annotated[int, Option(min=2000, help="Events pending when the publisher starts.")] = 20_000,
     json: Annotated[Path | None, Option(help="Write the figures to this file; - for standard output.")] = None,
     svg: Annotated[Path | None, Option(help="Plot the latency of taps against their rate, in this file.")] = None,
+    arena: Annotated[
+        bool, Option("--arena", help=f"Measure only an action game, on some of {', '.join(ARENAS)}.")
+    ] = False,
 ) -> None:
     """Compare zzol_relay with its alternatives.
 
@@ -39,7 +44,14 @@ def rivals(
 
     If one is not installed, the exit code is 2, and the message says how to install it.
     """
+    if arena:
+        if taps or svg is not None:
+            raise typer.BadParameter("it measures no taps; leave out --taps and --svg", param_hint="--arena")
+        _run_arena(names or list(ARENAS), json)
+        return
     names = names or _NAMES
+    if "colyseus" in names:
+        raise typer.BadParameter("colyseus needs --arena")
     if unknown := set(names) - set(_NAMES):
         raise typer.BadParameter(f"{min(unknown)} is none of {', '.join(_NAMES)}")
     with_taps = speed if taps is None else taps
@@ -65,7 +77,26 @@ def rivals(
             if faults and name not in _ONLY_TAPS:
                 found |= to_stream.faults(name, poll_ms) if name in OUTBOXES else to_clients.faults(name)
             for trial, figures in found.items():
-                cells = "  ".join(f"{key}={round(value, 1):,}" for key, value in figures.items())
-                console.print(f"  {trial:28}{cells}", soft_wrap=True)
+                _print_trial(console, trial, figures)
     console.print(machine_line())
     write_json(json, results)
+
+
+def _run_arena(names: list[str], json: Path | None) -> None:
+    if unknown := set(names) - set(ARENAS):
+        raise typer.BadParameter(f"{min(unknown)} is none of {', '.join(ARENAS)}")
+    with exit_on_errors():
+        for name in sorted(INSTALL.keys() & names):
+            require(name)
+        results = compare_arenas(names)
+    console = console_for(json)
+    for name, figures in results.items():
+        console.print(name, style="bold")
+        _print_trial(console, "arena", figures)
+    console.print(machine_line())
+    write_json(json, {name: {"arena": figures} for name, figures in results.items()})
+
+
+def _print_trial(console: Console, trial: str, figures: dict[str, float]) -> None:
+    cells = "  ".join(f"{key}={round(value, 1):,}" for key, value in figures.items())
+    console.print(f"  {trial:28}{cells}", soft_wrap=True)

@@ -16,6 +16,8 @@ PROGRAMS = Path(__file__).with_name("programs")
 INSTALL = {
     "socket.io": f"npm install --prefix {HOME} socket.io@4.8.4 socket.io-client@4.8.4"
     " @socket.io/redis-streams-adapter@0.3.1 ioredis@6.2.0 centrifuge@5.8.0 ws@8.23.4",
+    "colyseus": f"npm install --prefix {HOME} @colyseus/core@0.16.26 @colyseus/ws-transport@0.16.5"
+    " @colyseus/schema@3.0.76",
     "channels": f"pip install --target {HOME} --no-deps channels==4.3.2 channels-redis==4.3.0 msgpack==1.2.4",
     "python-socketio": f"pip install --target {HOME} --no-deps python-socketio==5.20.0 python-engineio==4.16.0"
     " bidict==0.24.1 simple-websocket==1.2.2 wsproto==1.3.2",
@@ -24,6 +26,7 @@ INSTALL = {
 }
 _NEEDS = {
     "socket.io": ("node_modules/socket.io", "node"),
+    "colyseus": ("node_modules/@colyseus/core", "node"),
     "channels": ("channels_redis", ""),
     "python-socketio": ("socketio", ""),
     "pactix": ("pactix", ""),

@@ -30,6 +30,10 @@ RATIOS = {
         )
         for ratio, figure in (("rate", "per_s"), ("p50", "p50_ms"), ("cpu", "cpu_us.all"))
     ],
+    "arena": [
+        (f"{name}.cpu_to_{baseline}", f"{name}.cpu_us_per_tick", f"{baseline}.cpu_us_per_tick")
+        for name, baseline in (("websockets", "floor"), ("uvicorn", "websockets"), ("many_rooms", "websockets"))
+    ],
     "cards": [
         (f"relay.{step}.{figure}_to_floor", f"relay.{step}.{figure}{unit}", f"floor.{step}.{figure}{unit}")
         for step in ("move", "join")

@@ -1,0 +1,58 @@
+"""A room of an action game on the manual's game loop, beside the floor (the baseline): a minimal Python server.
+
+All ratios compare the CPU time of one tick of one room.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from loadtest.bench.arena_testbed import FLOOR, FULL, QUICK, UVICORN, WEBSOCKETS, compare
+from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
+from loadtest.bench.tap_testbed import medians, ratio
+from loadtest.harness.servers import Services
+
+__all__ = ["BENCHMARK"]
+
+_VARIANTS = {
+    "floor": FLOOR,
+    "websockets": WEBSOCKETS,
+    "uvicorn": UVICORN,
+    "two_processes": replace(WEBSOCKETS, processes=2),
+    "many_rooms": replace(WEBSOCKETS, scale=10),
+}
+_CPU_BOUNDS = (
+    ("websockets", "floor", 2.0),
+    ("uvicorn", "websockets", 1.8),
+    ("two_processes", "websockets", 2.0),
+    ("many_rooms", "websockets", 1.2),
+)
+
+
+def _run(services: Services, options: Options) -> Findings:
+    plan = options.choose(QUICK, FULL)
+    plan = plan._replace(rounds=options.rounds or plan.rounds, seconds=options.seconds or plan.seconds)
+    results = compare(services, _VARIANTS, plan)
+    variants = {name: medians(rounds) for name, rounds in results.items()}
+    aims = {}
+    for name, baseline, bound in _CPU_BOUNDS:
+        found = ratio(results[name], results[baseline], "cpu_us_per_tick")
+        variants[name][f"cpu_to_{baseline}"] = found
+        aims[f"{name}.cpu_to_{baseline}"] = Aim(found, "at most", bound)
+    for figure in ("frames_percent", "inputs_percent"):
+        aims[figure] = Aim(min(each[figure] for each in variants.values()), "at least", 95)
+    return Findings(settings=plan._asdict(), variants=variants, aims=aims)
+
+
+BENCHMARK = Benchmark(
+    "arena",
+    "what a room of an action game costs",
+    _run,
+    {
+        "floor": "a minimal Python server",
+        "websockets": "the manual's game loop",
+        "uvicorn": "the same with FastAPI",
+        "two_processes": "each has half of a room's players",
+        "many_rooms": "ten times the rooms at a tenth of the rates",
+    },
+)
