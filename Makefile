@@ -77,7 +77,9 @@ BENCH_ARGS ?= --quick
 
 # mypy checks the source. ruff checks the tests too.
 SOURCE := zzol_relay game_server loadtest migrations hatch_build.py
-CODE := $(SOURCE) tests
+# Its files import each other as top-level modules, so mypy checks it in a run of its own.
+ARENA := docs/examples/arena
+CODE := $(SOURCE) $(ARENA) tests
 SCRIPTS := .ci/run $(shell find $(CODE) docs -name '*.sh')
 
 .PHONY: help
@@ -219,6 +221,7 @@ lint: $(DEV_READY)
 .PHONY: check
 check: lint ## Lint, formatting, types, shell scripts, and the direction of imports
 	$(BIN)/mypy $(SOURCE)
+	MYPYPATH=$(ARENA) $(BIN)/mypy $(ARENA)
 	$(BIN)/lint-imports
 	@if [ -x $(BIN)/shellcheck ]; then \
 		echo $(BIN)/shellcheck $(SCRIPTS); $(BIN)/shellcheck $(SCRIPTS); \

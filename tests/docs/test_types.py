@@ -101,7 +101,7 @@ def write_examples(folder):
             # Its modules import each other by name. Its page only shows parts of them.
             is_also_the_guides = (folder / path.name).exists()
             shutil.copy(path, folder / f"cards_{path.name}" if is_also_the_guides else folder)
-        elif path.parent.name != "guides":  # Those are programs of their pages.
+        elif path.parent.name not in ("guides", "arena"):  # They are checked with their pages, and by make check.
             examples[f"example {path.name}"] = path.read_text(encoding="utf-8")
     (folder / "pages").mkdir()
     for package in ("pages", "game"):
