@@ -1,7 +1,7 @@
 """Connections of ASGI servers."""
 
 import asyncio
-from collections.abc import MutableMapping
+from collections.abc import Callable, MutableMapping
 from typing import Any
 
 import anyio
@@ -42,3 +42,31 @@ async def test_a_scope_that_is_cancelled_while_reading_gets_its_own_cancellation
         await connection.read(print)
     assert scope.cancelled_caught
     await connection.finish()
+
+
+class QueueSocket(Socket):
+    """Like uvicorn's, its ``receive`` yields to the event loop only if no message is ready."""
+
+    def __init__(self, *texts: str | None) -> None:
+        self.texts: asyncio.Queue[str | None] = asyncio.Queue()
+        for text in texts:
+            self.texts.put_nowait(text)
+
+    async def receive(self) -> MutableMapping[str, Any]:
+        text = await self.texts.get()
+        return {"type": "websocket.disconnect"} if text is None else {"type": "websocket.receive", "text": text}
+
+
+async def read_all(socket: Socket, on_message: Callable[[bytes], None]) -> None:
+    connection = AsgiConnection(socket)
+    try:
+        await connection.read(on_message)
+    finally:
+        await connection.finish()
+
+
+async def test_clients_with_many_ready_messages_take_turns():
+    received: list[bytes] = []
+    sockets = [QueueSocket(*"abcd", None), QueueSocket(*"1234", None)]
+    await asyncio.gather(*(read_all(socket, received.append) for socket in sockets))
+    assert b"".join(received) == b"a1b2c3d4"

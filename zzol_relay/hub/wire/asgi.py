@@ -45,8 +45,10 @@ class AsgiConnection:
         self._bytes = 0
         self._binary = False
         self._ending: tuple[int, str] | None = None
-        self._wake_sender = asyncio.Event()
-        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        # Not an asyncio.Event: before Python 3.12, each wait for one takes a system call.
+        self._has_work: asyncio.Future[None] = self._loop.create_future()
+        self._ended: asyncio.Future[None] = self._loop.create_future()
         self._sender = asyncio.create_task(self._send(), name="zzol-relay-hub-asgi")
 
     @property
@@ -69,14 +71,14 @@ class AsgiConnection:
         self._binary = frames.binary
         self._queue.extend(frames.messages)
         self._bytes += sum(map(len, frames.messages))
-        self._wake_sender.set()
+        self._wake_sender()
 
     def close(self, code: int, reason: str) -> None:
         if not self.closed:
             self._ending = (code, reason)
             # The close is queued after everything that the client has not read.
             asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT_SECONDS, self.abort, code, reason)
-            self._wake_sender.set()
+            self._wake_sender()
 
     def abort(self, code: int, reason: str) -> None:
         self._queue.clear()
@@ -124,16 +126,18 @@ class AsgiConnection:
             while True:
                 while self._queue:
                     message = self._queue.popleft()
-                    content = {"bytes": message} if self._binary else {"text": message.decode()}
-                    await self._socket.send({"type": "websocket.send", **content})
+                    if self._binary:
+                        await self._socket.send({"type": "websocket.send", "bytes": message})
+                    else:
+                        await self._socket.send({"type": "websocket.send", "text": message.decode()})
                     self._bytes -= len(message)
                 if self._ending is not None:
                     code, reason = self._ending
                     await self._socket.send({"type": "websocket.close", "code": code, "reason": reason})
                     self._end()
                     return
-                self._wake_sender.clear()
-                await self._wake_sender.wait()
+                self._has_work = self._loop.create_future()
+                await self._has_work
         except asyncio.CancelledError:
             raise
         except Exception as error:
@@ -142,6 +146,10 @@ class AsgiConnection:
             self._queue.clear()
             self._bytes = 0
             self._end()
+
+    def _wake_sender(self) -> None:
+        if not self._has_work.done():
+            self._has_work.set_result(None)
 
     def _end(self) -> None:
         if not self._ended.done():
