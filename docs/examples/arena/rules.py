@@ -31,6 +31,8 @@ MAX_DROPPED_GEMS = 5
 MAX_MINES = 5
 MINE_INTERVAL_TICKS = 100
 MINE_VISIBLE_TICKS = 50
+BOT_THROTTLE = 0.6
+BOT_RAM_LEAD = 6
 
 
 @dataclass(frozen=True)
@@ -168,12 +170,15 @@ def spawn(state: State, rng: random.Random) -> None:
 
 
 def steer_bot(state: State, bot: Ship) -> None:
-    """It is slower than a player, ignores the mines, and rams only those who are ahead of it."""
-    rivals = [ship for ship in state.ships.values() if ship.score > bot.score and bot.distance(ship) < 200]
+    """It is slower than a player, ignores the mines, and rams only those who are well ahead of it."""
+    leaders = [ship for ship in state.ships.values() if ship.score > bot.score + BOT_RAM_LEAD]
+    rivals = [ship for ship in leaders if bot.distance(ship) < DASH_SPEED * DASH_TICKS]
     attacks = bool(rivals) and not bot.cooldown
     target = rivals[0] if attacks else min(state.gems, key=bot.distance)
     angle = math.atan2(target.y - bot.y, target.x - bot.x)
-    bot.input = Input(round(0.7 * math.cos(angle), 2), round(0.7 * math.sin(angle), 2), dash=attacks)
+    dx = round(BOT_THROTTLE * math.cos(angle), 2)
+    dy = round(BOT_THROTTLE * math.sin(angle), 2)
+    bot.input = Input(dx, dy, dash=attacks)
     bot.input_at = state.tick
 
 
