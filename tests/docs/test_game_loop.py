@@ -189,18 +189,14 @@ async def test_a_late_tick_causes_no_burst(start):
     assert times[5] - times[0] > 0.19
 
 
-async def test_new_rooms_spread_over_the_loops(start):
+async def test_new_rooms_spread_over_the_loops(start, monkeypatch):
+    # After a stall that is longer than the jitter, all claims are due at once, and one loop wins them.
+    monkeypatch.setattr(game_loop, "CLAIM_JITTER_SECONDS", 2)
     first, _ = await start()
     second, _ = await start()
-    # During a stall of the machine, one loop can win a whole batch.
-    for batch in range(5):
-        keys = [f"{batch}-{number}" for number in range(20)]
-        await asyncio.gather(*(first.open(key, Count()) for key in keys))
-        await until(lambda: all(room.owner for room in first.rooms.values()))
-        owners = {first.rooms[key].owner for key in keys}
-        if len(owners) > 1:
-            break
-    assert owners == {first.id, second.id}
+    await asyncio.gather(*(first.open(str(number), Count()) for number in range(24)))
+    await until(lambda: all(room.owner for room in first.rooms.values()))
+    assert {room.owner for room in first.rooms.values()} == {first.id, second.id}
 
 
 @pytest.mark.parametrize("words", [[], ["raise"]], ids=["abandoned", "failing"])
