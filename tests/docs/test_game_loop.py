@@ -95,7 +95,7 @@ async def test_a_match_ends_with_its_saved_result_and_frees_its_memory(start, en
     await play(loop, served)
 
 
-@pytest.mark.parametrize("word", ["raise", "grow"])
+@pytest.mark.parametrize("word", ["raise", "grow", "wrong type"])
 async def test_a_failed_step_is_undone_and_stops_no_room(start, caplog, word):
     loop, served = await start()
     peers = [await play(loop, served, key) for key in "AB"]
@@ -105,6 +105,14 @@ async def test_a_failed_step_is_undone_and_stops_no_room(start, caplog, word):
         await more_frames(peer)
         assert frames(peer)[-1]["words"] == []
         assert frames(peer)[-1]["tick"] == len(frames(peer))
+    assert SECRET not in caplog.text
+
+
+async def test_a_failing_view_logs_no_hidden_state(start, caplog):
+    loop, served = await start(view=lambda count: {}[count.secret])
+    await served.peer("A")
+    await loop.open("A", Count())
+    await until(lambda: "KeyError" in caplog.text)
     assert SECRET not in caplog.text
 
 
@@ -158,6 +166,7 @@ async def test_inputs_are_validated_bounded_and_sent_as_one_entry(start):
     batches = []
     async with served.relay.subscribe("inputs", lambda stream, entries: batches.extend(entries)):
         assert not loop.submit("A", "ann", 7)
+        assert not loop.submit("A", "ann", "\ud800")
         assert not loop.submit("A", "ann", "x" * game_loop.MAX_INPUT_BYTES)
         words = [str(number) for number in range(40)]
         for word in words:
@@ -236,6 +245,7 @@ async def test_a_match_that_is_decided_twice_keeps_its_first_result(start, engin
         await until(lambda: not loop.rooms)
     await served.relay.publish("room:A", "said", "bye")
     await peer.has({"result": 1}, "bye")
+    assert column(engine, "SELECT event_type FROM zzol_outbox_event ORDER BY id")[:2] == ["result", "loop.saved"]
     assert column(engine, "SELECT pid FROM result") == [1]
 
 

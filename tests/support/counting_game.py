@@ -36,6 +36,8 @@ def step(count, inputs):
     count.words += words
     if "raise" in count.words:
         raise ValueError(count.secret)
+    if "wrong type" in words:
+        count.tick = 0.5
     if "grow" in words:
         count.secret *= 100_000
     if "freeze and end" in words:

@@ -186,12 +186,12 @@ class GameLoop(Generic[State, Input]):
 
     def submit(self, key: str, user: str, data: object) -> bool:
         """Queue a player's input for the next tick. Returns False if it is too large, or not of the game's type."""
-        encoded = msgspec.json.encode(data)
-        if len(encoded) > MAX_INPUT_BYTES:
-            return False
         try:
+            encoded = msgspec.json.encode(data)
+            if len(encoded) > MAX_INPUT_BYTES:
+                return False
             self._decode_input(encoded)
-        except msgspec.ValidationError:
+        except (msgspec.ValidationError, RecursionError, UnicodeError):
             return False
         queued = self._unsent.setdefault(key, {}).setdefault(user, [])
         queued.append(orjson.Fragment(encoded))
@@ -214,7 +214,11 @@ class GameLoop(Generic[State, Input]):
             return None
         if change.state is None:
             return b'{"closed":true}'
-        return msgspec.json.encode({"frame": self._game.view(self._decode_state(change.state.data))})
+        try:
+            return msgspec.json.encode({"frame": self._game.view(self._decode_state(change.state.data))})
+        except Exception as error:
+            # The hub logs this, and the original message may quote a hidden state.
+            raise RuntimeError(f"view failed with {type(error).__name__}").with_traceback(error.__traceback__) from None
 
     async def _run(self) -> None:
         interval = 1 / self._game.ticks_per_second
@@ -287,6 +291,8 @@ class GameLoop(Generic[State, Input]):
         result = self._game.step(own.state, inputs)
         has_finished = result is not None
         data = msgspec.json.encode(result if has_finished else own.state)
+        if not has_finished:
+            self._decode_state(data)  # Raises if no other process could read it.
         self._publish(key, "loop.finished" if has_finished else "loop.frame", own.claim, own.tick + 1, data)
         own.tick += 1
         own.data = data
@@ -302,15 +308,14 @@ class GameLoop(Generic[State, Input]):
 
     async def _save(self, key: str, room: Room) -> None:
         try:
-            if not await asyncio.to_thread(self._commit_result, key, room):
-                self._relay.publish_soon(Event(f"{self._frames}:{key}", "loop.saved", correlation_id=room.match))
+            await asyncio.to_thread(self._commit_result, key, room)
         except Exception as error:
             _log_error("saving the result", key, error)
         finally:
             del self._saves[key]
 
-    def _commit_result(self, key: str, room: Room) -> bool:
-        """Returns False if the match has a result already: the outbox refuses a second event with the match's id."""
+    def _commit_result(self, key: str, room: Room) -> None:
+        """Only the first result is saved, because the outbox refuses a second event with the match's id."""
         result = msgspec.json.decode(room.data)
         channel = f"{self._frames}:{key}"
         event = Event(channel, "result", {"result": result}, event_id=uuid.UUID(room.match), correlation_id=room.match)
@@ -320,6 +325,7 @@ class GameLoop(Generic[State, Input]):
             except InvalidEventError as error:
                 if error.field != "event_id":
                     raise
-                return False
-            self._game.save(session, key, result)
-        return True
+                # This frees the room. As a direct event, it could overtake the result.
+                self._relay.record(session, Event(channel, "loop.saved", correlation_id=room.match))
+            else:
+                self._game.save(session, key, result)
