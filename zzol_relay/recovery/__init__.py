@@ -11,6 +11,7 @@ Each folder has its own design note, its SQL and its scripts:
 ``app/deployment_view.py`` determines in every process which database and which Redis are its own.
 ``partners`` knows the other databases that feed the same Redis on purpose.
 
-Some checks must happen in the same atomic step that adds an entry. Those are in ``outbox/redis/publish.lua``.
+Some checks must happen in the same atomic step that adds an entry. Those are in ``outbox/redis/publish.lua``
+and ``outbox/redis/data_loss.lua``.
 ``docs/concepts/rare-limits.md`` has the rare cases that break a guarantee.
 """

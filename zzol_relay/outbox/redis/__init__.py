@@ -2,6 +2,7 @@
 
 1. ``publisher``: publishes recorded events. ``outcome`` is the result for each.
 2. ``publish.lua``: adds an event once and in order. ``publish_script`` reads it, also for direct events.
+   It includes ``data_loss.lua``, which you can skip at first.
 3. ``forget.lua``: shortens the TTL of an event's deduplication key when its row is marked as published.
 
 **The channel's key** ``back`` is for a database that has lost commits, and so gives out sequences that Redis has seen
