@@ -42,35 +42,38 @@ class Mode(StrEnum):
 
 @dataclasses.dataclass(slots=True)
 class OutgoingEvent:
-    """An outbox row that is being sent to Redis.
-
-    ``data`` is None if the payload is too large to be read with the row. ``size`` is that of the payload in bytes, and
-    ``age`` the seconds since the row was created, for a claimed one. For one that this process has just recorded,
-    ``recorded_at`` is a time of ``time.monotonic()``.
-
-    ``mode`` says how Redis checks the order, and ``epoch`` is the state of Redis in which that was decided. In the
-    mode HEAD, Redis must have the channel up to the sequence ``follows``. ``former_entry_ids`` are the entries of this
-    event that Redis has lost, the newest first, with spaces between them.
-
-    ``refused_in`` is set if Redis has seen its sequence already: to the time of the last lossy failover of the database
-    that the shard knows of, or 0.
-    """
+    """An outbox row that is being sent to Redis."""
 
     id: int
+    """The row's primary key."""
     event: Event
     data: bytes | None
+    """The payload, or None if it is too large to be read with the row."""
     stream_key: str
+    """The Redis key of its shard."""
     prev_sequence: int | None = None
+    """The sequence of the event before it in its channel."""
     retry_count: int = 0
+    """How many attempts have failed."""
     replays: int = 0
+    """How often an operator has replayed it."""
     size: int = 0
+    """The payload's size in bytes."""
     age: float = 0.0
+    """For a claimed row: the seconds since it was created."""
     recorded_at: float = 0.0
+    """For a row that this process has just recorded: a time of ``time.monotonic()``."""
     mode: Mode = Mode.UNORDERED
+    """How Redis checks the order."""
     epoch: str = ""
+    """The state of Redis in which ``mode`` was decided."""
     follows: int = 0
+    """In the mode HEAD, Redis must have the channel up to this sequence."""
     former_entry_ids: str = ""
+    """The entries of this event that Redis has lost, the newest first, with spaces between them."""
     refused_in: int | None = None
+    """Set if Redis has seen its sequence already: to the time of the last lossy failover of the database that the
+    shard knows of, or 0."""
 
     @property
     def event_id(self) -> uuid.UUID:

@@ -41,38 +41,42 @@ class OpenTransaction:
     application caught the error. Neither the Session nor the connection knows about that. So ``finish`` looks in the
     database right before the commit, unless recording was the last thing that happened on the connection. The same read
     finds the ids of rows that have shared an INSERT. Any earlier, it would begin the application's snapshot.
-
-    ``will_publish()`` tells whether this process is going to publish new events. If not, the poller may have them at
-    once. ``on_commit(events, outer)`` is called after the commit, when the connection is back in its pool. ``outer`` is
-    true if a Session has joined an outer transaction, which is still open. ``outbox`` is the name of the table.
-    ``users`` counts the Sessions and blocks that have recorded here, and have yet to call ``leave``.
     """
 
     connection: Connection
     outbox: str
+    """The name of the table."""
     writer: OutboxWriter
     scheduled: ScheduledStore
     waiting: WaitingEvents
+    """Stores the staged events, which get their outbox rows right before the commit."""
     loop_locks: LoopLocks
     held_channels: HeldChannels
     will_publish: Callable[[], bool]
+    """Whether this process is going to publish new events. If not, the poller may have them at once."""
     on_commit: Callable[[list[OutgoingEvent], bool], None]
+    """Called with the events after the commit, when the connection is back in its pool. The second argument is true if
+    a Session has joined an outer transaction, which is still open."""
     discard: Callable[[], object]
     """Closes the connection, so that nobody uses it again."""
     events: list[OutgoingEvent] = dataclasses.field(default_factory=list)
+    """The events that were written to the outbox. Until ``check``, some may have been rolled back."""
     users: int = 0
+    """Counts the Sessions and blocks that have recorded here, and have yet to call ``leave``."""
     is_running_statements: bool = False
-    _at_commit: dict[uuid.UUID, tuple[int, OutgoingEvent]] = dataclasses.field(default_factory=dict)
+    """Whether the connection runs our statements now, and not the application's."""
+    _staged: dict[uuid.UUID, tuple[int, OutgoingEvent]] = dataclasses.field(default_factory=dict)
     """The events that wait for the commit, each with the id of its row in ``waiting``."""
     _shared_inserts: list[Sequence[OutgoingEvent]] = dataclasses.field(default_factory=list)
     """Groups of events that were written by one INSERT. Until ``check``, only the first of each has its row's id."""
-    _last_command: object | None = None
+    _events_valid_at: object | None = None
     """While this is the connection's last command, all of ``events`` still have their rows."""
-    _last_staging: object | None = None
-    """While this is the connection's last command, all of ``_at_commit`` still have their rows."""
-    _last_write: object | None = None
+    _staged_valid_at: object | None = None
+    """While this is the connection's last command, all of ``_staged`` still have their rows."""
+    _locks_valid_at: object | None = None
     """While this is the connection's last command, the transaction still holds the locks of ``_locked_channels``."""
     _locked_channels: Collection[str] = ()
+    """The channels of our last write."""
 
     @contextmanager
     def statements(self) -> Iterator[None]:
@@ -97,17 +101,17 @@ class OpenTransaction:
 
     def add(self, events: list[OutgoingEvent], write: Callable[[], None]) -> None:
         """Call ``write``, which writes these events to the database."""
-        undisturbed = not self.events or self._nothing_happened()
+        undisturbed = not self.events or self._events_are_valid()
         write()
         self.events += events
         self._remember_locks(events)
         # Another task that shares the connection may have sent a ROLLBACK between the INSERTs of two events.
         may_be_interleaved = self.connection.dialect.is_async and len(self.events) > 1
-        self._last_command = self._last_write if undisturbed and not may_be_interleaved else None
+        self._events_valid_at = self._locks_valid_at if undisturbed and not may_be_interleaved else None
 
     def schedule(self, row: OutgoingEvent, at: datetime | timedelta) -> None:
         """Write a scheduled event. Its channel stays locked until the commit, like that of any other event."""
-        undisturbed = self._nothing_happened()
+        undisturbed = self._events_are_valid()
         if row.event.ordered and not self._holds_lock(row.event.channel):
             with self.held_channels.acquiring([row]) as channels:
                 self.loop_locks.before_lock(channels)
@@ -115,46 +119,46 @@ class OpenTransaction:
         self.scheduled.add(self.connection, row, at)
         self._remember_locks([row])
         may_be_interleaved = self.connection.dialect.is_async
-        self._last_command = self._last_write if undisturbed and not may_be_interleaved else None
+        self._events_valid_at = self._locks_valid_at if undisturbed and not may_be_interleaved else None
 
     def _remember_locks(self, written: Sequence[OutgoingEvent]) -> None:
         self._locked_channels = {row.event.channel for row in written}
-        self._last_write = last_command(self.connection)
+        self._locks_valid_at = last_command(self.connection)
 
     def _holds_lock(self, channel: str) -> bool:
         """Whether our last write has locked the channel. Any command since then may have rolled that back."""
-        return channel in self._locked_channels and self._is_last(self._last_write)
+        return channel in self._locked_channels and self._is_last_command(self._locks_valid_at)
 
     def add_at_commit(self, row: OutgoingEvent) -> None:
         """Leave it to ``finish`` to write this event to the outbox."""
-        is_first = not self._at_commit
+        is_first = not self._staged
         # As in ``add``, another task may send a ROLLBACK between two of our statements.
         may_be_interleaved = self.connection.dialect.is_async and not is_first
-        undisturbed = is_first or self._is_last(self._last_staging)
+        undisturbed = is_first or self._is_last_command(self._staged_valid_at)
         row_id = self.waiting.add(self.connection, row)
-        self._last_staging = last_command(self.connection) if undisturbed and not may_be_interleaved else None
+        self._staged_valid_at = last_command(self.connection) if undisturbed and not may_be_interleaved else None
         # If we know this id, its earlier event was rolled back. The new one must not take that position in the order.
-        self._at_commit.pop(row.event_id, None)
-        self._at_commit[row.event_id] = (row_id, row)
+        self._staged.pop(row.event_id, None)
+        self._staged[row.event_id] = (row_id, row)
 
     def refuse_waiting(self, events: list[OutgoingEvent]) -> None:
         """Raise ``InvalidEventError`` now for an id that waits for the commit. Otherwise the commit would fail."""
-        row_ids = [self._at_commit[row.event_id][0] for row in events if row.event_id in self._at_commit]
+        row_ids = [self._staged[row.event_id][0] for row in events if row.event_id in self._staged]
         if row_ids and (waiting := self.waiting.present(self.connection, row_ids)):
             raise repeated_id(waiting.pop(), "waits for the commit; an event is recorded once")
 
     def finish(self) -> None:
         """Write the staged events, and drop rolled-back ones, right before the commit. If it raises, roll back."""
-        if self._at_commit and self.connection.in_transaction():
+        if self._staged and self.connection.in_transaction():
             with self.statements():
                 self._write_waiting()
         self.check()
 
     def _write_waiting(self) -> None:
-        at_commit = self._at_commit
-        self._at_commit = {}
+        at_commit = self._staged
+        self._staged = {}
         row_ids = {event_id: row_id for event_id, (row_id, _) in at_commit.items()}
-        if not self._is_last(self._last_staging):
+        if not self._is_last_command(self._staged_valid_at):
             # Read first, without locks. Deleting a row that was rolled back would lock its gap, and stop other inserts.
             present = self.waiting.present(self.connection, list(row_ids.values()))
             row_ids = {event_id: row_id for event_id, row_id in row_ids.items() if event_id in present}
@@ -166,13 +170,13 @@ class OpenTransaction:
         """Keep those events whose rows still exist, and give each its row's id. The others were rolled back."""
         if not self.connection.in_transaction():
             self.events = []
-        elif self.events and (self._shared_inserts or not self._nothing_happened()):
+        elif self.events and (self._shared_inserts or not self._events_are_valid()):
             with self.statements():
                 row_ids = self.writer.row_ids(self.connection, [row.event_id for row in self.events])
                 self.events = self._still_written(row_ids)
-            self._last_command = last_command(self.connection)
+            self._events_valid_at = last_command(self.connection)
         self._shared_inserts = []
-        self.loop_locks.is_committing = not self._at_commit
+        self.loop_locks.is_committing = not self._staged
 
     def _still_written(self, row_ids: dict[uuid.UUID, int]) -> list[OutgoingEvent]:
         """The events whose rows have not been rolled back.
@@ -188,10 +192,10 @@ class OpenTransaction:
         last = {row.event_id: row for row in self.events}
         return [row for row in self.events if last[row.event_id] is row and row_ids.get(row.event_id) == row.id]
 
-    def _nothing_happened(self) -> bool:
-        return self._is_last(self._last_command)
+    def _events_are_valid(self) -> bool:
+        return self._is_last_command(self._events_valid_at)
 
-    def _is_last(self, command: object | None) -> bool:
+    def _is_last_command(self, command: object | None) -> bool:
         return command is not None and last_command(self.connection) is command
 
     def leave(self, *, committed: bool, own: Collection[uuid.UUID] = ()) -> None:
@@ -208,7 +212,7 @@ class OpenTransaction:
 
     def _leave_outer_transaction(self, committed: bool, own: Collection[uuid.UUID]) -> None:
         is_last_user = not self.users
-        if committed and is_last_user and self._at_commit:
+        if committed and is_last_user and self._staged:
             # The outer transaction may be that of a test, which never commits.
             with self.statements(), savepoint(self.connection):
                 self.finish()
