@@ -54,7 +54,7 @@ def test_two_pollers_send_each_event_once_and_in_order_through_faults(
     for channel in "ABC":
         record(producer, engine, channel, 5)
 
-    refusals = {("room:A", 2): OutcomeKind.EVENT, ("room:B", 12): OutcomeKind.EVENT}
+    refusals = {("room:A", 2): OutcomeKind.EVENT_REFUSED, ("room:B", 12): OutcomeKind.EVENT_REFUSED}
     lost_replies = {("room:C", 3): Outcome(OutcomeKind.UNAVAILABLE), ("room:A", 11): Outcome(OutcomeKind.UNAVAILABLE)}
     publish = OutboxPublisher.publish
 

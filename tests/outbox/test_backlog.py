@@ -115,7 +115,7 @@ def test_the_drain_goes_on_after_a_first_row_that_is_refused_once(
     channels, engine, worker, refuse, redis_client, facts
 ):
     add_backlog(engine, channels)
-    refuse(lambda batch, row: row.event.sequence == 1 and not row.retry_count and OutcomeKind.EVENT)
+    refuse(lambda batch, row: row.event.sequence == 1 and not row.retry_count and OutcomeKind.EVENT_REFUSED)
     drain(worker, engine)
     assert postponed_batches(facts) <= 20
     assert len(entries_in_order(redis_client)) == ROWS
@@ -135,7 +135,7 @@ def test_the_drain_goes_on_after_the_claim_of_a_killed_leader_is_recovered(engin
 
 
 @ON_ONE_DATABASE
-@pytest.mark.parametrize(("kind", "max_tries"), [(OutcomeKind.UNAVAILABLE, 5), (OutcomeKind.HELD, 60)])
+@pytest.mark.parametrize(("kind", "max_tries"), [(OutcomeKind.UNAVAILABLE, 5), (OutcomeKind.SHARD_CLOSED, 60)])
 def test_a_shard_that_accepts_nothing_does_not_stop_the_others(kind, max_tries, engine, worker, refuse):
     add_backlog(engine, 10, shards=2)
     batches = refuse(lambda batch, row: row.stream_key == KEY and kind)
@@ -149,7 +149,7 @@ def test_a_shard_that_accepts_nothing_does_not_stop_the_others(kind, max_tries, 
 
 def test_a_backoff_is_not_cut_short(engine, make_worker, refuse):
     add_backlog(engine, 1)
-    batches = refuse(lambda batch, row: row.event.sequence == 1 and OutcomeKind.EVENT)
+    batches = refuse(lambda batch, row: row.event.sequence == 1 and OutcomeKind.EVENT_REFUSED)
     assert make_worker(retry_delay=600, retry_delay_max=600).run_once() == 0
     assert len(batches) == 1
 

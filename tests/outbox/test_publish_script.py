@@ -142,7 +142,7 @@ def test_an_undone_event_that_is_recorded_again_with_another_sequence_is_no_dupl
 def test_a_failing_xadd_leaves_nothing_behind(send, redis_client):
     """If the id were remembered before XADD, the lost event would count as a duplicate later."""
     redis_client.set(KEY, "not a stream")
-    assert send(1, Mode.NEXT).kind is OutcomeKind.SHARD
+    assert send(1, Mode.NEXT).kind is OutcomeKind.SHARD_UNUSABLE
     assert redis_client.keys(f"{KEY}:seen:*") + redis_client.keys(f"{KEY}:last:*") == []
     redis_client.delete(KEY)
     assert send(1, Mode.NEXT).kind is OutcomeKind.PUBLISHED
@@ -251,7 +251,7 @@ def test_a_failing_event_stops_only_the_later_ones_of_its_channel(send, redis_cl
     commands = [send.command(1, Mode.HEAD), send.command(2, Mode.NEXT), send.command(3, Mode.HEAD, channel="room:B")]
     redis_client.lpush(f"{KEY}:seen:{send.ids[1]}", "x")
     outcomes = send.publisher.publish(commands)
-    assert kinds(outcomes) == ["EVENT", "DEFERRED", "PUBLISHED"]
+    assert kinds(outcomes) == ["EVENT_REFUSED", "DEFERRED", "PUBLISHED"]
     assert "WRONGTYPE" in outcomes[0].detail
 
 
@@ -292,7 +292,8 @@ def test_each_event_of_a_call_has_its_own_result(send, redis_client):
         send.command(3, Mode.RESTORE),
     ])  # fmt: skip
     assert kinds(outcomes) == [
-        "EVENT", "DUPLICATE", "PAST", "DEFERRED", "EPOCH", "PUBLISHED", "DUPLICATE", "PUBLISHED", "PUBLISHED",
+        "EVENT_REFUSED", "DUPLICATE", "PAST", "DEFERRED", "EPOCH",
+        "PUBLISHED", "DUPLICATE", "PUBLISHED", "PUBLISHED",
     ]  # fmt: skip
     assert (outcomes[1].detail, outcomes[6].detail) == (first.detail, outcomes[5].detail)
     assert values(redis_client) == [5, 6, 5, 3]
@@ -315,7 +316,7 @@ def test_results_keep_their_order_when_one_of_two_shards_is_broken(make_publishe
     commands = [send.command(n, Mode.RESTORE) for n in (1, 2, 3, 4)]
     commands[0].stream_key = commands[2].stream_key = other
     redis_client.set(other, "not a stream")
-    assert kinds(send.publisher.publish(commands)) == ["SHARD", "PUBLISHED", "SHARD", "PUBLISHED"]
+    assert kinds(send.publisher.publish(commands)) == ["SHARD_UNUSABLE", "PUBLISHED", "SHARD_UNUSABLE", "PUBLISHED"]
     assert values(redis_client) == [2, 4]
 
 

@@ -101,7 +101,7 @@ class Holds:
                 _log.warning("a shard accepts writes again", extra={"stream_key": key})
                 self.broken = {other: error for other, error in self.broken.items() if other != key}
                 self._claims.scheduler.search_from_start()
-            elif problem.kind is OutcomeKind.SHARD:
+            elif problem.kind is OutcomeKind.SHARD_UNUSABLE:
                 self._observe(ShardUnusable(key, problem.detail))
 
     def park(self, may_continue: Callable[[], bool]) -> None:

@@ -183,14 +183,14 @@ class OutboxPublisher:
         # An error is the event's own fault only if its shard accepts other writes right afterwards.
         shard_problem = functools.cache(self.shard_problem)
         for i, outcome in enumerate(outcomes):
-            if outcome.kind is OutcomeKind.EVENT:
+            if outcome.kind is OutcomeKind.EVENT_REFUSED:
                 outcomes[i] = shard_problem(events[i].stream_key) or outcome
         return outcomes
 
     def publish_within(self, events: Sequence[OutgoingEvent], seconds: float) -> list[Outcome]:
         """Like ``publish``, but for at most ``seconds``, in one round trip over a connection that is open already.
 
-        What needs more than that gets the outcome LATER, and so does everything on a cluster.
+        What needs more than that gets the outcome UNDECIDED, and so does everything on a cluster.
         """
         if self._open is None:
             replies = None
@@ -203,9 +203,9 @@ class OutboxPublisher:
             if replies:
                 replies = _by_event(calls, replies)
         if replies is None:
-            return [Outcome(OutcomeKind.LATER) for _ in events]
+            return [Outcome(OutcomeKind.UNDECIDED) for _ in events]
         outcomes = map(_outcome, replies)
-        return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.LATER) for outcome in outcomes]
+        return [outcome if outcome.kind in _DECIDED else Outcome(OutcomeKind.UNDECIDED) for outcome in outcomes]
 
     def open_connection(self) -> None:
         """Open another connection for ``publish_within``. Raises ``BrokerUnavailableError``."""
@@ -315,7 +315,7 @@ class OutboxPublisher:
         ])  # fmt: skip
         for reply in replies:
             if isinstance(reply, ResponseError) and not is_outage(reply):
-                return Outcome(OutcomeKind.SHARD, describe(reply))
+                return Outcome(OutcomeKind.SHARD_UNUSABLE, describe(reply))
             if isinstance(reply, Exception):
                 return Outcome(OutcomeKind.UNAVAILABLE, describe(reply))
         return None
@@ -406,6 +406,6 @@ def _outcome(reply: Any) -> Outcome:
             return Outcome(kind, last_sequence, last_setback=int(last_setback or 0))
         return Outcome(kind, detail)
     if error_code(reply) == REFUSED:
-        return Outcome(OutcomeKind.SHARD, describe(reply))
+        return Outcome(OutcomeKind.SHARD_UNUSABLE, describe(reply))
     unavailable = not error_code(reply) or is_outage(reply)
-    return Outcome(OutcomeKind.UNAVAILABLE if unavailable else OutcomeKind.EVENT, describe(reply))
+    return Outcome(OutcomeKind.UNAVAILABLE if unavailable else OutcomeKind.EVENT_REFUSED, describe(reply))
