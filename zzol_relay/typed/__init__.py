@@ -30,5 +30,5 @@ Design decisions:
   a rolling deploy, an old process must live with the fields and types of a new one.
 - **Pydantic is imported inside functions,** which run only after the application has passed a model.
 
-``docs/guides/typed-events.md`` has the rare cases.
+``docs/reference/typed-reference.md`` has the rare cases.
 """
