@@ -14,7 +14,8 @@ from importlib.metadata import version
 
 from sqlalchemy import make_url, text
 
-from loadtest.bench.adapters_process import Load, Received, Sent, Setup, serve
+from loadtest.bench.adapters_process import Received, Sent, serve
+from loadtest.bench.adapters_setup import Load, Setup
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.probes import TIMEOUT, cpu_seconds_of
 from loadtest.harness.measuring import interleave, median_ratio, percentile

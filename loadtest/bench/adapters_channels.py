@@ -12,7 +12,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from channels.layers import get_channel_layer
 from django.db import connection, transaction
 
-from loadtest.bench.adapters_process import Message, Send, Setup
+from loadtest.bench.adapters_setup import Message, Send, Setup
 from loadtest.harness.django_setup import database_entry, using_django
 
 __all__ = ["BACKENDS", "application"]

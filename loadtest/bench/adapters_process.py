@@ -7,41 +7,14 @@ import dataclasses
 import gc
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from typing import Any
 
-__all__ = ["Load", "Message", "Received", "Send", "Sent", "Setup", "serve"]
+from loadtest.bench.adapters_setup import Message, Send, Setup
 
-Message = dict[str, Any]
-Send = Callable[[int, Message], Awaitable[None]]
-"""Sends a message to the sockets of a game."""
+__all__ = ["Received", "Sent", "serve"]
 
 _DELIVERY_TIMEOUT_SECONDS = 30.0
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Load:
-    """The work of each process. Without ``per_s``, it sends as fast as it can."""
-
-    per_s: float = 0
-    sockets: int = 1
-    commits: bool = False
-    """Whether each message belongs to a transaction that updates its game's row."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Setup:
-    """One round of a variant. Only the first ``processes`` take part."""
-
-    backend: str
-    load: Load
-    processes: int
-    database_url: str
-    redis_url: str
-    prefix: str
-    """Keeps a baseline apart from the groups and listeners that its earlier rounds have left."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from flask_sqlalchemy import SQLAlchemy
 from socketio import RedisManager
 from sqlalchemy import text
 
-from loadtest.bench.adapters_process import Message, Send, Setup
+from loadtest.bench.adapters_setup import Message, Send, Setup
 from loadtest.bench.probes import wait_until
 from zzol_relay import Stream
 from zzol_relay.flask import Emitter, FlaskRelay
