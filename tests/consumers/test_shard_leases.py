@@ -18,7 +18,7 @@ from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.redis.group import Group, Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
 from zzol_relay.consumers.scheduling.lanes import Lanes
-from zzol_relay.consumers.shard_reader import Shard, ShardReader
+from zzol_relay.consumers.shard_reader import ConsumerShard, ShardReader
 from zzol_relay.core.telemetry import ConsumerBehind
 from zzol_relay.embedded import RedisServer
 
@@ -99,7 +99,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     linger = Linger(0.0, BatchSize(1, shares=False))
     context = ConsumerContext(consumer, settings, facts, lanes)
     flow = mock.Mock(wait_until_free=room, is_paused=lambda: False)
-    shard = ShardReader(context, Shard(0, ours, safeguards, None), "us", linger, flow)
+    shard = ShardReader(context, ConsumerShard(0, ours, safeguards, None), "us", linger, flow)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

@@ -9,7 +9,7 @@ from zzol_relay.hub import Client, Limits, Member
 from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.rooms.publication import publication_of
 from zzol_relay.hub.rooms.stream_room import StreamRoom
-from zzol_relay.hub.scheduler import FairScheduler
+from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.wire.protocol import JSON
 
 CROWD = 500
@@ -29,7 +29,7 @@ class Stage:
     """Rooms and clients that share their turns, as in a hub."""
 
     def __init__(self, **limits):
-        self.scheduler = FairScheduler()
+        self.scheduler = HubScheduler()
         self.limits = Limits(**limits)
 
     def clients(self, count):

@@ -117,7 +117,7 @@ async def test_refused_handshakes_do_not_wait_for_a_turn(serve, monkeypatch):
     server.hub.draining = True
     waited, lost = [], []
     monkeypatch.setattr(
-        "zzol_relay.hub.scheduler.FairScheduler.call_or_run", lambda turns, channel, step: waited.append(step())
+        "zzol_relay.hub.scheduler.HubScheduler.call_or_run", lambda turns, channel, step: waited.append(step())
     )
     original = ServerConnection.connection_lost
     monkeypatch.setattr(ServerConnection, "connection_lost", lambda *arguments: lost.append(original(*arguments)))

@@ -13,7 +13,7 @@ from zzol_relay.hub import Limits, NotRecoverableError
 from zzol_relay.hub.rooms.positions import entry_id_of, offset_of
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer, Total
-from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shard import HubShard
 
 
 @pytest.fixture
@@ -210,13 +210,13 @@ async def test_a_server_that_is_behind_a_client_repeats_nothing(
     add(redis_client, "A", 1)
     await ann.has(1)
 
-    history, answers = Shard.history, []
+    history, answers = HubShard.history, []
 
     async def read_and_note(*arguments, **options):
         answers.append(await history(*arguments, **options))
         return answers[-1]
 
-    monkeypatch.setattr(Shard, "history", read_and_note)
+    monkeypatch.setattr(HubShard, "history", read_and_note)
     back = await lagging.peer(like=ann)
     subscribing = asyncio.create_task(back.subscribe_retrying())
     await until(lambda: answers)

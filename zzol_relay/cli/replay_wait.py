@@ -17,7 +17,7 @@ from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_note, progress
 from zzol_relay.operations.formatting import parse_duration
 from zzol_relay.operations.job_results import JobResult, JobTracker, new_tag
-from zzol_relay.operations.sql.replay_outcomes import Outcome
+from zzol_relay.operations.sql.replay_outcomes import ReplayOutcome
 
 _POLL_INTERVAL_SECONDS = 0.5
 _MAX_LISTED_FAILURES = 5
@@ -50,11 +50,11 @@ class ReplayWaiter:
         result = self._wait(moved)
         for outcome, number in result.totals().items():
             print(f"{outcome.label} {number}")
-        failed = result.counts[Outcome.FAILED]
-        waiting = result.counts[Outcome.WAITING]
+        failed = result.counts[ReplayOutcome.FAILED]
+        waiting = result.counts[ReplayOutcome.WAITING]
         missing = moved - result.moved
         if failed:
-            ids = self._tracker.ids(Outcome.FAILED, offset=0, limit=_MAX_LISTED_FAILURES)
+            ids = self._tracker.ids(ReplayOutcome.FAILED, offset=0, limit=_MAX_LISTED_FAILURES)
             more = f" and {failed - len(ids):,} more" if failed > len(ids) else ""
             print_note(
                 f"the ids of those that failed again: {', '.join(map(str, ids))}{more}."
@@ -85,6 +85,6 @@ class ReplayWaiter:
                 if result.is_finished:
                     break
                 self._report_stopped_consumers()
-                report_progress(result.counts.total() - result.counts[Outcome.WAITING])
+                report_progress(result.counts.total() - result.counts[ReplayOutcome.WAITING])
                 time.sleep(min(remaining, _POLL_INTERVAL_SECONDS))
         return self._tracker.refresh(everything=True)

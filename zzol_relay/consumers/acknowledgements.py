@@ -12,7 +12,7 @@ import asyncio
 import math
 
 from zzol_relay.base.background.tasks import wait_for_event
-from zzol_relay.consumers.data_loss.safeguards import Safeguards
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.redis.group import Group, Received
 
 _INTERVAL_SECONDS = 0.1
@@ -21,7 +21,7 @@ _INTERVAL_SECONDS = 0.1
 class Acknowledgements:
     """The entries that are committed, and still pending in Redis. Not thread-safe."""
 
-    def __init__(self, group: Group, safeguards: Safeguards) -> None:
+    def __init__(self, group: Group, safeguards: ConsumerSafeguards) -> None:
         self._group = group
         self._safeguards = safeguards
         self._handled: dict[tuple[str, str], Received] = {}

@@ -33,7 +33,7 @@ from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.telemetry import ConsumerBehind
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.data_loss.safeguards import Safeguards
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
 from zzol_relay.consumers.monitoring.activity import ActivityWindow
@@ -44,7 +44,7 @@ from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.runner import BatchExecutor, ConsumerRunner
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
 from zzol_relay.consumers.scheduling.lanes import Lanes
-from zzol_relay.consumers.shard_reader import Shard
+from zzol_relay.consumers.shard_reader import ConsumerShard
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.consumers.sql.inbox import Inbox
@@ -340,7 +340,7 @@ class Consumers(Part):
         keys = stream_keys(settings.key_prefix, consumer.stream.name, self._shards(consumer))
         groups = [Group(settings, key, consumer.name) for key in keys]
         schemas = None if consumer.webhook else engine.get_execution_options().get("schema_translate_map")
-        safeguards = Safeguards(
+        safeguards = ConsumerSafeguards(
             as_declared, groups, database=self._database, settings=settings, servers=self._deployment, schemas=schemas
         )
         stores = ConsumerStores(
@@ -376,7 +376,7 @@ class Consumers(Part):
                 is_paused=lambda: self._pauses.of("consumer", consumer.name) is not None,
                 span_of=span_of,
             )
-        shards = [Shard(number, group, safeguards, store) for number, group in enumerate(groups)]
+        shards = [ConsumerShard(number, group, safeguards, store) for number, group in enumerate(groups)]
         return ConsumerRunner(
             context, shards, execution, isolation=self._isolation, stores=stores, deployment=self._deployment
         )

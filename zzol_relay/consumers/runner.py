@@ -33,7 +33,7 @@ from zzol_relay.consumers.scheduling.batching import BatchSize, Linger, TakenBat
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.scheduling.own_channels import OwnChannels
-from zzol_relay.consumers.shard_reader import Shard, ShardReader
+from zzol_relay.consumers.shard_reader import ConsumerShard, ShardReader
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 
 _log = get_logger("zzol_relay.consumer")
@@ -71,7 +71,7 @@ class ConsumerRunner:
     def __init__(
         self,
         context: ConsumerContext,
-        shards: Sequence[Shard],
+        shards: Sequence[ConsumerShard],
         execution: BatchExecutor,
         *,
         isolation: CrashIsolation,

@@ -26,7 +26,7 @@ from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded
 from zzol_relay.consumers.acknowledgements import Acknowledgements
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.data_loss.safeguards import Safeguards
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.scheduling.batching import Linger
@@ -43,12 +43,12 @@ _MAX_MEMBERS = 1000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Shard:
+class ConsumerShard:
     """A consumer's state on one shard: its group in Redis, and what the database stores about that group."""
 
     number: int
     group: Group
-    safeguards: Safeguards
+    safeguards: ConsumerSafeguards
     store: GroupStore
 
 
@@ -68,7 +68,9 @@ class ShardReader:
     ``token`` identifies this process among the members of the group.
     """
 
-    def __init__(self, context: ConsumerContext, shard: Shard, token: str, linger: Linger, flow: FlowControl) -> None:
+    def __init__(
+        self, context: ConsumerContext, shard: ConsumerShard, token: str, linger: Linger, flow: FlowControl
+    ) -> None:
         consumer = context.consumer
         settings = context.settings
         group = shard.group

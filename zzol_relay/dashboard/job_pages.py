@@ -24,7 +24,7 @@ from zzol_relay.dashboard.jobs import BulkAction, first_entry
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.formatting import parse_number
 from zzol_relay.operations.job_results import JobResult, JobTracker
-from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome
+from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, ReplayOutcome
 
 _BY_AUDIT_PREFIX = {"consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
 _PAGE_SIZE = 50
@@ -145,8 +145,8 @@ def _detail(letter: Any) -> str | None:
     return getattr(letter, "stream_entry_id", None)
 
 
-def _parse_outcome(text: str) -> Outcome | None:
+def _parse_outcome(text: str) -> ReplayOutcome | None:
     try:
-        return Outcome(text) if text else None
+        return ReplayOutcome(text) if text else None
     except ValueError:
-        raise HTTPException(400, f"'only' must be one of: {', '.join(Outcome)}.") from None
+        raise HTTPException(400, f"'only' must be one of: {', '.join(ReplayOutcome)}.") from None

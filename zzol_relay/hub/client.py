@@ -26,7 +26,7 @@ from zzol_relay.hub.refusals import SILENT, Closing
 from zzol_relay.hub.rooms.publication import Publication, publication_in, pushes
 from zzol_relay.hub.rooms.repairs import State, news
 from zzol_relay.hub.rules import Rules
-from zzol_relay.hub.scheduler import DISCONNECT_COST_BYTES, FairScheduler
+from zzol_relay.hub.scheduler import DISCONNECT_COST_BYTES, HubScheduler
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode, check_close_code, try_again
 from zzol_relay.hub.wire.connection import Connection, Frames, join_frames, unsent_downstream
 from zzol_relay.hub.wire.protocol import Codec, Reply
@@ -49,7 +49,7 @@ class Client:
     """One connection. ``id`` is unique among all servers. ``members`` has its subscriptions by channel. Keep in
     ``state`` whatever you like. ``transport`` is ``websocket``, ``http_stream``, ``sse`` or ``events``."""
 
-    def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits, scheduler: FairScheduler) -> None:
+    def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits, scheduler: HubScheduler) -> None:
         self.id = id
         self.state: Any = None
         self.members: dict[str, Member] = {}

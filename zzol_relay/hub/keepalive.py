@@ -13,7 +13,7 @@ from zzol_relay.base.batches import batched
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms.rooms import Rooms
-from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode
 
 _CLIENTS_PER_ITERATION = 32
@@ -66,7 +66,7 @@ class Maintenance:
         """Record in Redis up to where each room got nothing new. Its clients can then recover at any server, even if
         the last entry that they got was trimmed long ago.
         """
-        spans: dict[Shard, dict[str, str]] = {}
+        spans: dict[HubShard, dict[str, str]] = {}
         for room in self._rooms:
             since = room.quiet_since()
             if since is not None:

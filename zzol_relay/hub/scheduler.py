@@ -20,7 +20,7 @@ DISCONNECT_COST_BYTES = _ITERATION_BUDGET_BYTES // 16
 _SHORT_DELAY_SECONDS = 0.002
 
 
-class FairScheduler:
+class HubScheduler:
     """Serves the channels round-robin, within a budget per loop iteration. The steps of a channel keep their order.
 
     The limits of the hub bound the queues: a step belongs to a pending command, a member or a channel.

@@ -17,7 +17,7 @@ from typing import Any
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.sql.instances import InstanceStore
-from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, Outcome, read_consumers, read_outcomes
+from zzol_relay.operations.sql.replay_outcomes import REPLAY_ACTIONS, ReplayOutcome, read_consumers, read_outcomes
 
 _BATCHES_PER_REFRESH = 10
 _AUDIT_SCAN_LIMIT = 1000
@@ -38,7 +38,7 @@ class JobResult:
     actor: str
     selected: int
     moved: int
-    counts: Counter[Outcome]
+    counts: Counter[ReplayOutcome]
     is_complete: bool
     """Whether the audit was searched to its end, and each batch was counted."""
     oldest_count_at: float | None
@@ -49,12 +49,12 @@ class JobResult:
 
     @property
     def is_finished(self) -> bool:
-        return self.is_complete and not self.counts[Outcome.WAITING]
+        return self.is_complete and not self.counts[ReplayOutcome.WAITING]
 
-    def totals(self) -> dict[Outcome, int]:
+    def totals(self) -> dict[ReplayOutcome, int]:
         """The three main outcomes, and the others if they have occurred."""
-        main = (Outcome.SUCCEEDED, Outcome.FAILED, Outcome.WAITING)
-        return {outcome: self.counts[outcome] for outcome in Outcome if outcome in main or self.counts[outcome]}
+        main = (ReplayOutcome.SUCCEEDED, ReplayOutcome.FAILED, ReplayOutcome.WAITING)
+        return {outcome: self.counts[outcome] for outcome in ReplayOutcome if outcome in main or self.counts[outcome]}
 
 
 @dataclasses.dataclass(slots=True)
@@ -63,14 +63,14 @@ class _Batch:
     at: datetime
     moved: int
     selected: int = 0
-    counts: Counter[Outcome] = dataclasses.field(default_factory=Counter)
-    cached_ids: dict[Outcome, list[int | str]] = dataclasses.field(default_factory=dict)
+    counts: Counter[ReplayOutcome] = dataclasses.field(default_factory=Counter)
+    cached_ids: dict[ReplayOutcome, list[int | str]] = dataclasses.field(default_factory=dict)
     waits_for: set[str] = dataclasses.field(default_factory=set)
     counted_at: float = 0.0
 
     @property
     def may_change(self) -> bool:
-        return not self.counted_at or self.counts[Outcome.WAITING] > 0 or self.counts[Outcome.FAILED] > 0
+        return not self.counted_at or self.counts[ReplayOutcome.WAITING] > 0 or self.counts[ReplayOutcome.FAILED] > 0
 
 
 class JobTracker:
@@ -109,7 +109,7 @@ class JobTracker:
                 last_batch_at=self._batches[-1].at if self._batches else None,
             )
 
-    def ids(self, outcome: Outcome | None, *, offset: int, limit: int) -> list[Any]:
+    def ids(self, outcome: ReplayOutcome | None, *, offset: int, limit: int) -> list[Any]:
         """A page of the ids with this outcome, or of all that were selected."""
         with self._lock:
             sizes = {each.audit_id: each.counts[outcome] if outcome else each.selected for each in self._batches}
@@ -127,13 +127,15 @@ class JobTracker:
     def stopped_consumers(self, heartbeat_interval: float) -> list[str]:
         """The consumers that events of this job wait for, and that no process runs."""
         with self._lock:
-            needed = {name for batch in self._batches if batch.counts[Outcome.WAITING] for name in batch.waits_for}
+            needed = {
+                name for batch in self._batches if batch.counts[ReplayOutcome.WAITING] for name in batch.waits_for
+            }
         if not needed:
             return []
         running = [each for each in InstanceStore(self._db).all() if not each.is_silent(heartbeat_interval)]
         return sorted(needed - {name for each in running for name in each.declares("consumers")})
 
-    def _read_ids(self, audit_id: int, outcome: Outcome | None) -> list[Any]:
+    def _read_ids(self, audit_id: int, outcome: ReplayOutcome | None) -> list[Any]:
         entry = self._audit.get(audit_id)
         if entry is None:
             return []
@@ -154,9 +156,9 @@ class JobTracker:
 
     def _count(self, batch: _Batch) -> None:
         entry = self._audit.get(batch.audit_id)
-        counts: Counter[Outcome] = Counter()
+        counts: Counter[ReplayOutcome] = Counter()
         if entry is None:
-            counts[Outcome.DELETED] = batch.moved
+            counts[ReplayOutcome.DELETED] = batch.moved
         else:
             self._action = entry.action
             self._actor = entry.actor
@@ -164,9 +166,9 @@ class JobTracker:
             if entry.action in REPLAY_ACTIONS:
                 outcomes = read_outcomes(self._db, entry)
                 counts = Counter({outcome: len(ids) for outcome, ids in outcomes.items()})
-                counts[Outcome.DELETED] += max(0, entry.affected - counts.total())
+                counts[ReplayOutcome.DELETED] += max(0, entry.affected - counts.total())
                 if counts != batch.counts:
-                    batch.waits_for = read_consumers(self._db, entry, outcomes.get(Outcome.WAITING, []))
+                    batch.waits_for = read_consumers(self._db, entry, outcomes.get(ReplayOutcome.WAITING, []))
                 batch.cached_ids = {outcome: ids for outcome, ids in outcomes.items() if len(ids) <= _MAX_CACHED_IDS}
         batch.counted_at = time.time()
         if counts != batch.counts:

@@ -7,7 +7,7 @@ lease. So at least one process fires the shard's timers and saves its states.
 
 A *basis* ranks the processes' states after Redis has lost data: the highest is the most complete.
 
-**The states of a shard in one process**, as ``Shard`` keeps them::
+**The states of a shard in one process**, as ``ProjectionShard`` keeps them::
 
                  used, or leased               the snapshot and all later entries are read
     not held  -------------------->  loading  --------------------------------------------->  held

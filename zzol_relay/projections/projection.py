@@ -26,7 +26,7 @@ from zzol_relay.base.redis.keys import key_among
 from zzol_relay.base.reporting.tracebacks import hiding
 from zzol_relay.base.telemetry import ListenerFailed
 from zzol_relay.projections.redis.store import ProjectionStore
-from zzol_relay.projections.shard import Context, Shard
+from zzol_relay.projections.shard import Context, ProjectionShard
 from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
 from zzol_relay.projections.state_type import StateType, ValidationErrors
 from zzol_relay.projections.states import Apply, Change
@@ -108,7 +108,7 @@ class Projection(Mapping[str, S]):
             observe=feed.observe,
         )
         self._keys: tuple[str, ...] = ()
-        self._shards: dict[str, Shard[S]] = {}
+        self._shards: dict[str, ProjectionShard[S]] = {}
         self._shard = functools.lru_cache(maxsize=4096)(self._find_shard)
         self._own_events: dict[str, asyncio.Future[Change[S] | None]] = {}
         self._watchers: dict[str, set[asyncio.Event]] = {}
@@ -294,7 +294,7 @@ class Projection(Mapping[str, S]):
 
     # Called by the subscription and the shards
 
-    def _find_shard(self, key: str) -> Shard[S]:
+    def _find_shard(self, key: str) -> ProjectionShard[S]:
         return self._shards[key_among(self._keys, f"{self._feed.stream}:{key}")]
 
     def _follow(self) -> None:
@@ -330,8 +330,10 @@ class Projection(Mapping[str, S]):
         for key in old.keys() - keys:
             self._subscription.close(key)
 
-    def _new_shard(self, key: str, shards: int) -> Shard[S]:
-        return Shard(key, shards, self._context, Timers(self.name, self._feed.stream, self._publish, self._failed))
+    def _new_shard(self, key: str, shards: int) -> ProjectionShard[S]:
+        return ProjectionShard(
+            key, shards, self._context, Timers(self.name, self._feed.stream, self._publish, self._failed)
+        )
 
     def _run_shards(self) -> None:
         for key, shard in self._shards.items():

@@ -78,7 +78,7 @@ class Context(Generic[S]):
     observe: Observer
 
 
-class Shard(Generic[S]):
+class ProjectionShard(Generic[S]):
     """The states of one shard in this process, and their maintenance loop. A *round* is one iteration of that loop.
 
     ``states`` is None while this process does not hold the shard. ``error`` is why the last round failed.

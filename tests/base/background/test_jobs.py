@@ -11,7 +11,7 @@ from apscheduler.triggers.cron import CronTrigger
 
 from tests.support.facts import Facts
 from zzol_relay.base import background
-from zzol_relay.base.background.jobs import DailyJob, Job, Scheduler
+from zzol_relay.base.background.jobs import DailyJob, Job, JobScheduler
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
 
 _TIMEOUT_SECONDS = 20.0
@@ -35,11 +35,11 @@ def run() -> Run:
 
 
 @pytest.fixture
-def start(run: Run) -> Iterator[Callable[..., Scheduler]]:
-    schedulers: list[Scheduler] = []
+def start(run: Run) -> Iterator[Callable[..., JobScheduler]]:
+    schedulers: list[JobScheduler] = []
 
-    def start(job: Job | DailyJob, observe: Callable[[TelemetryEvent], None] = lambda event: None) -> Scheduler:
-        schedulers.append(Scheduler([job], observe))
+    def start(job: Job | DailyJob, observe: Callable[[TelemetryEvent], None] = lambda event: None) -> JobScheduler:
+        schedulers.append(JobScheduler([job], observe))
         schedulers[0].start()
         return schedulers[0]
 
@@ -119,13 +119,13 @@ def test_a_daily_job_runs_at_its_time(start, run, monkeypatch):
 def test_a_process_that_exits_without_a_stop_prints_no_traceback(run_child):
     child = run_child("""
         import atexit, logging, threading
-        from zzol_relay.base.background.jobs import Job, Scheduler
+        from zzol_relay.base.background.jobs import Job, JobScheduler
 
         logged, handler = threading.Event(), logging.Handler()
         handler.emit = lambda record: logged.set()
         logging.basicConfig(handlers=[logging.StreamHandler(), handler])
         atexit.register(logged.wait, 10)
-        Scheduler([Job("often", lambda: None, 0.01)], lambda event: None).start()
+        JobScheduler([Job("often", lambda: None, 0.01)], lambda event: None).start()
     """)
     assert child.wait(60) == 0
     assert ("Traceback" in child.errors, "relay.stop()" in child.errors) == (False, True), child.errors
@@ -142,7 +142,7 @@ def test_jobs_keep_their_names_and_their_own_pace():
         Job("often", lambda: None, 0.01),
         Job("rare", lambda: None, 3600),
     ]
-    scheduler = Scheduler(jobs, facts)
+    scheduler = JobScheduler(jobs, facts)
     scheduler.start()
     try:
         facts.wait_for_beats("often", 5)
@@ -176,7 +176,7 @@ def test_a_stuck_job_does_not_starve_the_others():
         Job("stuck", hang, 0.01),
         Job("neighbour", lambda: None, 0.01),
     ]
-    scheduler = Scheduler(jobs, facts)
+    scheduler = JobScheduler(jobs, facts)
     scheduler.start()
     try:
         facts.wait_for_beats("neighbour", 5)

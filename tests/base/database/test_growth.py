@@ -14,7 +14,7 @@ from tests.support.databases import ON_MARIADB_11_TOO, TABLES
 from tests.support.outbox import KEY, column, execute, make_dead, record
 from tests.support.rows import COUNTERS, numbers
 from zzol_relay import Stream
-from zzol_relay.base.background.jobs import Scheduler
+from zzol_relay.base.background.jobs import JobScheduler
 from zzol_relay.cli.program import app
 from zzol_relay.outbox.outbox import Outbox
 
@@ -140,7 +140,7 @@ def test_only_a_few_jobs_and_commands_read_more_in_a_larger_database(
         return read
 
     # The test runs each job itself, so that nothing else reads meanwhile.
-    monkeypatch.setattr(Scheduler, "start", lambda self: None)
+    monkeypatch.setattr(JobScheduler, "start", lambda self: None)
     monkeypatch.setattr(Outbox, "start", lambda self: None)
     monkeypatch.setattr(Outbox, "flush", lambda self, deadline: None)
     # ``status`` and ``check`` count up to 100,000 rows. Both sizes must be above that limit.

@@ -10,7 +10,7 @@ from sqlalchemy.exc import DBAPIError
 
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from zzol_relay import Settings
-from zzol_relay.base.background.jobs import Job, Scheduler
+from zzol_relay.base.background.jobs import Job, JobScheduler
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.leases import LeaseStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
@@ -82,7 +82,7 @@ def questions(connection):
 @pytest.mark.product_defaults
 def test_idle_processes_send_few_statements(engine, make_relay, monkeypatch):
     """The server counts the statements of each job's round. The job's default interval gives those of a second."""
-    monkeypatch.setattr(Scheduler, "start", lambda self: None)
+    monkeypatch.setattr(JobScheduler, "start", lambda self: None)
     monkeypatch.setattr(Outbox, "start", lambda self: None)
     monkeypatch.setattr(Outbox, "flush", lambda self, deadline: None)
     jobs = make_relay(engine, start=False)._process.scheduler._jobs

@@ -14,7 +14,7 @@ from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import Settings
 from zzol_relay.hub import CloseCode
-from zzol_relay.hub.redis.inbox import Inbox, InboxSender, Outcome
+from zzol_relay.hub.redis.inbox import HubInbox, InboxReply, InboxSender
 
 
 def echo(client, method, data):
@@ -29,7 +29,7 @@ def few_tries(monkeypatch):
 @pytest.fixture
 async def inbox_and_sender(redis_server):
     settings = Settings.load({}, redis_url=redis_server.url, redis_timeout=10)
-    inbox = Inbox(settings, "hub")
+    inbox = HubInbox(settings, "hub")
     sender = InboxSender(settings)
     await inbox.write(["ann", "bob"], [])
     yield inbox, sender
@@ -68,19 +68,19 @@ async def test_a_flood_and_strangers_take_no_room_from_others(inbox_and_sender, 
     large = b"x" * 100_000
     at_once = await asyncio.gather(*[sender.send("hub", "ann", large) for _ in range(50)])
     in_a_row = [await sender.send("hub", "ann", b"{}") for _ in range(3)]
-    assert at_once + in_a_row == [Outcome.ACCEPTED] * 6 + [Outcome.FULL] * 47
+    assert at_once + in_a_row == [InboxReply.ACCEPTED] * 6 + [InboxReply.FULL] * 47
 
     received_before = redis_client.info()["total_net_input_bytes"]
     strangers = [sender.send(hub, f"guess-{number}", large) for number in range(500) for hub in ("hub", str(number))]
     *refused, outcome = await asyncio.gather(*strangers, sender.send("hub", "bob", b"{}"))
-    assert (set(refused), outcome) == ({Outcome.NO_SESSION, Outcome.NO_HUB}, Outcome.ACCEPTED)
+    assert (set(refused), outcome) == ({InboxReply.NO_SESSION, InboxReply.NO_HUB}, InboxReply.ACCEPTED)
     assert redis_client.info()["total_net_input_bytes"] - received_before < 5000 * len(strangers)
     assert [0 < redis_client.pttl(key) <= 15_000 for key in redis_client.keys("*")] == [True, True]
 
     assert await inbox.read() == [("ann", large)] * 6 + [("bob", b"{}")]
     reading = asyncio.create_task(inbox.read())
     await until(lambda: not redis_client.xlen("zzol:inbox:{hub}:commands"))
-    assert await sender.send("hub", "ann", b"1") == Outcome.ACCEPTED
+    assert await sender.send("hub", "ann", b"1") == InboxReply.ACCEPTED
     assert await reading == [("ann", b"1")]
 
 
@@ -99,7 +99,10 @@ async def test_a_redis_that_has_gone_back_repeats_no_command_and_learns_the_sess
         redis_client.restore(key, 15_000, value, replace=True)
     await asyncio.sleep(0.05)
     await inbox.write(["ann", "eve"], [])
-    assert [await sender.send("hub", name, b"2") for name in ("bob", "eve")] == [Outcome.NO_SESSION, Outcome.ACCEPTED]
+    assert [await sender.send("hub", name, b"2") for name in ("bob", "eve")] == [
+        InboxReply.NO_SESSION,
+        InboxReply.ACCEPTED,
+    ]
     assert await inbox.read() == [("eve", b"2")]
 
 

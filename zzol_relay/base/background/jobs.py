@@ -120,7 +120,7 @@ class _JobTimer:
         self.changed = threading.Condition()
 
 
-class Scheduler:
+class JobScheduler:
     """Runs each job on a thread of its own until ``stop()``. If a job raises, it runs again after a backoff."""
 
     def __init__(

@@ -13,7 +13,7 @@ from zzol_relay.compat.hub.messages import AttachCodec
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rules import Rules
-from zzol_relay.hub.scheduler import FairScheduler
+from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnsubscribeCode
 from zzol_relay.hub.wire.connection import Frames
 from zzol_relay.hub.wire.protocol import Reply
@@ -61,7 +61,7 @@ class AttachClient(Client):
         own: OldConnection,
         codec: AttachCodec,
         limits: Limits,
-        scheduler: FairScheduler,
+        scheduler: HubScheduler,
         on_close: Callable[[AttachClient], None],
     ) -> None:
         super().__init__(id, cast("Any", _WithOldCodes(own)), cast("Any", codec), limits, scheduler)

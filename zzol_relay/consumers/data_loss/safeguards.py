@@ -23,10 +23,10 @@ from zzol_relay.consumers.sql.bookmarks import BookmarkStore
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.recovery.recovery import ServerIdentities
 
-__all__ = ["Safeguards", "Screened"]
+__all__ = ["ConsumerSafeguards", "Screened"]
 
 
-class Safeguards:
+class ConsumerSafeguards:
     """One instance per consumer. ``schemas`` is the ``schema_translate_map`` of the handlers' engine."""
 
     def __init__(

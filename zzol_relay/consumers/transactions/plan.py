@@ -13,7 +13,7 @@ from typing import NamedTuple
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.data_loss.safeguards import Safeguards
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.inbox import LaneProgress
 from zzol_relay.consumers.transactions.sequence_check import (
@@ -47,7 +47,7 @@ class Step(NamedTuple):
 
 
 def plan(
-    consumer: Consumer, safeguards: Safeguards, arrivals: Sequence[Arrival], progress: LaneProgress
+    consumer: Consumer, safeguards: ConsumerSafeguards, arrivals: Sequence[Arrival], progress: LaneProgress
 ) -> Iterator[Step]:
     """One step for each arrival. It does not change ``progress``."""
     if consumer.on_gap == "wait":
@@ -83,7 +83,7 @@ def id_of(event: InboundEvent) -> uuid.UUID:
 
 def _step_of_known(
     consumer: Consumer,
-    safeguards: Safeguards,
+    safeguards: ConsumerSafeguards,
     arrival: Arrival,
     progress: LaneProgress,
     checkpoint: int,

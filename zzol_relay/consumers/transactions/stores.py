@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from zzol_relay.base.database.failed_attempts import FailedAttempts
-from zzol_relay.consumers.data_loss.safeguards import Safeguards
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
@@ -23,5 +23,5 @@ class ConsumerStores:
     """The attempts that have failed, for operators to see."""
     unfinished_replays: UnfinishedReplays
     """Counts the replay attempts that started and never ended."""
-    safeguards: Safeguards
+    safeguards: ConsumerSafeguards
     """The recovery after the database or Redis has lost data."""

@@ -14,7 +14,7 @@ from zzol_relay.hub.durable.log_reader import LogReader
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms.publication import Publication, after_sequence
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
-from zzol_relay.hub.scheduler import FairScheduler
+from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.sql.channel_log import End, LogRow, Range, Rows
 from zzol_relay.hub.wire.codes import try_again
 
@@ -59,7 +59,7 @@ class RoomLog:
         reader: LogReader,
         render: Callable[[Entry], Publication | None],
         limits: Limits,
-        scheduler: FairScheduler,
+        scheduler: HubScheduler,
         spawn: Callable[[Any], asyncio.Task[None]],
     ) -> None:
         self.head = 0

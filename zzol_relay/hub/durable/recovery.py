@@ -20,7 +20,7 @@ from zzol_relay.hub.durable.log import LogPage, RoomLog
 from zzol_relay.hub.durable.log_reader import LogReader
 from zzol_relay.hub.rooms.positions import Moment
 from zzol_relay.hub.rooms.publication import Publication, after_sequence
-from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.rooms.snapshot import Snapshot
 from zzol_relay.hub.sql.channel_log import End
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
@@ -37,7 +37,7 @@ class RoomWithLog(Protocol):
 
     channel: str
     epoch: str
-    shard: Shard
+    shard: HubShard
     log: RoomLog
     reader: LogReader
     history_size: int | None

@@ -30,7 +30,7 @@ from zzol_relay.hub.rooms.positions import Moment
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
 from zzol_relay.hub.rooms.room import Room, RoomContext, WaitForTurn
-from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.rooms.start import How, Joining, Start
 from zzol_relay.hub.sql.channel_log import End
 from zzol_relay.hub.wire.codes import RefusedError, UnsubscribeCode, try_again
@@ -53,7 +53,7 @@ class DurableRoom(Room):
 
     keeps_direct_events = False
 
-    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext, epoch: str) -> None:
+    def __init__(self, channel: str, shard: HubShard, buffer: ReplayBuffer, context: RoomContext, epoch: str) -> None:
         super().__init__(channel, shard, buffer, context)
         self.epoch = epoch
         self.reader = context.reader
@@ -102,7 +102,7 @@ class DurableRoom(Room):
     def on_loss(self) -> None:
         """Do nothing, because the outbox has what Redis has lost."""
 
-    def move_to(self, shard: Shard) -> None:
+    def move_to(self, shard: HubShard) -> None:
         self.shard.users -= 1
         self.shard = shard
         shard.users += 1
@@ -285,7 +285,7 @@ class DurableRoom(Room):
 
     # New entries
 
-    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+    def take(self, shard: HubShard, entries: Sequence[Entry]) -> tuple[int, int]:
         """Deliver new entries. Returns zeros and reports the deliveries itself, because some of them come later."""
         known: list[tuple[Entry, int | None]] = []
         for entry in entries:

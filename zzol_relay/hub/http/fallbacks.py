@@ -16,7 +16,7 @@ from zzol_relay.hub.http.access import HubAccess
 from zzol_relay.hub.http.connection import ResponseConnection
 from zzol_relay.hub.http.request import HttpError, HttpRequest
 from zzol_relay.hub.http.sessions import Sessions
-from zzol_relay.hub.redis.inbox import Outcome
+from zzol_relay.hub.redis.inbox import InboxReply
 from zzol_relay.hub.wire.codecs import codec_of, decode_emulation_request
 from zzol_relay.hub.wire.connection import Frames
 
@@ -108,10 +108,10 @@ class Fallbacks:
             if sent.data.strip() not in _PONGS:
                 raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "temporarily unavailable") from None
             # An error would make the client connect again. Its own hub knows that pongs get lost now.
-            outcome = Outcome.ACCEPTED
-        if outcome is Outcome.NO_HUB:
+            outcome = InboxReply.ACCEPTED
+        if outcome is InboxReply.NO_HUB:
             raise HttpError(HTTPStatus.NOT_FOUND, "the server of this session has gone; connect again")
-        if outcome is Outcome.FULL:
+        if outcome is InboxReply.FULL:
             hub.refused("too_many_requests")
             raise HttpError(HTTPStatus.TOO_MANY_REQUESTS, "too many commands of one client wait for its server")
         # Also if the session has ended. After an error, a client that was kicked would reconnect without reading why.

@@ -15,7 +15,7 @@ from zzol_relay.base.background.tasks import wait_for_event
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.http.connection import ResponseConnection
-from zzol_relay.hub.redis.inbox import Inbox, InboxSender, Outcome
+from zzol_relay.hub.redis.inbox import HubInbox, InboxReply, InboxSender
 from zzol_relay.hub.wire.protocol import Reply
 
 _NODE = re.compile(r"[0-9a-f]{16}")
@@ -48,7 +48,7 @@ class Sessions:
     def start(self) -> None:
         # Not earlier: a hub that was created before a fork must not share its name with its siblings.
         self._node = secrets.token_hex(8)
-        self._inbox = Inbox(self._settings, self._node)
+        self._inbox = HubInbox(self._settings, self._node)
         self._sender = InboxSender(self._settings)
         self._has_new = asyncio.Event()
         self._has_new.set()
@@ -76,16 +76,16 @@ class Sessions:
             self._clients.remove(client)
             self._changed.add(digest)
 
-    async def deliver(self, node: str, session: str, commands: bytes) -> Outcome:
+    async def deliver(self, node: str, session: str, commands: bytes) -> InboxReply:
         """Give commands to the hub ``node``. Raises ``BrokerError``, but only if that is another hub."""
         digest = _digest_of(session)
         if node == self._node:
             return self._deliver_here(digest, commands)
         if not _NODE.fullmatch(node):
-            return Outcome.NO_HUB
+            return InboxReply.NO_HUB
         outcome = await self._sender.send(node, digest, commands)
         for delay in _RETRY_DELAYS_SECONDS:
-            if outcome not in (Outcome.NO_HUB, Outcome.NO_SESSION):
+            if outcome not in (InboxReply.NO_HUB, InboxReply.NO_SESSION):
                 break
             await asyncio.sleep(delay)
             if self.is_running:
@@ -137,12 +137,12 @@ class Sessions:
     def _is_write_slow(self) -> bool:
         return time.monotonic() - self._writing_since > _SLOW_WRITE_SECONDS
 
-    def _deliver_here(self, digest: str, commands: bytes) -> Outcome:
+    def _deliver_here(self, digest: str, commands: bytes) -> InboxReply:
         connection = self._connections.get(digest)
         if connection is None:
-            return Outcome.NO_SESSION
+            return InboxReply.NO_SESSION
         connection.deliver(commands)
-        return Outcome.ACCEPTED
+        return InboxReply.ACCEPTED
 
 
 def _digest_of(session: str) -> str:

@@ -36,7 +36,7 @@ _BLOCK_SECONDS = 1.0
 _INBOX = read_script(__package__, "inbox.lua")
 
 
-class Outcome(enum.Enum):
+class InboxReply(enum.Enum):
     ACCEPTED = b"accepted"
     NO_HUB = b"no hub"
     NO_SESSION = b"no session"
@@ -55,7 +55,7 @@ class _Keys(NamedTuple):
         return ("EVAL", _INBOX, 2, *self, action, *arguments)
 
 
-class Inbox:
+class HubInbox:
     """Receives the commands for this hub's sessions. The methods raise ``BrokerError``."""
 
     def __init__(self, settings: Settings, hub: str) -> None:
@@ -125,10 +125,10 @@ class InboxSender:
         """The bytes of each session that are in flight to Redis."""
         self._tasks = TaskSet()
 
-    async def send(self, hub: str, session: str, data: bytes) -> Outcome:
+    async def send(self, hub: str, session: str, data: bytes) -> InboxReply:
         """Send a command to a hub's inbox. After a ``BrokerError``, it may still arrive."""
         if self._in_flight[session] >= _SESSION_QUOTA_BYTES:
-            return Outcome.FULL
+            return InboxReply.FULL
         keys = _Keys.of(self._prefix, hub)
         size = len(data) + _ENTRY_COST_BYTES
         self._in_flight[session] += size
@@ -136,7 +136,7 @@ class InboxSender:
             async with asyncio.timeout(self.timeout):
                 if len(data) > _MAX_UNCHECKED_BYTES:
                     outcome = await self._run(keys, keys.script("ask", session, _SESSION_QUOTA_BYTES))
-                    if outcome is not Outcome.ACCEPTED:
+                    if outcome is not InboxReply.ACCEPTED:
                         return outcome
                 return await self._run(keys, keys.script("send", session, _SESSION_QUOTA_BYTES, data))
         except TimeoutError:
@@ -150,7 +150,7 @@ class InboxSender:
         await self._tasks.end()
         self._clients.close()
 
-    async def _run(self, keys: _Keys, command: Command) -> Outcome:
+    async def _run(self, keys: _Keys, command: Command) -> InboxReply:
         (node,) = await self._clients.split([keys.sessions])
         if node not in self._waiting:
             self._waiting[node] = {}
@@ -159,7 +159,7 @@ class InboxSender:
         reply: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         waiting[reply] = command
         try:
-            return Outcome(await reply)
+            return InboxReply(await reply)
         finally:
             waiting.pop(reply, None)
 

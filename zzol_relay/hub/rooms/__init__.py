@@ -34,7 +34,7 @@ protocol see it: ``compat.hub.attachments`` puts it into their message ``attache
 
 - ``recovery.missed_since`` decides for an ordinary stream: ``epoch``, ``invalid``, ``trimmed`` or ``far``. It also
   passes on the ``Verdict`` of ``hub/redis/history.py`` (``trimmed``, ``future``, ``far``), and that of ``_shorten``.
-  ``Shard.history`` says ``far`` for an entry that ``render`` cannot make any more.
+  ``HubShard.history`` says ``far`` for an entry that ``render`` cannot make any more.
 - ``durable.recovery.missed_since`` decides for a durable stream: ``epoch``, ``future``, ``far`` or ``deleted``. It also
   passes on the ``Hole`` of ``durable.log``.
 - ``fresh`` means that the client did not ask to recover.

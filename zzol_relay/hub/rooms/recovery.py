@@ -25,7 +25,7 @@ from zzol_relay.hub.rooms.positions import entry_id_of, epoch_for_client, offset
 from zzol_relay.hub.rooms.publication import Publication, latest_only
 from zzol_relay.hub.rooms.repairs import State, news
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
-from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.rooms.snapshot import Snapshot, names_sequence
 from zzol_relay.hub.rooms.start import How
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
@@ -39,7 +39,7 @@ class RoomWithPast(Protocol):
 
     channel: str
     key: str
-    shard: Shard
+    shard: HubShard
     buffer: ReplayBuffer
     history_size: int | None
     too_far: tuple[tuple[int, int], int] | None

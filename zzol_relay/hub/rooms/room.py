@@ -27,7 +27,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms.positions import Moment
 from zzol_relay.hub.rooms.publication import Publication, after_sequence, pushes
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
-from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.rooms.start import Joining, Start
 from zzol_relay.hub.wire.codes import UnsubscribeCode
 from zzol_relay.hub.wire.connection import Frames
@@ -62,7 +62,7 @@ class Room(abc.ABC):
     keeps_direct_events: ClassVar[bool]
     """Whether its history includes direct events."""
 
-    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext) -> None:
+    def __init__(self, channel: str, shard: HubShard, buffer: ReplayBuffer, context: RoomContext) -> None:
         self.channel = channel
         self.key = channel.partition(":")[2]
         self.shard = shard
@@ -125,7 +125,7 @@ class Room(abc.ABC):
         """Wait until the member has all that is committed or published now, or cannot get it. This does not raise."""
 
     @abc.abstractmethod
-    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+    def take(self, shard: HubShard, entries: Sequence[Entry]) -> tuple[int, int]:
         """Dispatch new entries of this channel to the members.
 
         Returns the numbers of publications and deliveries that the caller must still add to the metrics.
@@ -136,7 +136,7 @@ class Room(abc.ABC):
         """Handle a loss of entries in the room's shard."""
 
     @abc.abstractmethod
-    def move_to(self, shard: Shard) -> None:
+    def move_to(self, shard: HubShard) -> None:
         """Handle a resharding that has moved the channel to this shard."""
 
     @abc.abstractmethod

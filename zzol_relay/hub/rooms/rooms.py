@@ -26,10 +26,10 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.rooms.publication import Publication, Renderer
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer, Total
 from zzol_relay.hub.rooms.room import Room, RoomContext
-from zzol_relay.hub.rooms.shard import ReadStoredEpoch, Shard
+from zzol_relay.hub.rooms.shard import HubShard, ReadStoredEpoch
 from zzol_relay.hub.rooms.stream_room import StreamRoom
 from zzol_relay.hub.rules import Rulebook
-from zzol_relay.hub.scheduler import FairScheduler
+from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription, is_behind
@@ -59,7 +59,7 @@ class Rooms:
         rules: Rulebook,
     ) -> None:
         self.rules = rules
-        self.scheduler = FairScheduler()
+        self.scheduler = HubScheduler()
         self._renderer = renderer
         self._limits = limits
         self._observe = observe
@@ -78,8 +78,8 @@ class Rooms:
             for feed in feeds
         }  # fmt: skip
         self._keys: dict[str, Sequence[str]] = {}
-        self._shards: dict[str, Shard] = {}
-        self._opening: dict[Shard, asyncio.Task[None]] = {}
+        self._shards: dict[str, HubShard] = {}
+        self._opening: dict[HubShard, asyncio.Task[None]] = {}
         self.shard_counts: dict[str, int] = {}
         # Leave the other connections of the pool for publishing.
         connections = max(1, min(2, feeds[0].settings.database_pool // 2))
@@ -136,7 +136,7 @@ class Rooms:
     def reader_is_behind(self) -> bool:
         return any(is_behind(subscription) for subscription in self._subscriptions.values())
 
-    def shard_of(self, channel: str) -> Shard:
+    def shard_of(self, channel: str) -> HubShard:
         """Raises ``RefusedError`` if the hub does not serve the channel."""
         try:
             validate_channel(channel)
@@ -206,7 +206,7 @@ class Rooms:
         for shard in self._shards.values():
             shard.close_if_unused()
 
-    def _add(self, channel: str, shard: Shard) -> Room:
+    def _add(self, channel: str, shard: HubShard) -> Room:
         if len(self._rooms) >= self._limits.rooms:
             if not self._empty_since:
                 raise RefusedError("the server is full", ErrorCode.LIMIT_EXCEEDED, temporary=True)
@@ -226,7 +226,7 @@ class Rooms:
         shard.users += 1
         return room
 
-    def _open_in_background(self, shard: Shard) -> asyncio.Task[None]:
+    def _open_in_background(self, shard: HubShard) -> asyncio.Task[None]:
         """Open a shard with retries. Durable rooms need Redis only for low latency, and for direct events."""
 
         async def keep_trying() -> None:
@@ -303,7 +303,7 @@ class Rooms:
         self.shard_counts[stream] = len(keys)
         for key in keys:
             if key not in self._shards:
-                self._shards[key] = Shard(
+                self._shards[key] = HubShard(
                     settings=feed.settings,
                     limits=self._limits,
                     subscription=self._subscriptions[stream],

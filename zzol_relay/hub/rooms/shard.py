@@ -20,7 +20,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.redis.history import HistoryReader, PastEntries
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.shared_read import SharedRead
-from zzol_relay.hub.scheduler import FairScheduler
+from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.wire.codes import try_again
 from zzol_relay.subscriptions.subscription import Loss, Subscription, has_projection
 
@@ -35,7 +35,7 @@ _CLOCK_DRIFT = 0.999
 _DATA = operator.attrgetter("data")
 
 
-class Shard:
+class HubShard:
     """The hub's reader of one shard. It reads only while the hub has rooms in the shard."""
 
     def __init__(
@@ -45,7 +45,7 @@ class Shard:
         subscription: Subscription,
         key: str,
         render: Callable[[Entry], Publication | None],
-        scheduler: FairScheduler,
+        scheduler: HubScheduler,
         stored_epoch: ReadStoredEpoch,
     ) -> None:
         self.scheduler = scheduler

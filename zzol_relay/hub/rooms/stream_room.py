@@ -21,7 +21,7 @@ from zzol_relay.hub.rooms.recovery import Missed
 from zzol_relay.hub.rooms.repairs import State
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
 from zzol_relay.hub.rooms.room import Room, RoomContext, WaitForTurn
-from zzol_relay.hub.rooms.shard import Shard
+from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.rooms.shared_read import SharedRead
 from zzol_relay.hub.rooms.start import Joining, Start
 from zzol_relay.hub.sql.channel_log import Range
@@ -37,7 +37,7 @@ _MAX_BACKOFF_SECONDS = 0.2
 class StreamRoom(Room):
     keeps_direct_events = True
 
-    def __init__(self, channel: str, shard: Shard, buffer: ReplayBuffer, context: RoomContext) -> None:
+    def __init__(self, channel: str, shard: HubShard, buffer: ReplayBuffer, context: RoomContext) -> None:
         super().__init__(channel, shard, buffer, context)
         self.too_far: tuple[tuple[int, int], int] | None = None
         """The last entry and sequence from which a client had missed too much."""
@@ -204,7 +204,7 @@ class StreamRoom(Room):
         finally:
             del self._collecting[ticket]
 
-    def take(self, shard: Shard, entries: Sequence[Entry]) -> tuple[int, int]:
+    def take(self, shard: HubShard, entries: Sequence[Entry]) -> tuple[int, int]:
         if shard is not self.shard:
             # Their writer has another number of shards. A client that reconnects would not find them.
             for entry in entries:
@@ -233,5 +233,5 @@ class StreamRoom(Room):
     def on_loss(self) -> None:
         self._context.remove(self)
 
-    def move_to(self, shard: Shard) -> None:
+    def move_to(self, shard: HubShard) -> None:
         self._context.remove(self)

@@ -26,7 +26,7 @@ from websockets.protocol import OPEN
 
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.limits import Limits
-from zzol_relay.hub.scheduler import FairScheduler
+from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.wire.connection import Frames, select_subprotocol
 from zzol_relay.hub.wire.libraries import WEBSOCKETS
 from zzol_relay.hub.wire.request_limits import RefusalLog
@@ -70,7 +70,7 @@ def server_options(
     WEBSOCKETS.warn_if_unknown()
     kind: Callable[..., BoundedServerConnection] = BoundedServerConnection
     if WEBSOCKETS.is_known:
-        kind = functools.partial(DepartingServerConnection, scheduler=FairScheduler())
+        kind = functools.partial(DepartingServerConnection, scheduler=HubScheduler())
     connection = functools.partial(kind, limits=limits, refused=refused, log=RefusalLog(_log))
     return {
         "create_connection": connection,

@@ -15,7 +15,7 @@ from typing import Any
 
 from websockets.protocol import CONNECTING
 
-from zzol_relay.hub.scheduler import DISCONNECT_COST_BYTES, FairScheduler
+from zzol_relay.hub.scheduler import DISCONNECT_COST_BYTES, HubScheduler
 from zzol_relay.hub.wire.websockets_shortcuts import DirectServerConnection
 
 _CLOSE_FRAME = 0x88
@@ -32,7 +32,7 @@ class DepartingServerConnection(DirectServerConnection):
     _held: tuple[Callable[[], None], ...] = ()
     _is_released = False
 
-    def __init__(self, *arguments: Any, scheduler: FairScheduler, **options: Any) -> None:
+    def __init__(self, *arguments: Any, scheduler: HubScheduler, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._scheduler = scheduler
 

@@ -20,7 +20,7 @@ REPLAY_ACTIONS = ("replay", "consumer-replay", "retries-retry")
 """The audit actions that trigger another attempt."""
 
 
-class Outcome(enum.StrEnum):
+class ReplayOutcome(enum.StrEnum):
     """The present state of a replayed event."""
 
     SUCCEEDED = "succeeded"
@@ -36,12 +36,12 @@ class Outcome(enum.StrEnum):
         return {"failed": "failed again", "waiting": "still waiting"}.get(self.value, self.value)
 
 
-def read_outcomes(database: Database, entry: AuditEntry) -> dict[Outcome, list[int | str]]:
+def read_outcomes(database: Database, entry: AuditEntry) -> dict[ReplayOutcome, list[int | str]]:
     """The ids of the batch by outcome, in the format of the audit. Deleted rows are missing."""
     ids = defaultdict(list)
     for id, result in sorted(map(tuple, database.read("dead_letters", _select_outcomes(database.tables, entry)))):
         ids[result].append(id if isinstance(id, int) else str(uuid.UUID(bytes=bytes(id))))
-    return {Outcome(result): found for result, found in ids.items()}
+    return {ReplayOutcome(result): found for result, found in ids.items()}
 
 
 def read_consumers(database: Database, entry: AuditEntry, ids: list[int | str]) -> set[str]:
@@ -57,7 +57,7 @@ def _select_outcomes(tables: Tables, entry: AuditEntry) -> Select[Any]:
     rows: Select[Any]
     if entry.action == "replay":
         c = tables.outbox.c
-        rows = select(c.event_id, _of_outbox(c.status, Outcome.WAITING.value).label("result"))
+        rows = select(c.event_id, _of_outbox(c.status, ReplayOutcome.WAITING.value).label("result"))
         return rows.where(c.event_id.in_(_event_ids(entry)))
     if entry.action == "consumer-replay":
         c = tables.inbox_dead_letter.c
@@ -81,10 +81,10 @@ def _event_ids(entry: AuditEntry) -> list[bytes]:
 
 def _of_outbox(status: Any, if_unpublished: Any) -> Any:
     return case(
-        (status == Status.PUBLISHED.value, Outcome.SUCCEEDED.value),
-        (status == Status.DEAD_LETTER.value, Outcome.FAILED.value),
-        (status == Status.DISCARDED.value, Outcome.DISCARDED.value),
-        (status.is_(None), Outcome.DELETED.value),
+        (status == Status.PUBLISHED.value, ReplayOutcome.SUCCEEDED.value),
+        (status == Status.DEAD_LETTER.value, ReplayOutcome.FAILED.value),
+        (status == Status.DISCARDED.value, ReplayOutcome.DISCARDED.value),
+        (status.is_(None), ReplayOutcome.DELETED.value),
         else_=if_unpublished,
     )
 
@@ -94,12 +94,14 @@ def _of_consumer(tables: Tables) -> Any:
     inbox = tables.inbox.c
     # A row is also DONE if the handler has rejected the event, or if it was discarded while the replay waited.
     unapplied = select(inbox.outcome).where(inbox.consumer == c.consumer, inbox.event_id == c.event_id)
-    unapplied = unapplied.where(inbox.outcome.in_((Outcome.REJECTED.value, Outcome.DISCARDED.value)))
+    unapplied = unapplied.where(inbox.outcome.in_((ReplayOutcome.REJECTED.value, ReplayOutcome.DISCARDED.value)))
     return case(
-        (c.status == Status.PENDING.value, Outcome.WAITING.value),
-        (c.status == Status.DEAD_LETTER.value, Outcome.FAILED.value),
-        (c.status == Status.DISCARDED.value, Outcome.DISCARDED.value),
-        else_=func.coalesce(unapplied.correlate(tables.inbox_dead_letter).scalar_subquery(), Outcome.SUCCEEDED.value),
+        (c.status == Status.PENDING.value, ReplayOutcome.WAITING.value),
+        (c.status == Status.DEAD_LETTER.value, ReplayOutcome.FAILED.value),
+        (c.status == Status.DISCARDED.value, ReplayOutcome.DISCARDED.value),
+        else_=func.coalesce(
+            unapplied.correlate(tables.inbox_dead_letter).scalar_subquery(), ReplayOutcome.SUCCEEDED.value
+        ),
     )
 
 
@@ -108,12 +110,12 @@ def _of_retry(tables: Tables, retried_at: datetime) -> Any:
     c = tables.failure.c
     outbox_status, inbox_outcome = outcome_columns(tables)
     is_untried = (c.status == RETRYING) & (c.last_at <= retried_at)
-    unfinished = case((is_untried, Outcome.WAITING.value), else_=Outcome.FAILED.value)
+    unfinished = case((is_untried, ReplayOutcome.WAITING.value), else_=ReplayOutcome.FAILED.value)
     finished = {
-        "applied": Outcome.SUCCEEDED.value,
-        "rejected": Outcome.REJECTED.value,
-        "dead": Outcome.FAILED.value,
-        **dict.fromkeys(("discarded", "stale", "declined"), Outcome.DISCARDED.value),
+        "applied": ReplayOutcome.SUCCEEDED.value,
+        "rejected": ReplayOutcome.REJECTED.value,
+        "dead": ReplayOutcome.FAILED.value,
+        **dict.fromkeys(("discarded", "stale", "declined"), ReplayOutcome.DISCARDED.value),
     }
     of_consumer = case(finished, value=inbox_outcome, else_=unfinished)
     return case((c.consumer == "", _of_outbox(outbox_status, unfinished)), else_=of_consumer)
