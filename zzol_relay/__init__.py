@@ -8,7 +8,6 @@ follows one event through the code, and has the map of all folders.
 from zzol_relay.base import signals as _signals  # noqa: F401 - as PID 1, a command needs it before the slow imports
 
 # isort: split
-from zzol_relay import old_names, old_places
 from zzol_relay import tracing as tracing
 from zzol_relay.app import Relay
 from zzol_relay.base.config.settings import Settings, Stream
@@ -45,6 +44,7 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.telemetry import Observer, TelemetryEvent
+from zzol_relay.compat import old_names, old_places
 from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.consumers.state_machine import StateMachine
 from zzol_relay.dead_letters.sql.error_groups import ErrorGroup

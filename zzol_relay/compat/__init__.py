@@ -1,7 +1,8 @@
 """Names and arguments of early releases, as adapters over today's code. ``README.md`` here lists them.
 
-The rest of the package reaches this one only through ``zzol_relay.old_names`` and in lines with the comment
-``# compat``, and only when an old spelling is used. ``deprecation`` has the warning that each of them gives.
+``import zzol_relay`` loads only two modules of this package: ``old_names`` attaches the adapters, and ``old_places``
+keeps the old paths of modules. An adapter is loaded only when an old spelling is used, through ``old_names`` or in a
+line with the comment ``# compat``. ``deprecation`` has the warning that each of them gives.
 
 The pre-release is commit 676a3a6, the version before release 0.1; messages name that commit. An adapter's ``today``
 is the current function that it wraps.

@@ -11,8 +11,8 @@ from sqlalchemy import ColumnElement, func, or_
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.compat.channels import aggregate_of, channel_of
 from zzol_relay.compat.deprecation import deprecated
+from zzol_relay.compat.old_names import ANY_STREAM
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, FailureList
-from zzol_relay.old_names import ANY_STREAM
 
 _UNCHANGED: Any = object()
 

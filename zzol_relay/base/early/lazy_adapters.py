@@ -1,6 +1,6 @@
 """Attaches adapters of ``zzol_relay.compat`` to current modules, classes and functions, without importing them.
 
-``zzol_relay.old_names`` is the list of what is attached. An adapter is named by its path in ``compat``, such as
+``compat.old_names`` is the list of what is attached. An adapter is named by its path in ``compat``, such as
 ``"events.OldEvent"``, and is imported on its first use. Type checkers and the API pages see none of this.
 ``advice`` is the part of a deprecation warning that says what to use instead.
 """

@@ -1,7 +1,7 @@
 """The names and arguments of early releases, and their adapters in ``compat``.
 
 ``zzol_relay/compat/README.md`` explains them.
-You need not read this file to understand the others. It imports nothing of ``compat``.
+You need not read this file to understand the others. It imports no adapter.
 
 ``add_arguments`` and ``add_factory`` wrap a current function. So a comment above its
 definition names the adapter. The other calls only add old names.
