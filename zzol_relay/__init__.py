@@ -8,6 +8,7 @@ follows one event through the code, and has the map of all folders.
 from zzol_relay.base import signals as _signals  # noqa: F401 - as PID 1, a command needs it before the slow imports
 
 # isort: split
+from zzol_relay import telemetry as telemetry
 from zzol_relay import tracing as tracing
 from zzol_relay.app import Relay
 from zzol_relay.base.config.settings import Settings, Stream

@@ -42,9 +42,17 @@ def test_the_public_names_are_pinned_and_documented():
         assert thing.__doc__ or not isinstance(thing, type), name
 
 
+def test_both_paths_of_telemetry_offer_the_same_classes():
+    earlier = importlib.import_module("zzol_relay.core.telemetry")
+    assert zzol_relay.telemetry.__all__ == earlier.__all__
+    for name in earlier.__all__:
+        assert getattr(zzol_relay.telemetry, name) is getattr(earlier, name)
+    assert zzol_relay.telemetry.Published.__module__ == "zzol_relay.core.telemetry"
+
+
 @pytest.mark.extended
 def test_what_a_module_offers_exists():
-    public = {f"zzol_relay{name}" for name in (*surface.MODULES, ".core.telemetry")}
+    public = {f"zzol_relay{name}" for name in (*surface.MODULES, ".telemetry", ".core.telemetry")}
     for name in sorted({*MODULES, *public}):
         module = importlib.import_module(name)
         offered = getattr(module, "__all__", ())

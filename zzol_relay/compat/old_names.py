@@ -216,4 +216,4 @@ def _telemetry() -> None:
     )
     add_members(telemetry.HubRefused, "telemetry.OldHubRefused", stream="A hub may serve several streams.")
     for module in ("observer", "facts", "facts_realtime"):
-        add_module(f"zzol_relay.core.{module}", "telemetry", "Use zzol_relay.core.telemetry.")
+        add_module(f"zzol_relay.core.{module}", "telemetry", "Use zzol_relay.telemetry.")

@@ -1,1 +1,1 @@
-"""Only the public path ``zzol_relay.core.telemetry``. The core of the library is ``zzol_relay.outbox``."""
+"""Only the earlier path of ``zzol_relay.telemetry``. The core of the library is ``zzol_relay.outbox``."""
