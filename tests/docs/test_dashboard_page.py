@@ -10,9 +10,7 @@ from tests.support.pages import Page
 from tests.support.waiting import wait_until
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
-from zzol_relay.operations.diagnosis import diagnose
-from zzol_relay.operations.disagreements import disagreements
-from zzol_relay.operations.slow_handlers import slow_handlers
+from zzol_relay.operations import diagnosis, disagreements, slow_handlers
 
 pytestmark = pytest.mark.docs
 
@@ -30,8 +28,8 @@ def test_the_dashboard_inside_an_application(page, run_program, engine, relay_ta
 
 
 def test_every_finding_is_explained():
-    checks = (diagnose, disagreements, slow_handlers)
-    source = "".join(Path(each.__code__.co_filename).read_text(encoding="utf-8") for each in checks)
+    files = [*Path(diagnosis.__file__).parent.glob("*.py"), Path(disagreements.__file__), Path(slow_handlers.__file__)]
+    source = "".join(file.read_text(encoding="utf-8") for file in files)
     findings = set(re.findall(r'(?:Finding|Problem|Suspicion)\(\s*f?"([a-z-]+:?)', source))
     table = Page("reference/metrics.md").text.partition("| Finding |")[2].partition("\n\n")[0]
     first_column = " ".join(re.findall(r"^\| ([^|]+) \|", table, re.MULTILINE))

@@ -11,7 +11,8 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.redis.info import GroupLag
 from zzol_relay.base.reporting.observers import AGE_BOUNDS, Counters
 from zzol_relay.core.telemetry import Published
-from zzol_relay.operations.diagnosis import Finding, diagnose
+from zzol_relay.operations.diagnosis import Finding
+from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.redis.diagnostics import RedisState, StreamLength
 from zzol_relay.operations.sample import Point, Sample
 from zzol_relay.operations.sql.statistics import Backlog, Overview

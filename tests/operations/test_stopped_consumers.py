@@ -71,7 +71,7 @@ def test_status_check_and_the_dashboard_say_it_until_the_consumer_runs(
 def test_check_says_it_at_once_but_does_not_warn_of_a_restart(
     stopped, redis_client, redis_server, database_url, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.operations.diagnosis._LATE_WARNING_SECONDS", 3600.0)
+    monkeypatch.setattr("zzol_relay.operations.diagnosis.consumers.LATE_WARNING_SECONDS", 3600.0)
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     migrate(database_url)
     assert run_cli("check", "--json", **env).line("waiting events")["found"] == "nothing holds them up"

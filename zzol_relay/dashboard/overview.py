@@ -21,7 +21,8 @@ from zzol_relay.dashboard.live import Crowded
 from zzol_relay.dashboard.menu import DeadLetterCounts
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.hub.wire.asgi_server import ConnectionHandle
-from zzol_relay.operations.diagnosis import diagnose, group_by_advice, is_well, process_state
+from zzol_relay.operations.diagnosis import group_by_advice, is_well, process_state
+from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import StreamLength
 from zzol_relay.operations.sample import Sample

@@ -20,7 +20,7 @@ from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.requirements.server_requirements import Check, not_checked
 from zzol_relay.operations.cautions import missing_worker, retention_mismatch
-from zzol_relay.operations.diagnosis import diagnose
+from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.formatting import first_five
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.operations.redis.diagnostics import RedisState, early_shards, unknown_formats

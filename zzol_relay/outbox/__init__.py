@@ -33,7 +33,7 @@ database that has lost data. Old rows are deleted by ``cleanup``.
 **To let another kind of row wait,** describe it in ``Hold`` (``outbox/sql/poller/parking.py``), in SQL and in
 Python. Then return it from ``Holds.shared``, and let ``may_have_shared`` know its cause. The commit, the wake query and
 the poller then leave it alone, and later events of its channel wait behind it. When the cause is gone, call
-``Outbox.resume``. A new reason belongs in ``DeferReason``, and operators need a finding in ``operations/diagnosis.py``.
+``Outbox.resume``. A new reason belongs in ``DeferReason``, and operators need a finding in ``operations/diagnosis``.
 
 **Design decisions.** Those of a single part are in its file, above all in ``after_commit``, ``poller`` and
 ``poller_lease``.

@@ -1,0 +1,63 @@
+"""Findings about a cleanup that is late, slow, or about to delete unhandled events."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.redis.keys import logical_stream
+from zzol_relay.operations.diagnosis import Finding
+from zzol_relay.operations.formatting import format_duration
+
+if TYPE_CHECKING:
+    from zzol_relay.operations.sample import Sample
+
+_CLEANUP_OVERDUE_SECONDS = 26 * 3600.0
+_CLEANUP_BUSY_RATIO = 0.5
+"""A cleanup that is busy for this fraction of its period would fall behind at twice the event rate."""
+
+
+def check_cleanup(sample: Sample) -> Iterator[Finding]:
+    overview = sample.overview
+    if overview is None:
+        return
+    if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE_SECONDS:
+        yield Finding(
+            "cleanup", "warning",
+            f"The last cleanup finished {format_duration(overview.cleanup_age)} ago. The tables grow.",
+            "Check that a worker is running, and search its log for 'cleanup'. To clean up now, run 'zzol-relay"
+            " cleanup'. If a cleanup is running and takes this long, raise cleanup_share.",
+        )  # fmt: skip
+    load = overview.cleanup_load
+    if load is not None and load.worked > _CLEANUP_BUSY_RATIO * load.period:
+        yield Finding(
+            "cleanup-slow", "warning",
+            f"The cleanup needs {load.worked / load.period:.0%} of its time: it took {format_duration(load.worked)} for"
+            f" the rows of {format_duration(load.period)}. Above 100%, it never catches up, and the tables grow.",
+            "Raise cleanup_share in all workers. Twice the share halves the time, and slows your commits more while the"
+            " cleanup runs. If it is 1 already, raise cleanup_batch, or give the database more memory. The next daily"
+            " cleanup measures again.",
+        )  # fmt: skip
+
+
+def check_unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    """Warn before the cleanup deletes unhandled events. Its wait for a group is limited, even for a paused one."""
+    from zzol_relay.cleanup.sql.store import max_hold_seconds
+
+    left: dict[str, float] = {}
+    shards = sample.redis.streams if sample.redis is not None else ()
+    for shard in shards:
+        hold = max_hold_seconds(settings, sample.keeps.get(logical_stream(shard.key), 0.0))
+        for group in shard.groups:
+            if group.behind > hold / 2:
+                left[group.name] = min(hold - group.behind, left.get(group.name, hold))
+    for name, seconds in sorted(left.items()):
+        when = f"In {format_duration(seconds)}" if seconds > 0 else "Now"
+        yield Finding(
+            f"unhandled:{name}", "warning" if seconds > 0 else "critical",
+            f"{when} the cleanup may delete events that the consumer {name} has not handled. Then only Redis has them.",
+            "Let the consumer catch up, or give its stream a longer keep. If nobody uses the group any more, delete it"
+            " with XGROUP DESTROY on each shard.",
+            link="#streams",
+        )  # fmt: skip

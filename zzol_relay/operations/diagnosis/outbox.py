@@ -1,0 +1,60 @@
+"""Findings about the outbox's late events and dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.operations.diagnosis import Finding
+from zzol_relay.operations.diagnosis.thresholds import LATE_CRITICAL_SECONDS, LATE_WARNING_SECONDS
+from zzol_relay.operations.formatting import format_count, format_duration
+
+if TYPE_CHECKING:
+    from zzol_relay.operations.sample import Sample
+
+
+def check_outbox(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    overview = sample.overview
+    if overview is None:
+        return
+    age = overview.backlog.oldest_unpublished_age or 0.0
+    if age > LATE_WARNING_SECONDS and sample.redis_error is None:
+        if any(pause.kind != "consumer" for pause in sample.pauses):
+            advice = "Publishing is paused. If events of other streams wait too, read the workers' logs."
+        else:
+            advice = (
+                "If the number falls, wait: the poller is sending them. If not, look for retries and for dead letters"
+                " that block a channel, and read the workers' logs."
+            )
+        yield Finding(
+            "late", "critical" if age > LATE_CRITICAL_SECONDS else "warning",
+            f"Events waiting for Redis: {format_count(sample.now.backlog)}, the oldest for {format_duration(age)}.",
+            advice, link="retries",
+        )  # fmt: skip
+    late = overview.backlog.scheduled_late
+    if late > LATE_WARNING_SECONDS:
+        yield Finding(
+            "scheduled-late", "warning", f"Scheduled events are late, by up to {format_duration(late)}.",
+            "Check that a worker runs. Its log says if an open transaction holds up their channel.", link="scheduled",
+        )  # fmt: skip
+    dead = overview.backlog.by_status.get(Status.DEAD_LETTER.value, 0)
+    if dead:
+        yield Finding(
+            "dead-letters", "warning", f"Dead letters in the outbox: {format_count(dead)}.",
+            "Open them, read the error and fix its cause. Then replay them. Nothing sends them automatically.",
+            link="dead-letters",
+        )  # fmt: skip
+    if overview.blocked and outbox_blocks(sample, settings):
+        yield Finding(
+            "blocked", "critical", f"Channels blocked by a dead letter: {overview.blocked}.",
+            "Replay or discard the dead letters of these channels. Their later events wait because on_dead_letter is"
+            " \"block\".",
+            link="dead-letters",
+        )  # fmt: skip
+
+
+def outbox_blocks(sample: Sample, settings: Settings) -> bool:
+    declared = (each.heartbeat.declared.on_dead_letter for each in sample.instances)
+    return "block" in {settings.on_dead_letter, *declared}

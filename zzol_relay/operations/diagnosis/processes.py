@@ -1,0 +1,117 @@
+"""Findings about the health, load and settings of the processes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.deployment.sql.instances import Instance
+from zzol_relay.operations.diagnosis import Finding, is_silent, process_state
+from zzol_relay.operations.disagreements import disagreements
+from zzol_relay.operations.formatting import first_five
+
+if TYPE_CHECKING:
+    from zzol_relay.operations.sample import Sample
+
+
+def check_processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    if sample.overview is None:
+        return
+    # Sort by name, so that the order of the findings is stable between heartbeats.
+    states = [(each, process_state(each, settings)) for each in sorted(sample.instances, key=lambda each: each.name)]
+    # A process of a retired Redis delivers nothing, and its own finding says why.
+    states = [(each, state) for each, state in states if each.redis_standing != "retired" or state == "silent"]
+    running = [instance for instance, state in states if state != "silent"]
+    if not any("worker" in instance.role for instance in running):
+        yield Finding(
+            "no-worker", "critical", "No worker is running.",
+            "Start 'zzol-relay worker'. Without one, nothing is retried or cleaned up, and events that could not be"
+            " published right after their commit stay unsent. So do scheduled events. Add MODULE:NAME to run your"
+            " Python consumers too. If you have started a worker, it cannot write its heartbeat:"
+            " 'zzol-relay check --role worker' says why.",
+        )  # fmt: skip
+    cut_off = [instance.name for instance in running if instance.circuit == "open"]
+    if cut_off and sample.redis_error is None:
+        yield Finding(
+            "circuit", "critical" if len(cut_off) == len(running) else "warning",
+            f"Some processes cannot write to Redis, although it answers here: {first_five(cut_off)}.",
+            "Check the network, the credentials and redis_url of these processes. They try again every two seconds and"
+            " then send everything that waits.",
+        )  # fmt: skip
+    worker_is_ready = any(state == "live" and may_poll(instance) for instance, state in states)
+    stalled = [(each.name, each.heartbeat.health.problems) for each, state in states if state == "live"]
+    stalled = [(name, problems) for name, problems in stalled if problems]
+    if stalled and sample.redis_error is None:
+        name, problems = stalled[0]
+        more = len(stalled) - 1
+        others = f" Other processes that cannot deliver: {more}." if more else ""
+        yield Finding(
+            "stalled", "critical" if len(stalled) == len(running) else "warning",
+            f"The process {name} cannot deliver: {'; '.join(problems).rstrip('.')}.{others}",
+            "Solve the problem that it names; 'zzol-relay check' helps. Events wait in the outbox, and go on without a"
+            " restart.",
+            link="#instances",
+        )  # fmt: skip
+    for instance, state in states:
+        reasons = "; ".join(instance.heartbeat.health.reasons or ["no reason given"])
+        if state == "hung":
+            yield Finding(
+                f"health:{instance.name}", "critical", f"The process {instance.name} hangs: {reasons}.",
+                "Restart this process. Other workers take over the events that it was working on.",
+            )  # fmt: skip
+        # If Redis is unavailable, no worker is ready. One finding is enough for that.
+        if state == "not ready" and not (sample.redis_error and instance.circuit == "open"):
+            yield Finding(
+                f"health:{instance.name}", "warning" if worker_is_ready else "critical",
+                f"The process {instance.name} is not ready: {reasons}.",
+                "If it is just starting or stopping, wait. Otherwise solve the problem that it names.",
+            )  # fmt: skip
+    if len(running) < len(states):
+        yield Finding(
+            "silent", "notice",
+            f"Processes that ended without signing off in the last 24 h: {len(states) - len(running)}.",
+            "If you expected this, do nothing. Other workers have taken over their events. Otherwise find out why they"
+            " died, for example by the OOM killer or SIGKILL.",
+            link="#instances",
+        )  # fmt: skip
+    releases = sorted({instance.version for instance in running})
+    if len(releases) > 1:
+        yield Finding(
+            "versions", "notice", f"Several releases of zzol-relay are running: {', '.join(releases)}.",
+            "Finish the rollout. Neighbouring releases work together.", link="#instances",
+        )  # fmt: skip
+
+
+def check_overload(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    names = [each.name for each in sample.instances if each.heartbeat.overloaded and not is_silent(each, settings)]
+    if names:
+        yield Finding(
+            "overload", "warning",
+            f"Overloaded processes have refused inputs or new connections in the last minute: {first_five(names)}.",
+            "If many clients have just reconnected, wait. Otherwise add servers, let clients send less, or make your"
+            " callbacks cheaper. Recorded events are still delivered.",
+            link="#instances",
+        )  # fmt: skip
+
+
+def may_poll(instance: Instance) -> bool:
+    return "worker" in instance.role and instance.redis_standing == "current"
+
+
+def earlier_workers(running: Iterable[Instance]) -> list[str]:
+    """The workers of earlier releases, which support neither the loss check nor ``keep``."""
+    return [each.name for each in running if "worker" in each.role and not each.heartbeat.repairs_losses]
+
+
+def check_suspicions(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    """Report the warnings in the heartbeats. Processes with the same code repeat them, so deduplicate by name."""
+    running = [each for each in sample.instances if not is_silent(each, settings)]
+    by_name = {suspicion.name: suspicion for each in running for suspicion in each.heartbeat.suspicions}
+    for name, suspicion in sorted(by_name.items()):
+        yield Finding(name, "warning", suspicion.problem, suspicion.advice)
+
+
+def check_disagreements(sample: Sample, settings: Settings) -> Iterator[Finding]:
+    for each in disagreements(sample, settings):
+        yield Finding(each.name, "warning", each.problem, each.advice, link=each.link)
