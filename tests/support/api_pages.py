@@ -11,7 +11,7 @@ from tests.support.surface import MODULES, ONLY_RETURNED
 FOLDER = ROOT / "docs" / "api"
 
 _NOTICE = "<!-- Made by python -m tests.support.api_pages. Change the docstrings, and run it again. -->"
-_TELEMETRY = "zzol_relay.core.telemetry"
+_TELEMETRY = "zzol_relay.telemetry"
 _WIDTH = 100
 
 _MODULE_PAGES = {
