@@ -1,7 +1,6 @@
 """Database and Redis servers for the tests. They start when a test needs them, and are clean for each test.
 
-If a server is not installed, its tests are skipped; with ``CI=true`` they fail. Only MySQL 9 and MariaDB 11.8
-may always be missing.
+If a server is not installed, its tests are skipped; with ``CI=true`` they fail.
 """
 
 # ruff: noqa: E402
@@ -13,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import hypothesis
 import pytest
@@ -53,6 +52,7 @@ from tests.support.facts import Facts
 from tests.support.outbox import STREAMS
 from tests.support.processes import STARTUP, Child
 from tests.support.redis_kinds import make_redis
+from tests.support.requirements import require_mysqlclient, skip_or_fail
 from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixtures
 from tests.support.tls import Authority
 from tests.support.tls_matrix import certificate_servers, other_authority, tls_ways  # noqa: F401 - fixtures
@@ -130,12 +130,6 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-def _missing(reason: str) -> NoReturn:
-    if os.environ.get("CI") == "true":
-        pytest.fail(reason, pytrace=False)
-    pytest.skip(reason)
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Iterator[None]:
     """Skip tests that start a server themselves if it is not installed."""
@@ -144,7 +138,7 @@ def pytest_runtest_setup() -> Iterator[None]:
     except EmbeddedServiceError as error:
         if " found (" not in str(error):
             raise
-        _missing(str(error))
+        skip_or_fail(str(error))
 
 
 pytest_runtest_call = pytest_runtest_setup
@@ -170,9 +164,7 @@ def database_server(_database_kind: str, _databases: Databases) -> DatabaseServe
     try:
         return _databases.server(_database_kind)
     except NotInstalledError as error:
-        if _database_kind == "mariadb":
-            _missing(str(error))
-        pytest.skip(str(error))
+        skip_or_fail(str(error))
 
 
 @pytest.fixture
@@ -197,7 +189,7 @@ def engine_driver(request: pytest.FixtureRequest) -> str:
     """``pymysql``; with ``ON_MYSQLDB_TOO`` from tests.support.databases also ``mysqldb``."""
     driver: str = getattr(request, "param", "pymysql")
     if driver == "mysqldb":
-        pytest.importorskip("MySQLdb", reason="mysqlclient is not installed; loadtest/harness/prepare.sh builds it")
+        require_mysqlclient()
     return driver
 
 
@@ -295,9 +287,7 @@ def _make_redis(kind: str) -> RedisServer:
     try:
         return make_redis(kind, _MYSQL_ROOT, {"enable-debug-command": "local"})
     except EmbeddedServiceError as error:
-        if kind == "redis":
-            _missing(str(error))
-        pytest.skip(str(error))
+        skip_or_fail(str(error))
 
 
 @pytest.fixture

@@ -8,13 +8,13 @@ To add the alert ``Name``, write its rule in docs/alerts.yml, its section in doc
 4. ``prometheus.expect(after=5)``: nothing fires any more.
 """
 
-import os
 import shutil
 
 import pytest
 
 from tests.support.outbox import STREAMS
 from tests.support.prometheus import Prometheus
+from tests.support.requirements import skip_or_fail
 from tests.support.runbooks import Runbook
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, migrate
@@ -29,10 +29,7 @@ def _database_kind() -> str:
 @pytest.fixture
 def prometheus(tmp_path, monkeypatch):
     if shutil.which("promtool") is None:
-        reason = "no promtool on PATH; loadtest/harness/prepare.sh installs it"
-        if os.environ.get("CI") == "true":
-            pytest.fail(reason, pytrace=False)
-        pytest.skip(reason)
+        skip_or_fail("no promtool on PATH; loadtest/harness/prepare.sh installs it")
     # On a busy machine, a scrape must not take a slow database for a dead one.
     monkeypatch.setattr(Relay.gauges, "__defaults__", (30.0,))
     return Prometheus(tmp_path)

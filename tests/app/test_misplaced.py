@@ -1,10 +1,11 @@
 """The log warns of code that runs in a process where it does harm."""
 
-import importlib.util
 import sys
 import types
 
 import pytest
+
+from tests.support.requirements import require_module
 
 IN_MASTER = "started in uWSGI's master"
 OUTSIDE_TESTS = "used outside a test"
@@ -22,11 +23,11 @@ os._exit(0)
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(importlib.util.find_spec("pyuwsgi") is None, reason="pyuwsgi is not installed")
 @pytest.mark.parametrize(
     ("options", "warns"), [("--master", True), ("--processes 2", True), ("", False), ("--lazy-apps", False)]
 )
 def test_a_start_before_uwsgi_forks(options, warns, run_child, sqlite_engine, redis_server, tmp_path):
+    require_module("pyuwsgi")
     application = tmp_path / "application.py"
     application.write_text(APPLICATION)
     log = tmp_path / "log"

@@ -15,6 +15,7 @@ from tests.support.cli import WORKER, run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import failure_of
 from tests.support.outbox import record
+from tests.support.requirements import require_mysqlclient
 from tests.support.streams import entries_in_order, statuses
 from tests.support.timeouts import IDLE_TRANSACTION, relaxed_settings
 from tests.support.timing import within
@@ -39,10 +40,12 @@ def silent_url(listener: socket.socket, driver: str = "pymysql", timeout: int = 
 
 @pytest.mark.extended
 @pytest.mark.timeout(30)
-@pytest.mark.parametrize("source", ["url", "pymysql", "mysqldb", "aiomysql", "asyncmy"])
+@pytest.mark.parametrize(
+    "source", ["url", "pymysql", pytest.param("mysqldb", marks=pytest.mark.variant), "aiomysql", "asyncmy"]
+)
 def test_a_login_that_is_not_answered_fails(source, silent):
     if source == "mysqldb":
-        pytest.importorskip("MySQLdb", reason="mysqlclient is not installed")
+        require_mysqlclient()
     url: Any = silent_url(silent, "pymysql" if source == "url" else source)
     if source != "url":
         url = create_engine(url) if source in ("pymysql", "mysqldb") else create_async_engine(url)

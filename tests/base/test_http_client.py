@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, closing, suppress
 import pytest
 from aiohttp import web
 
+from tests.support.requirements import require_module
 from tests.support.tls import Authority
 from zzol_relay import ConfigurationError
 from zzol_relay.base.http_client import Endpoint, NoAnswerError, checked_url
@@ -163,7 +164,7 @@ async def test_the_status_counts_whatever_follows_it(raw, name, monkeypatch):
 @pytest.mark.extended
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_the_status_is_seen_through_tls_on_each_event_loop(loop, tmp_path, run_child):
-    pytest.importorskip(loop)
+    require_module(loop)
     authority = Authority(tmp_path)
     certificate = authority.issue()
     script = f"""

@@ -13,6 +13,7 @@ from tests.operations.test_checks import DATABASE
 from tests.operations.test_diagnosis import WELL, instance
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, NotInstalledError, create_user
 from tests.support.outbox import execute, record
+from tests.support.requirements import skip_or_fail
 from zzol_relay import Settings, Stream, migrate
 from zzol_relay.base.effective_settings.rules import explicit_values
 from zzol_relay.base.requirements.server_requirements import evaluate_database
@@ -38,7 +39,7 @@ def test_a_server_that_can_lose_or_refuse_commits(request, redis_server):
     try:
         server = request.getfixturevalue("_databases")._installed(request.getfixturevalue("_database_kind"))
     except NotInstalledError as error:
-        pytest.skip(str(error))
+        skip_or_fail(str(error))
     is_mysql = server.kind == "mysql"
     source = "source" if is_mysql else "master"
     server._options += ["--log-bin=binlog", "--binlog-ignore-db=relay", f"--loose-rpl-semi-sync-{source}-timeout=1"]

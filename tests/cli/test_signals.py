@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.cli import WORKER
 from tests.support.processes import python_path
+from tests.support.requirements import skip_or_fail
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import migrate
 from zzol_relay.loadtest import runner
@@ -119,7 +120,7 @@ def as_pid_1(tmp_path):
     """Runs Python as PID 1, and returns its exit code. Modules in ``tmp_path`` replace the installed ones."""
     unshare = ["unshare", "--map-root-user", "--pid", "--kill-child"]
     if not shutil.which("unshare") or subprocess.run([*unshare, "true"], check=False).returncode:
-        pytest.skip("needs PID namespaces")
+        skip_or_fail("this needs unshare (Debian: util-linux), and the right to create user and PID namespaces")
 
     def run(*arguments):
         env = {**os.environ, "PYTHONPATH": f"{tmp_path}{os.pathsep}{python_path()}"}

@@ -226,8 +226,7 @@ _RELEASE_01 = """
 
 @pytest.mark.release
 async def test_a_client_of_release_01_goes_on_after_the_upgrade(start, redis_server, run_child, tmp_path):
-    if not check_out("a060b0e", tmp_path):
-        pytest.skip("this clone does not have the release")
+    check_out("a060b0e", tmp_path)
     # Without a safe path, today's code in the working directory would come first.
     child = run_child(_RELEASE_01, str(tmp_path), redis_server.url, PYTHONPATH=str(tmp_path), PYTHONSAFEPATH="1")
     token, *messages = await asyncio.to_thread(child.output)

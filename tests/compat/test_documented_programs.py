@@ -68,8 +68,7 @@ def _database_kind():
 def checkouts(tmp_path_factory):
     found = {commit: tmp_path_factory.mktemp(commit) for commit in (FIRST, V0_1, LATER)}
     for commit, directory in found.items():
-        if not check_out(commit, directory):
-            pytest.skip(f"this clone does not have the commit {commit}")
+        check_out(commit, directory)
     return found
 
 

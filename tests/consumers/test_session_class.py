@@ -1,5 +1,7 @@
 """A handler gets the class of session that its consumer names."""
 
+import importlib
+
 import pytest
 from sqlalchemy import event as events
 from sqlalchemy import text
@@ -10,6 +12,7 @@ from tests.support.consumers import add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.pages import Page
+from tests.support.requirements import require_module
 from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError, RelayError
 
@@ -17,7 +20,7 @@ pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 
 def test_the_page_counts_wins_with_sqlmodel(engine, redis_server):
-    pytest.importorskip("sqlmodel")
+    require_module("sqlmodel")
     servers = {
         "mysql+pymysql://app:secret@127.0.0.1/game": engine.url.render_as_string(hide_password=False),
         "redis://127.0.0.1:6379/0": redis_server.url,
@@ -36,7 +39,8 @@ def test_the_page_counts_wins_with_sqlmodel(engine, redis_server):
 
 @pytest.mark.extended
 async def test_an_async_handler_gets_the_session_of_sqlmodel(engine, make_shop, effects, redis_client):
-    chosen = pytest.importorskip("sqlmodel.ext.asyncio.session").AsyncSession
+    require_module("sqlmodel")
+    chosen = importlib.import_module("sqlmodel.ext.asyncio.session").AsyncSession
     async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     relay = make_shop(on=async_engine)
 

@@ -4,7 +4,6 @@ import collections
 import email.utils
 import itertools
 import json
-import os
 import socket
 import threading
 import time
@@ -15,6 +14,7 @@ import pytest
 from tests.support.backend import SECRET, Backend
 from tests.support.consumers import FAST, ORDERS, add_entry, add_numbers, group_is_done, inbox, order
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.requirements import require_module, skip_or_fail
 from tests.support.waiting import wait_until
 from zzol_relay import Event
 from zzol_relay.base.events.client_info import ClientInfo
@@ -73,8 +73,7 @@ def nginx(stack, tmp_path):
     """Starts nginx, which takes turns between these backends. Returns its URL."""
     program = find_program("nginx")
     if program is None:
-        assert os.environ.get("CI") != "true", "nginx is missing"
-        pytest.skip("nginx is missing (loadtest/harness/prepare.sh)")
+        skip_or_fail("nginx is missing (loadtest/harness/prepare.sh)")
 
     def start(*replicas):
         port = free_port()
@@ -176,8 +175,8 @@ def test_the_end_of_an_outage_blames_no_event(serve, start, redis_client):
 @pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_djangos_204_with_a_body_is_accepted(server, run_child, start, redis_client, tmp_path):
-    pytest.importorskip("django")
-    pytest.importorskip(server)
+    require_module("django")
+    require_module(server)
     (tmp_path / "site_.py").write_text(DJANGO)
     port = free_port()
     code, arguments = SERVERS[server]

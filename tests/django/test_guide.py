@@ -11,6 +11,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.node import installed
 from tests.support.outbox import column
 from tests.support.pages import Page
+from tests.support.requirements import require_mysqlclient
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
 
@@ -53,7 +54,7 @@ def write_files(project, url, redis_url):
 @pytest.mark.timeout(240)
 @pytest.mark.asyncio(loop_scope="module")
 async def test_the_guide(browser, run_child, tmp_path, engine, redis_server):  # noqa: F811
-    pytest.importorskip("MySQLdb")
+    require_mysqlclient()
     project, port = tmp_path / "mysite", free_port()
     run_child(_START, str(tmp_path)).output(60)
     write_files(project, engine.url, redis_server.url)

@@ -1,6 +1,5 @@
 """Under each server, commits publish their events and the relay stops in order, without any hooks."""
 
-import importlib.util
 import json
 import signal
 import socket
@@ -12,6 +11,7 @@ import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
+from tests.support.requirements import require_module
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay.embedded.process import free_port
@@ -77,8 +77,8 @@ def stop(server, pids, engine):
 
 @pytest.mark.parametrize("name", SERVERS)
 def test_a_web_server(name, start, engine, redis_client):
-    if name == "uwsgi" and importlib.util.find_spec("pyuwsgi") is None:
-        pytest.skip("pyuwsgi is not installed")
+    if name == "uwsgi":
+        require_module("pyuwsgi")
     port = free_port()
     code, arguments = SERVERS[name]
     server = start(code, arguments.format(port=port, address=f"127.0.0.1:{port}"))

@@ -100,8 +100,7 @@ def can_be_found(path: str, heading: str | None) -> bool:
 )
 def test_what_an_installed_release_names_still_exists(commit, tmp_path):
     """Teams keep the alerts, runbooks and files that ``init`` of a release has written, and read its errors."""
-    if not check_out(commit, tmp_path):
-        pytest.skip("this clone does not have the release")
+    check_out(commit, tmp_path)
     shipped = [tmp_path / "docs/alerts.yml", *tmp_path.glob("docs/deploy/*"), *tmp_path.glob("zzol_relay/**/*.js")]
     texts = [file.read_text(encoding="utf-8") for file in shipped]
     modules = [module for module in tmp_path.glob("zzol_relay/**/*.py") if b".md" in module.read_bytes()]

@@ -92,8 +92,7 @@ def paste(guide, heading, place):
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
     directory = tmp_path_factory.mktemp("release")
-    if not check_out("b89d84e3", directory):
-        pytest.skip("this clone does not have the release")
+    check_out("b89d84e3", directory)
     return directory
 
 

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 import pytest
 
 from tests.support.processes import ROOT
+from tests.support.requirements import require_module
 
 pytestmark = [pytest.mark.docs, pytest.mark.release]
 
@@ -75,7 +76,7 @@ def lost_anchors(pages: dict[Path, str], site: Path) -> list[str]:
 @pytest.mark.timeout(400)
 def test_the_website_builds_and_its_links_lead_to_pages(tmp_path):
     """One test, so that only one test process builds the site."""
-    pytest.importorskip("sphinx", reason="the extra 'docs' is not installed")
+    require_module("sphinx")
     site = tmp_path / "site"
     build = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--quiet", "-d", tmp_path / "cache", DOCS, site]
     done = subprocess.run(build, cwd=ROOT, capture_output=True, text=True, check=False)

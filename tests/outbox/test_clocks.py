@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute, record
+from tests.support.requirements import skip_or_fail
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 
@@ -33,8 +34,9 @@ def set_database_clock_back(engine):
 
 
 @ON_ONE_DATABASE
-@pytest.mark.skipif(FAKETIME is None, reason="libfaketime is not installed")
 def test_the_clock_of_the_host(engine, producer, run_child, child_env, redis_client, tmp_path):
+    if FAKETIME is None:
+        skip_or_fail("libfaketime is not installed (loadtest/harness/prepare.sh basic)")
     offset = tmp_path / "offset"
     offset.write_text("+0\n")
     faked = {"FAKETIME_TIMESTAMP_FILE": str(offset), "FAKETIME_NO_CACHE": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}

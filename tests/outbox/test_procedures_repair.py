@@ -38,8 +38,7 @@ def check(url: URL, **settings: Any) -> Any:
 @pytest.fixture(scope="module")
 def install_old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., None]:
     commit, folder = getattr(request, "param", WITH_VERSION_2), tmp_path_factory.mktemp("release")
-    if not check_out(commit, folder):
-        pytest.skip(f"this clone lacks the commit {commit}")
+    check_out(commit, folder)
 
     def install(url: URL, **env: str) -> None:
         program = (

@@ -20,6 +20,7 @@ import requests
 from loadtest.harness.program import RunningProgram
 from tests.support.cli import run_cli
 from tests.support.processes import ROOT
+from tests.support.requirements import skip_or_fail
 from tests.support.server import TOKEN_KEY
 from tests.support.streams import entries
 from zzol_relay import __version__
@@ -75,7 +76,7 @@ def package_in(wheel: Path) -> dict[str, bytes]:
 def git_url(folder: Path) -> str:
     """A repository with the files as they are now, committed or not."""
     if shutil.which("git") is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("git is not installed")
+        skip_or_fail("git is not installed")
     own = {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_DIR": str(folder), "GIT_INDEX_FILE": str(folder / "index")}
     git = ("git", "-C", ROOT, "--work-tree", ROOT, "-c", "user.name=test", "-c", "user.email=test@example.org")
     run("git", "init", "--bare", **own)

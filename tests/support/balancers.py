@@ -1,6 +1,5 @@
 """Runs real nginx and HAProxy with the configurations of ``docs/deploy``."""
 
-import os
 import socket
 import ssl
 import subprocess
@@ -8,9 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from tests.support.processes import ROOT
+from tests.support.requirements import skip_or_fail
 from tests.support.tls import Authority
 from tests.support.waiting import wait_until
 from zzol_relay.embedded import free_port
@@ -50,8 +48,7 @@ def balancer(name: str, directory: Path, ports: Sequence[int], changes: Mapping[
     """
     program = find_program(name)
     if program is None:
-        assert os.environ.get("CI") != "true", f"{name} is missing"
-        pytest.skip(f"{name} is missing (loadtest/harness/prepare.sh)")
+        skip_or_fail(f"{name} is missing (loadtest/harness/prepare.sh)")
     running = Balancer(directory)
     temporary = (f"{each}_temp_path {each};" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     local = {

@@ -1,10 +1,9 @@
 """Finds Chromium and Firefox for tests in a browser."""
 
-import os
 import shutil
-from typing import Any, NoReturn
+from typing import Any
 
-import pytest
+from tests.support.requirements import skip_or_fail
 
 _ARGUMENTS = [
     "--no-sandbox",
@@ -24,16 +23,10 @@ def launch_options() -> dict[str, Any]:
     for name in ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"):
         if path := shutil.which(name):
             return {"executable_path": path, "args": _ARGUMENTS}
-    return _lacks("no Chromium on PATH (apt-get install chromium-headless-shell)")
+    return skip_or_fail("no Chromium on PATH (apt-get install chromium-headless-shell)")
 
 
 def find_firefox() -> str:
     """Without a Firefox the test is skipped; in CI it fails."""
     path = shutil.which("firefox-esr") or shutil.which("firefox")
-    return path or _lacks("no Firefox on PATH (apt-get install firefox-esr)")
-
-
-def _lacks(reason: str) -> NoReturn:
-    if os.environ.get("CI") == "true":
-        pytest.fail(reason, pytrace=False)
-    pytest.skip(reason)
+    return path or skip_or_fail("no Firefox on PATH (apt-get install firefox-esr)")

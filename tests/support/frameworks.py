@@ -7,9 +7,8 @@ import shutil
 from collections import defaultdict
 from pathlib import Path
 
-import pytest
-
 from tests.support.processes import ROOT
+from tests.support.requirements import skip_or_fail
 from tests.support.server import program
 
 JARS = [
@@ -94,5 +93,4 @@ def _write(directory: Path, files: dict[str, str]) -> None:
 def _require(paths: list[Path]) -> None:
     for path in paths:
         if not path.exists():
-            stop = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-            stop(f"{path} is not installed (loadtest/harness/prepare.sh)")
+            skip_or_fail(f"{path} is not installed (loadtest/harness/prepare.sh)")

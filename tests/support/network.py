@@ -20,6 +20,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.requirements import skip_or_fail
+
 __all__ = ["Network", "network", "own_network"]
 
 _HOST = "127.0.0.1"
@@ -102,7 +104,7 @@ class Network:
 def own_network() -> Iterator[Network]:
     """This thread is in a new network until the block ends. Skips the test if it cannot be; with ``CI=true``, fails."""
     if sys.platform != "linux" or not (shutil.which("ip") and shutil.which("tc")):
-        _missing("dropping packets needs Linux, and ip and tc (Debian: iproute2)")
+        skip_or_fail("dropping packets needs Linux, and ip and tc (Debian: iproute2)")
     libc = ctypes.CDLL(None, use_errno=True)
     with ExitStack() as at_end:
         home = at_end.enter_context(open(_NAMESPACE))
@@ -110,7 +112,7 @@ def own_network() -> Iterator[Network]:
         # This starts its thread, which stays outside.
         outside.submit(int).result()
         if libc.unshare(_CLONE_NEWNET) != 0:
-            _missing(f"a network namespace needs root: {os.strerror(ctypes.get_errno())}")
+            skip_or_fail(f"a network namespace needs root: {os.strerror(ctypes.get_errno())}")
         try:
             yield Network(outside, at_end)
         finally:
@@ -132,12 +134,6 @@ def network(engine: Any, database_server: Any, redis_server: Any, _relays: ExitS
         own.heal()
         _relays.close()
         engine.dispose()
-
-
-def _missing(reason: str) -> None:
-    if os.environ.get("CI") == "true":
-        pytest.fail(reason, pytrace=False)
-    pytest.skip(reason)
 
 
 def _port(address: str) -> int:

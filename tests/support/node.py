@@ -5,18 +5,15 @@ import shutil
 import sys
 from pathlib import Path
 
-import pytest
+from tests.support.requirements import skip_or_fail
 
 
 def installed(name: str) -> Path:
     """A path such as ``node_modules/ws``. Without the libraries the test is skipped; in CI it fails."""
     root = Path(sys.prefix) / "clients"
-    if shutil.which("node") and (root / "installed").exists() and (root / name).exists():
-        return root / name
-    reason = "Node or the client libraries are missing (loadtest/harness/prepare.sh clients)"
-    if os.environ.get("CI") == "true":
-        pytest.fail(reason, pytrace=False)
-    pytest.skip(reason)
+    if not (shutil.which("node") and (root / "installed").exists() and (root / name).exists()):
+        skip_or_fail("Node or the client libraries are missing (loadtest/harness/prepare.sh clients)")
+    return root / name
 
 
 def node_env() -> dict[str, str]:

@@ -1,13 +1,13 @@
 """A backend that knows only SQL."""
 
-import os
 import shutil
 import subprocess
 from typing import Any
 
 import pymysql
-import pytest
 from sqlalchemy import URL
+
+from tests.support.requirements import skip_or_fail
 
 
 def connect(url: URL, **options: Any) -> Any:
@@ -35,8 +35,7 @@ def commit_one(url: URL, channel: str = "room:A", data: str = "0") -> None:
 def run_client(program: str, url: URL, *arguments: str, script: str = "") -> subprocess.CompletedProcess[str]:
     """Run ``mariadb`` or ``mariadb-dump`` on the database of ``url``."""
     if shutil.which(program) is None:
-        assert os.environ.get("CI") != "true", f"{program} is missing"
-        pytest.skip(f"{program} is missing")
+        skip_or_fail(f"{program} is missing")
     login = [f"--host={url.host}", f"--port={url.port}", f"--user={url.username}", f"--password={url.password or ''}"]
     command = [program, "--no-defaults", *login, *arguments, str(url.database)]
     return subprocess.run(

@@ -10,6 +10,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.support.requirements import skip_or_fail
+
 ROOT = Path(__file__).resolve().parents[2]
 LISTS = ROOT / "tests" / "released"
 COMPILED = ROOT / "build" / "releases"
@@ -20,11 +22,24 @@ NEWER_DEPENDENCIES = Path(sys.prefix) / "for-releases"
 """Earlier releases cannot run with the oldest dependencies of this one. ``make test-oldest`` installs theirs here."""
 
 
-def check_out(commit: str, directory: Path) -> bool:
-    """Put the code of a commit into ``directory``. Returns False if this clone does not have the commit."""
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode != 0:
-        return False
+def has_commit(commit: str) -> bool:
+    command = ["git", "cat-file", "-e", f"{commit}^{{commit}}"]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
+def require_commit(commit: str) -> None:
+    """Without the commit the test is skipped; in CI it fails."""
+    if not has_commit(commit):
+        skip_or_fail(
+            f"git cannot find the commit {commit} of an earlier release. Fetch the history with "
+            "'git fetch --unshallow', or with 'fetch-depth: 0' in GitHub Actions."
+        )
+
+
+def check_out(commit: str, directory: Path) -> None:
+    """Put the code of a commit into ``directory``."""
+    require_commit(commit)
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True)
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     # The files have the time of their commit, so what Python has compiled for one copy is valid for all.
     for package in {path.parent for path in directory.glob("zzol_relay/**/*.py")}:
@@ -32,7 +47,6 @@ def check_out(commit: str, directory: Path) -> bool:
         compiled.mkdir(parents=True, exist_ok=True)
         (package / "__pycache__").symlink_to(compiled)
     link_dependencies(directory)
-    return True
 
 
 def link_dependencies(directory: Path) -> None:
@@ -46,9 +60,10 @@ def add_list(revision: str) -> Path:
         cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False,
     )  # fmt: skip
     commit = found.stdout.strip()
+    if not commit:
+        sys.exit(f"{revision!r} is no commit of this clone")
     with tempfile.TemporaryDirectory() as code:
-        if not commit or not check_out(commit, Path(code)):
-            sys.exit(f"{revision!r} is no commit of this clone")
+        check_out(commit, Path(code))
         # With -P, the modules beside the reader cannot hide others of the same name.
         reader = [sys.executable, "-P", Path(__file__).with_name("surface.py")]
         lines = subprocess.check_output(reader, cwd=code, env={**os.environ, "PYTHONPATH": code}, text=True)

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import jwt
-import pytest
 import requests
 from websockets.sync.client import ClientConnection, connect
 
 from tests.support.node import node_env
 from tests.support.processes import Child
+from tests.support.requirements import skip_or_fail
 
 API_KEY = "api-key-of-the-tests"
 TOKEN_KEY = "token-key-of-the-tests-with-32-bytes"
@@ -87,7 +87,7 @@ class Socket:
 def program(*command: object, directory: object = ".", **env: str) -> Child:
     """Start a program that is not Python. Without it the test is skipped; in CI it fails."""
     if shutil.which(str(command[0])) is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"{command[0]} is not installed")
+        skip_or_fail(f"{command[0]} is not installed")
     script = "import os, sys; os.dup2(1, 2); os.chdir(sys.argv[1]); os.execvp(sys.argv[2], sys.argv[2:])"
     return Child(script, str(directory), *map(str, command), env=node_env() | env)
 

@@ -51,8 +51,7 @@ def with_values_of_model(text, generated):
 
 
 def test_equal_values_keep_their_bytes(tmp_path):
-    if not check_out("1c9d467", tmp_path):
-        pytest.skip("this clone does not have release 1.4.0")
+    check_out("1c9d467", tmp_path)
     env = os.environ | {"PYTHONPATH": str(tmp_path)}
     package, released = json.loads(subprocess.check_output([sys.executable, "-P", __file__], env=env, timeout=100))
     assert package.startswith(str(tmp_path))

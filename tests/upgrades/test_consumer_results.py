@@ -255,8 +255,7 @@ def play(
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     code = tmp_path_factory.mktemp("release")
-    if not check_out(RELEASE, code):
-        pytest.skip(f"this clone does not have the commit {RELEASE}")
+    check_out(RELEASE, code)
     return code
 
 

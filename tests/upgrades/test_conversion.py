@@ -96,8 +96,7 @@ class Stored:
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory):
     code = tmp_path_factory.mktemp("676a3a6")
-    if not check_out("676a3a6", code):
-        pytest.skip("this clone does not have the commit 676a3a6")
+    check_out("676a3a6", code)
     with RedisServer() as server, redis.Redis.from_url(server.url) as client:
         env = {**ENV, "ZZOL_DATABASE_URL": f"sqlite:///{code}/old.db", "ZZOL_REDIS_URL": server.url}
         with Child(PEER, env={**env, "PYTHONPATH": str(code)}) as peer:
@@ -350,7 +349,7 @@ def test_it_can_be_killed_after_each_change(old_engine, settings, stored, redis_
 @pytest.mark.release
 @ON_ONE_DATABASE
 def test_after_a_later_release_has_migrated_and_run(old_engine, settings, stored, make_relay, tmp_path):
-    assert check_out("7b787d6", tmp_path)
+    check_out("7b787d6", tmp_path)
     env = {**ENV, "ZZOL_REDIS_URL": settings.redis_url, "PYTHONPATH": str(tmp_path)}
     script = tmp_path / "later.py"
     script.write_text(LATER_RELEASE)

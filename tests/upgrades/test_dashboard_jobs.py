@@ -13,8 +13,7 @@ pytestmark = [pytest.mark.upgrades, pytest.mark.release, pytest.mark.usefixtures
 
 @pytest.fixture
 def earlier(tmp_path, run_child, database_url, redis_server):
-    if not check_out("697cc3e0", tmp_path):
-        pytest.skip("this clone does not have the commit 697cc3e0")
+    check_out("697cc3e0", tmp_path)
     program = f"    import sys; sys.path.insert(0, {str(tmp_path)!r}){WORKER}"
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url, "ZZOL_DASHBOARD_PASSWORD": PASSWORD}
     return admin_of(run_child(program, "dashboard", "--port", "0", **env))

@@ -35,8 +35,7 @@ SERVER = """
 
 @pytest.mark.parametrize("commit", ["05d6208", "067412f"])
 async def test_they_get_json(commit, tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server):
-    if not check_out(commit, tmp_path):
-        pytest.skip(f"this clone does not have the commit {commit}")
+    check_out(commit, tmp_path)
     relay = make_relay(sqlite_engine, [Stream(name="room", groups=True)], start=False, redis_timeout=10)
     child = run_child(SERVER, str(port := free_port()), sqlite_url, redis_server.url, str(tmp_path))
     await asyncio.to_thread(answers, child, port)

@@ -26,8 +26,7 @@ EARLIER = """
 
 @pytest.mark.timeout(300)
 def test_beside_release_1_2(tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server, redis_client):
-    if not check_out("61feab7d", tmp_path):
-        pytest.skip("this clone does not have the commit 61feab7d")
+    check_out("61feab7d", tmp_path)
 
     def start_earlier(stream, count):
         run_child(EARLIER, sqlite_url, redis_server.url, stream, str(tmp_path))

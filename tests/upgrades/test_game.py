@@ -96,8 +96,7 @@ async def play(url, page, client):
 async def test_rooms_and_seats_survive_and_the_page_says_to_reload(
     commit, tmp_path, engine, redis_server, redis_client, browser  # noqa: F811
 ):  # fmt: skip
-    if not check_out(commit, tmp_path):
-        pytest.skip(f"this clone does not have the commit {commit}")
+    check_out(commit, tmp_path)
     redis_client.set(LOCK, "held")
     old = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "game_server", "--migrate", "--shards", "2", "--rules", json.dumps(RULES),

@@ -21,8 +21,7 @@ pytestmark = [pytest.mark.upgrades, pytest.mark.release]
 async def test_9e4b595_sees_and_kicks_a_client_without_a_websocket(
     tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server
 ):
-    if not check_out("9e4b595", tmp_path):
-        pytest.skip("this clone does not have the commit 9e4b595")
+    check_out("9e4b595", tmp_path)
     port = free_port()
     child = run_child(GIVING_ORDERS, str(port), sqlite_url, redis_server.url, str(tmp_path))
     await asyncio.to_thread(answers, child, port)

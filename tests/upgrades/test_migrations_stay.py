@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.releases import COMMITS, ROOT
+from tests.support.releases import COMMITS, ROOT, has_commit, require_commit
 
 pytestmark = pytest.mark.upgrades
 
@@ -49,9 +49,10 @@ def test_no_revision_is_used_twice():
 @pytest.mark.parametrize("commit", [*sorted({"a060b0e", *COMMITS} - {"676a3a6"}), "origin/main"])
 def test_the_pins_are_those_of_the_releases(commit):
     """So it does not help to change a migration together with its line. The tables of 676a3a6 are converted instead."""
+    if commit == "origin/main" and not has_commit(commit):
+        pytest.skip("this repository has no remote branch origin/main")
+    require_commit(commit)
     names = git("ls-tree", "-r", "--name-only", commit, "migrations").decode().split()
-    if not names:
-        pytest.skip(f"this clone does not have {commit}")
     released = {name: digest(git("show", f"{commit}:{name}")) for name in names if "/versions/" in name}
     if commit == "origin/main":
         # It may be ahead of this branch.

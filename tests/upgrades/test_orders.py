@@ -37,8 +37,7 @@ SERVER = """
 async def test_orders_beside_an_earlier_release(
     tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server
 ):
-    if not check_out("05d6208", tmp_path):
-        pytest.skip("this clone does not have the commit 05d6208")
+    check_out("05d6208", tmp_path)
     child = run_child(SERVER, str(port := free_port()), sqlite_url, redis_server.url, str(tmp_path))
     await asyncio.to_thread(answers, child, port)
     ann = await Peer.open(f"ws://127.0.0.1:{port}")
@@ -79,8 +78,7 @@ GIVING_ORDERS = """
 async def test_orders_and_joins_beside_9e4b595(
     tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server
 ):
-    if not check_out("9e4b595", tmp_path):
-        pytest.skip("this clone does not have the commit 9e4b595")
+    check_out("9e4b595", tmp_path)
     child = run_child(GIVING_ORDERS, str(port := free_port()), sqlite_url, redis_server.url, str(tmp_path))
     await asyncio.to_thread(answers, child, port)
     relay = make_relay(sqlite_engine, [Stream(name="room")], start=False, redis_timeout=10)

@@ -78,8 +78,7 @@ LOAD = """
 def test_pickles_load_in_both_directions(tmp_path, run_child):
     release = tmp_path / "release"
     release.mkdir()
-    if not check_out(RELEASE, release):
-        pytest.skip(f"this clone does not have the commit {RELEASE}")
+    check_out(RELEASE, release)
     file = str(tmp_path / "pickle")
     for writer, reader in ((release, ROOT), (ROOT, release)):
         run_child(THINGS + DUMP, str(writer), str(writer), file).output()

@@ -46,8 +46,7 @@ def told(peer):
 async def test_presence_beside_an_earlier_release(
     commit, end, tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server, redis_client, monkeypatch
 ):
-    if not check_out(commit, tmp_path):
-        pytest.skip(f"this clone does not have the commit {commit}")
+    check_out(commit, tmp_path)
     monkeypatch.setattr(hub_registry, "LIFETIME_SECONDS", 3.0)
     relay = make_relay(sqlite_engine, [Stream(name="room", shards=2)], start=False, redis_timeout=10)
     async with relay, serving(relay, presence=True) as new, serving(relay, presence=True) as other:

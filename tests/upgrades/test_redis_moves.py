@@ -42,8 +42,7 @@ with relay(os.environ["RIGHT"]) as stuck:
 def test_a_deployment_that_the_release_has_left_stuck_heals(
     engine, make_relay, redis_server, redis_client, own_redis, run_child, tmp_path
 ):
-    if not check_out("5e3f4b7", tmp_path):
-        pytest.skip("this clone does not have release 1.0.0")
+    check_out("5e3f4b7", tmp_path)
     (tmp_path / "worker.py").write_text(WORKER)
     servers = {"RIGHT": redis_server.url, "WRONG": own_redis.url}
     url = engine.url.render_as_string(hide_password=False)

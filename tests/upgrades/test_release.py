@@ -16,7 +16,7 @@ from sqlalchemy import Engine, inspect, text
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.procedures import commit_one
 from tests.support.processes import ROOT, Child
-from tests.support.releases import link_dependencies
+from tests.support.releases import link_dependencies, require_commit
 from tests.support.streams import check_order, entries, outbox_rows, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Stream, migrate, sql_api
@@ -32,9 +32,8 @@ pytestmark = [pytest.mark.upgrades, pytest.mark.release, pytest.mark.timeout(240
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with the package of release 0.1, built from its commit."""
     home = tmp_path_factory.mktemp("release")
-    source = subprocess.run(["git", "archive", RELEASED_COMMIT], cwd=ROOT, capture_output=True, check=False)
-    if source.returncode:
-        pytest.skip(f"this clone does not have the commit of release 0.1, {RELEASED_COMMIT}")
+    require_commit(RELEASED_COMMIT)
+    source = subprocess.run(["git", "archive", RELEASED_COMMIT], cwd=ROOT, capture_output=True, check=True)
     (home / "source").mkdir()
     subprocess.run(["tar", "-x", "-C", home / "source"], input=source.stdout, check=True)
     # fmt: off

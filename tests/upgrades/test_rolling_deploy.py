@@ -66,8 +66,7 @@ def by_channel(events):
 
 
 async def test_each_event_is_handled_once_and_in_order(tmp_path, engine, redis_server, redis_client, run_child):
-    if not check_out(RELEASE, tmp_path):
-        pytest.skip(f"this clone does not have the commit {RELEASE}")
+    check_out(RELEASE, tmp_path)
     servers = {"DATABASE_URL": engine.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
     old = Version(run_child(PEER, "old", PYTHONPATH=str(tmp_path), **servers), tmp_path)
     new = Version(run_child(PEER, "new", PYTHONPATH=str(ROOT), **servers), ROOT)

@@ -26,8 +26,7 @@ pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(300)]
 @pytest.fixture(scope="module", params=COMMITS)
 def released(request, tmp_path_factory):
     code = tmp_path_factory.mktemp("release")
-    if not check_out(request.param, code):
-        pytest.skip(f"this clone does not have the commit {request.param}")
+    check_out(request.param, code)
     return code
 
 

@@ -11,6 +11,7 @@ from sqlalchemy import NullPool, create_engine, event, make_url, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
+from tests.support.requirements import require_mysqlclient
 from tests.support.tls_matrix import CIPHER, LEAKY_DRIVERS, compare, outcome_of, read_cipher
 from zzol_relay import ConfigurationError, Settings
 from zzol_relay.base.database.connections.connection import Database
@@ -37,11 +38,17 @@ def own_cipher(engine):
 
 @LEAKY_DRIVERS
 @pytest.mark.parametrize(
-    "driver", [pytest.param("pymysql", marks=pytest.mark.release), "mysqldb", "aiomysql", "asyncmy"]
+    "driver",
+    [
+        pytest.param("pymysql", marks=pytest.mark.release),
+        pytest.param("mysqldb", marks=pytest.mark.variant),
+        "aiomysql",
+        "asyncmy",
+    ],
 )
 def test_the_relay_is_as_strict_as_the_engine(driver, certificate_servers, tls_ways):
     if driver == "mysqldb":
-        pytest.importorskip("MySQLdb")
+        require_mysqlclient()
 
     def connect_both(url, way):
         arguments = dict(way)

@@ -4,6 +4,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 from sqlalchemy.exc import OperationalError
 
+from tests.support.requirements import require_mysqlclient
 from tests.support.tls_matrix import LEAKY_DRIVERS, read_cipher
 
 pytestmark = [pytest.mark.release, LEAKY_DRIVERS]
@@ -25,10 +26,10 @@ STRICT = [
 ]
 
 
-@pytest.fixture(params=["pymysql", "mysqldb"])
+@pytest.fixture(params=["pymysql", pytest.param("mysqldb", marks=pytest.mark.variant)])
 def driver(request):
     if request.param == "mysqldb":
-        pytest.importorskip("MySQLdb")
+        require_mysqlclient()
     return request.param
 
 

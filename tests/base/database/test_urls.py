@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.cli import run_cli
 from tests.support.ports import NOBODY
+from tests.support.requirements import require_mysqlclient
 from tests.support.tls import Authority
 from zzol_relay import ConfigurationError, Settings, Stream
 from zzol_relay.base.database.connections.connection import Database
@@ -32,10 +33,10 @@ def plain_server():
         yield server
 
 
-@pytest.fixture(params=["pymysql", "mysqldb", "aiomysql", "asyncmy"])
+@pytest.fixture(params=["pymysql", pytest.param("mysqldb", marks=pytest.mark.variant), "aiomysql", "asyncmy"])
 def driver(request):
     if request.param == "mysqldb":
-        pytest.importorskip("MySQLdb")
+        require_mysqlclient()
     return request.param
 
 

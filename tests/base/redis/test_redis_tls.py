@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import re
 import secrets
 from collections.abc import Callable, Iterator
@@ -13,6 +12,7 @@ import pytest
 import redis
 
 from tests.support.outbox import record
+from tests.support.requirements import skip_or_fail
 from tests.support.streams import statuses, values
 from tests.support.tls import Authority
 from tests.support.waiting import until
@@ -47,9 +47,7 @@ def tls_redis(authority: Authority) -> Iterator[RedisServer]:
         server = RedisServer(config=config).start()
     except EmbeddedServiceError as error:
         # Some builds of Redis have no TLS.
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(error))
+        skip_or_fail(str(error))
     with server:
         yield server
 

@@ -10,6 +10,7 @@ from loadtest.harness.replication import ReplicatedDatabase
 from tests.support.backups import undone
 from tests.support.consumers import KEY, ORDERS, Effects, group_is_done, order, record, write
 from tests.support.databases import TABLES
+from tests.support.requirements import skip_or_fail
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Settings
@@ -27,7 +28,7 @@ def servers(request, _relays):
     try:
         replicated = ReplicatedDatabase(request.param)
     except EmbeddedServiceError as error:
-        pytest.skip(str(error))
+        skip_or_fail(str(error))
     with replicated:
         yield replicated
         _relays.close()
