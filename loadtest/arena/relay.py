@@ -25,8 +25,6 @@ from loadtest.arena.game import Move, State, step
 from zzol_relay import Relay, Stream
 from zzol_relay.hub import Client, Hub, Member
 
-_RETENTION_SECONDS = 10
-
 
 async def _on_websockets(hub: Hub, port: int, stopped: asyncio.Event) -> None:
     async with serve(hub.websocket_handler, "127.0.0.1", port, **hub.websocket_options):
@@ -43,7 +41,7 @@ async def _under_uvicorn(hub: Hub, port: int) -> None:
 async def _main(web_server: str, port: str, redis_url: str, stream: str, ticks_per_second: str) -> None:
     engine = create_engine(os.environ["ZZOL_DATABASE_URL"])
     input_stream = f"{stream}_inputs"
-    streams = [Stream(name=name, retention=_RETENTION_SECONDS) for name in (stream, input_stream)]
+    streams = [Stream(name=name, retention="10s") for name in (stream, input_stream)]
     relay = Relay(engine, streams, redis_url=redis_url)
     game = Game(
         state=State,
