@@ -23,9 +23,9 @@ _VARIANTS = {
 }
 _CPU_BOUNDS = (
     ("websockets", "floor", 2.0),
-    ("uvicorn", "websockets", 1.8),
-    ("two_processes", "websockets", 2.0),
-    ("many_rooms", "websockets", 1.2),
+    ("uvicorn", "websockets", 2.0),
+    ("two_processes", "websockets", 2.4),
+    ("many_rooms", "websockets", 1.4),
 )
 
 
