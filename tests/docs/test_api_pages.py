@@ -1,5 +1,7 @@
 """docs/api is what the code says. The pages are made from the source, so these tests also ask the running code."""
 
+import ast
+import builtins
 import importlib
 import inspect
 import re
@@ -7,7 +9,9 @@ import re
 import pytest
 
 from tests.support import surface
-from tests.support.api_pages import FOLDER, pages
+from tests.support.api_docstrings import parse
+from tests.support.api_pages import FOLDER, documented_methods, pages
+from tests.support.api_source import exported
 from zzol_relay import Relay
 
 pytestmark = pytest.mark.docs
@@ -37,3 +41,39 @@ def test_the_relay_has_each_method_and_tool_with_all_parameters():
     for name, method in methods.items():
         for parameter in inspect.signature(method).parameters:
             assert re.search(rf"\b{parameter}\b", sections[f"Relay.{name}"]), (name, parameter)
+
+
+def docstrings():
+    """Each public class, function and method, as its running object and its parsed docstring."""
+    for suffix in surface.MODULES:
+        module = importlib.import_module(f"zzol_relay{suffix}")
+        for each in exported(module.__name__):
+            thing = getattr(module, each.name)
+            yield thing, parse(each.docstring)
+            if isinstance(each.node, ast.ClassDef):
+                for method in documented_methods(each):
+                    yield getattr(thing, method.name), parse(method.docstring)
+
+
+def test_a_list_of_arguments_names_those_of_the_signature_in_order():
+    listing = [(thing, docstring) for thing, docstring in docstrings() if docstring.arguments]
+    assert len(listing) > 50
+    for thing, docstring in listing:
+        listed = [item.name.lstrip("*") for item in docstring.arguments]
+        if thing is Relay:
+            listed.remove("redis_url")  # One of **options.
+        assert listed == [name for name in inspect.signature(thing).parameters if name != "self"], thing
+
+
+def test_each_listed_exception_is_built_in_or_has_a_link():
+    listed = {item.name for _, docstring in docstrings() for item in docstring.raises}
+    linked = set(re.findall(r"(?m)^- \[(\w+)]\(", "\n".join(pages().values())))
+    assert "SchemaError" in listed
+    assert listed - linked - set(vars(builtins)) == set()
+
+
+def test_the_two_types_named_connection_link_to_their_own_classes():
+    made = pages()
+    assert "[Connection](https://docs.sqlalchemy.org/" in made["relay.md"]
+    assert "hub.md#connection" not in made["relay.md"]
+    assert "**connection** ([Connection](#connection))" in made["hub.md"]

@@ -1,10 +1,16 @@
-"""Makes the pages of docs/api from the signatures and docstrings: ``python -m tests.support.api_pages``."""
+"""Makes the pages of docs/api from the signatures and docstrings: ``python -m tests.support.api_pages``.
+
+Sphinx's autodoc would leave only directives in these files, and they must be readable in the repository too. The
+docstrings have the Google style, which editors and Sphinx's Napoleon also read.
+"""
 
 import ast
 import functools
 import re
 import textwrap
+from collections.abc import Sequence
 
+from tests.support.api_docstrings import Item, parse
 from tests.support.api_source import ROOT, Definition, bases, exported, find, members
 from tests.support.surface import MODULES, ONLY_RETURNED
 
@@ -57,12 +63,20 @@ _TOOLS = {
 _FIELDS_ELSEWHERE = {"Settings": "settings-of-a-relay", "Limits": "limits-of-the-hub"}
 """docs/reference/settings.md explains their fields, under these headings."""
 
+_SQLALCHEMY = "https://docs.sqlalchemy.org/en/20/"
+_SQLALCHEMY_TYPES = {
+    "Engine": "core/connections.html#sqlalchemy.engine.Engine",
+    "Connection": "core/connections.html#sqlalchemy.engine.Connection",
+    "SQLAlchemyError": "core/exceptions.html#sqlalchemy.exc.SQLAlchemyError",
+    "Session": "orm/session_api.html#sqlalchemy.orm.Session",
+    "AsyncEngine": "orm/extensions/asyncio.html#sqlalchemy.ext.asyncio.AsyncEngine",
+    "AsyncSession": "orm/extensions/asyncio.html#sqlalchemy.ext.asyncio.AsyncSession",
+}
+
 
 def pages() -> dict[str, str]:
     """The text of each file of docs/api, except index.md."""
-    names = [each for each in exported("zzol_relay") if each.name not in ("Relay", "__version__")]
-    errors = [each for each in names if each.name.endswith("Error") or each.name == "RetryLater"]
-    others = [each for each in names if each not in errors and each.module != _TELEMETRY]
+    errors, others = _errors_and_others()
     found = {
         "relay.md": _page("Relay", _every_day(), _entry(find("zzol_relay", "Relay")), _tools()),
         "names.md": _page("Events, streams and settings", _import_from("zzol_relay"), *map(_entry, others)),
@@ -75,7 +89,15 @@ def pages() -> dict[str, str]:
     }
     for file, (title, modules) in _MODULE_PAGES.items():
         found[file] = _page(title, *(_module(f"zzol_relay.{name}", has_heading=len(modules) > 1) for name in modules))
-    return found
+    return {file: text.replace(f"]({file}#", "](#") for file, text in found.items()}
+
+
+def _errors_and_others() -> tuple[list[Definition], list[Definition]]:
+    """The names of ``zzol_relay`` for errors.md, and those for names.md."""
+    names = [each for each in exported("zzol_relay") if each.name not in ("Relay", "__version__")]
+    errors = [each for each in names if each.name.endswith("Error") or each.name == "RetryLater"]
+    others = [each for each in names if each not in errors and each.module != _TELEMETRY]
+    return errors, others
 
 
 def _page(title: str, *parts: str) -> str:
@@ -101,7 +123,8 @@ def _every_day() -> str:
     return _paragraphs(
         "Import `Relay` from `zzol_relay`. Most applications need only these ten methods:",
         "\n".join(["| Method | Use it to |", "|---|---|", *rows]),
-        "They come first on this page. Tools for tests and [for operators](#tools-for-operators) come last.",
+        "They come first on this page, after the constructor, which takes your engine, the streams and `redis_url`."
+        " Tools for tests and [for operators](#tools-for-operators) come last.",
     )
 
 
@@ -131,7 +154,7 @@ def _entry(thing: Definition, level: int = 2) -> str:
     if isinstance(thing.node, ast.ClassDef):
         return _paragraphs(heading, *_class(thing), *_methods(thing, thing.name, level + 1))
     code = _signature(thing) if _is_function(thing) else _constant(thing)
-    return _paragraphs(heading, _code(code), _markdown(thing.docstring))
+    return _paragraphs(heading, _code(code), _explanation(thing))
 
 
 def _constant(thing: Definition) -> str:
@@ -158,9 +181,8 @@ def _class(owner: Definition) -> list[str]:
     head = f"class {owner.name}{_bases(owner)}"
     code = f"{head}:\n" + textwrap.indent("\n".join(lines), "    ") if lines else head
 
-    explained = [each for each in (*fields, *properties) if each.docstring]
-    notes = "\n".join(f"- `{each.name}`: {' '.join(_markdown(each.docstring).split())}" for each in explained)
-    return [_code(code), _markdown(owner.docstring), notes, elsewhere]
+    explained = [Item(each.name, None, each.docstring) for each in (*fields, *properties) if each.docstring]
+    return [_code(code), _explanation(owner, explained), elsewhere]
 
 
 def _bases(owner: Definition) -> str:
@@ -182,14 +204,18 @@ def _field(field: Definition) -> str:
     return f"{field.name}{annotation}{default}"
 
 
-def _methods(owner: Definition, prefix: str, level: int) -> list[str]:
+def documented_methods(owner: Definition) -> list[Definition]:
     """Methods without a docstring are for the relay itself."""
+    inside = members(owner, _public_names()).values()
+    public = [each for each in inside if not each.name.startswith("_") or each.name == "__call__"]
+    return [each for each in public if each.docstring and _is_function(each) and not _is_property(each)]
+
+
+def _methods(owner: Definition, prefix: str, level: int) -> list[str]:
     parts = []
-    for each in members(owner, _public_names()).values():
-        is_public = not each.name.startswith("_") or each.name == "__call__"
-        if is_public and each.docstring and _is_function(each) and not _is_property(each):
-            title = f"{prefix}()" if each.name == "__call__" else f"{prefix}.{each.name}"
-            parts += [f"{'#' * level} {title}", _code(_signature(each)), _markdown(each.docstring)]
+    for each in documented_methods(owner):
+        title = f"{prefix}()" if each.name == "__call__" else f"{prefix}.{each.name}"
+        parts += [f"{'#' * level} {title}", _code(_signature(each)), _explanation(each)]
     return parts
 
 
@@ -263,6 +289,108 @@ def _default(module: str, value: ast.expr) -> str:
     return "..." if text.startswith("_") else text
 
 
+# Arguments, results and exceptions
+
+
+def _explanation(thing: Definition, attributes: Sequence[Item] = ()) -> str:
+    """Its docstring, with a list for each section. ``attributes`` are those with docstrings of their own."""
+    docstring = parse(thing.docstring)
+
+    def named(item: Item, types: dict[str, str]) -> str:
+        name = item.name.replace("*", r"\*")
+        kind = item.type or types.get(item.name.lstrip("*"))
+        label = f"**{name}** ({_linked_type(thing.module, kind)})" if kind else f"**{name}**"
+        return _bullet(label, item.text)
+
+    def typed(kind: str, text: str) -> str:
+        return _bullet(_linked_type(thing.module, kind), text)
+
+    sections = {
+        "Parameters": [named(item, _argument_types(thing)) for item in docstring.arguments],
+        "Attributes": [named(item, _attribute_types(thing)) for item in (*docstring.attributes, *attributes)],
+        "Returns": [typed(_type(thing.module, thing.node.returns), docstring.returns)] if docstring.returns else [],
+        "Raises": [typed(item.name, item.text) for item in docstring.raises],
+    }
+    lists = [f"**{title}**\n\n" + "\n".join(bullets) for title, bullets in sections.items() if bullets]
+    return _paragraphs(_markdown(docstring.description, thing.name), *lists)
+
+
+def _bullet(label: str, text: str) -> str:
+    return f"- {label}: {' '.join(_markdown(text).split())}"
+
+
+def _argument_types(thing: Definition) -> dict[str, str]:
+    """By name. A class takes the arguments of its ``__init__``, or else its fields."""
+    if isinstance(thing.node, ast.ClassDef):
+        constructor = members(thing, _public_names()).get("__init__")
+        return _argument_types(constructor) if constructor else _attribute_types(thing)
+    arguments = [each for each in ast.walk(thing.node.args) if isinstance(each, ast.arg) and each.annotation]
+    return {each.arg: _type(thing.module, each.annotation) for each in arguments}
+
+
+def _attribute_types(owner: Definition) -> dict[str, str]:
+    types = {}
+    for each in members(owner, _public_names()).values():
+        if isinstance(each.node, ast.AnnAssign):
+            types[each.name] = _type(each.module, each.node.annotation)
+        elif _is_property(each):
+            types[each.name] = _type(each.module, each.node.returns)
+    return types
+
+
+# Links
+
+
+@functools.cache
+def _addresses() -> dict[str, str]:
+    """The page and heading of each public type, such as ``Hub``, and of its methods, such as ``Hub.send``."""
+    errors, others = _errors_and_others()
+    by_page = {"telemetry.md": exported(_TELEMETRY)}
+    for file, (_, modules) in _MODULE_PAGES.items():
+        by_page[file] = [each for name in modules for each in exported(f"zzol_relay.{name}")]
+    by_page |= {"relay.md": [find("zzol_relay", "Relay")], "names.md": others, "errors.md": errors}
+
+    found = {}
+    for file, things in by_page.items():
+        names = [each.name for each in things if each.name[0].isupper()]
+        classes = [each for each in things if isinstance(each.node, ast.ClassDef)]
+        names += [f"{each.name}.{method.name}" for each in classes for method in documented_methods(each)]
+        found |= {name: f"{file}#{name.replace('.', '').lower()}" for name in names}
+    return found
+
+
+def _linked_type(module: str, kind: str) -> str:
+    def linked(word: re.Match[str]) -> str:
+        name = word[0].strip("'")
+        # The hub has a Connection too.
+        if name in _SQLALCHEMY_TYPES and find(module, name) is None:
+            return f"[{name}]({_SQLALCHEMY}{_SQLALCHEMY_TYPES[name]})"
+        return f"[{name}]({_addresses()[name]})" if name in _addresses() else word[0]
+
+    # The signature above shows the limits of Annotated[int, Meta(le=1024)].
+    kind = re.sub(r"Annotated\[(\w+), Meta\(.*?\)]", r"\1", kind)
+    # Sphinx would give 'ack' typographic quotes.
+    kind = re.sub(r"'([a-z]\w*)'", r'`"\1"`', kind)
+    return re.sub(r"'\w+'|[\w.]+", linked, kind)
+
+
+def _linked_prose(text: str, own_name: str) -> str:
+    """Link the public names, and the paths of the manual's pages."""
+
+    def linked_name(literal: re.Match[str]) -> str:
+        name = literal[1].removesuffix("()")
+        is_linked = name in _addresses() and name != own_name and name not in _SQLALCHEMY_TYPES
+        return f"[{literal[0]}]({_addresses()[name]})" if is_linked else literal[0]
+
+    def linked_page(path: re.Match[str]) -> str:
+        page = (FOLDER.parent / path[1]).read_text(encoding="utf-8")
+        title = page.partition("\n")[0].removeprefix("# ")
+        return f"[{title}](../{path[1]}{path[2] or ''})"
+
+    text = re.sub(r"`([^`]+)`", linked_name, text)
+    return re.sub(r"(?<!\S)docs/([\w/-]+\.md)(#[\w-]+)?", linked_page, text)
+
+
 # From reStructuredText to Markdown
 
 
@@ -270,14 +398,14 @@ def _code(code: str) -> str:
     return f"```python\n{code}\n```"
 
 
-def _markdown(docstring: str) -> str:
+def _markdown(docstring: str, own_name: str = "") -> str:
     """Our docstrings use only ``literals``, lists, and indented code after two colons."""
     parts = re.split(r"::\n\n((?:(?: +.*)?(?:\n|$))+)", docstring)
     paragraphs = []
     for prose, code in zip(parts[::2], [*parts[1::2], ""], strict=True):
         # "For example::" keeps one colon, and "::" on a line of its own keeps none.
         keeps_colon = code and prose and not prose[-1].isspace()
-        paragraphs.append(prose.strip().replace("``", "`") + (":" if keeps_colon else ""))
+        paragraphs.append(_linked_prose(prose.strip().replace("``", "`"), own_name) + (":" if keeps_colon else ""))
         if code:
             paragraphs.append(_code(textwrap.dedent(code).strip()))
     return _paragraphs(*paragraphs)

@@ -114,6 +114,8 @@ def _members(path: str, cls: type) -> Iterator[str]:
         with contextlib.suppress(OSError):
             names.update(re.findall(r"\bself\.(\w+)(?=[,:].* = | = )", inspect.getsource(base)))
     described = " ".join(base.__doc__ or "" for base in family)
+    # The items of the sections "Args" and "Attributes".
+    listed = re.findall(r"(?m)^ +(\w+)(?: \(.+?\))?: ", described)
     for name in names:
         found = inspect.getattr_static(cls, name, None)
         line = f"attribute {path}.{name}"
@@ -127,7 +129,7 @@ def _members(path: str, cls: type) -> Iterator[str]:
             line = _function(f"{path}.{name}", getattr(cls, name), without_self=inspect.isfunction(found))
             yield line if inspect.getdoc(getattr(cls, name)) else Undocumented(line)
         else:
-            documented = f"`{name}`" in described or (isinstance(found, property) and found.__doc__)
+            documented = name in listed or f"`{name}`" in described or (isinstance(found, property) and found.__doc__)
             yield line if documented or issubclass(cls, Exception) else Undocumented(line)
 
 

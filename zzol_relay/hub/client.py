@@ -46,8 +46,14 @@ Identify = Callable[["Client"], Awaitable[Grant]]
 
 @with_old_names  # compat
 class Client:
-    """One connection. ``id`` is unique among all servers. ``members`` has its subscriptions by channel. Keep in
-    ``state`` whatever you like. ``transport`` is ``websocket``, ``http_stream``, ``sse`` or ``events``."""
+    """One connection.
+
+    Attributes:
+        id (str): Unique among all servers.
+        members (dict[str, Member]): Its subscriptions, by channel.
+        state (Any): Keep here whatever you like.
+        transport (str): ``websocket``, ``http_stream``, ``sse`` or ``events``.
+    """
 
     def __init__(self, id: str, connection: Connection, codec: Codec, limits: Limits, scheduler: HubScheduler) -> None:
         self.id = id
@@ -127,7 +133,15 @@ class Client:
         return self.connection.buffered + (0 if self._backlog is None else self._backlog.size)
 
     def disconnect(self, code: int = CloseCode.FORCE_DISCONNECT, reason: str = "") -> None:
-        """Close the connection. By default the client does not reconnect; ``CloseCode`` explains the codes."""
+        """Close the connection. By default the client does not reconnect.
+
+        Args:
+            code: From 3000 to 4999. ``CloseCode`` explains the codes.
+            reason: A text for the client, of up to 123 bytes.
+
+        Raises:
+            ValueError: The code is out of range, or the reason is too long.
+        """
         check_close_code(code, reason)
         self.close(code, reason)
 
@@ -358,11 +372,15 @@ class _Backlog:
 
 
 class Member:
-    """A ``client`` in a ``channel``, or one that asks to enter it.
+    """A client in a channel, or one that asks to enter it.
 
-    ``granted`` says whether a token allows the channel. ``data`` is what the client sent with its subscription.
-    ``channel_name`` is what the client calls the channel: in the default stream, it may leave the stream out.
-    ``by_server`` says that the server has made the subscription. Then ``granted`` is true.
+    Attributes:
+        client (Client): Its connection.
+        channel (str): The channel, with its stream.
+        channel_name (str): What the client calls the channel. In the default stream, it may leave the stream out.
+        granted (bool): Whether a token allows the channel.
+        data (Any): What the client sent with its subscription.
+        by_server (bool): Whether the server has made the subscription. Then ``granted`` is true.
     """
 
     def __init__(
@@ -450,7 +468,12 @@ class Member:
             client.write(frames)
 
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
-        """Remove it from the channel. Its connection stays, and it does not subscribe again by itself."""
+        """Remove it from the channel. Its connection stays, and it does not subscribe again by itself.
+
+        Args:
+            reason: A text for the client.
+            code: The code that the client sees, by default 2000. See docs/reference/client-protocol.md.
+        """
         if self.client._loop.hand_over(functools.partial(self.unsubscribe, reason, code=code)):
             return
         if self.subscribed and self.by_server and code == UnsubscribeCode.SUBSCRIBE_AGAIN:

@@ -24,11 +24,17 @@ PublishJson = Callable[[str, str, bytes, Completion, Fields], None]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Forward:
-    """Give this to ``Relay.hub()`` as ``publish``, to publish what members send to their channel, unchanged.
+    """Publishes what members send to their channel, unchanged. This costs much less than a callback.
 
-    This costs much less than a callback. The events have this ``type``; use one that your backend does not use, so that
-    clients cannot imitate its events. ``allow(member)`` says whether a member may publish; by default all may.
+    ::
+
+        relay.hub("room", tokens=tokens, publish=Forward())
+
     Each event has its member as its ``sender``. If the stream's inputs have a model, its data is that model's JSON.
+
+    Args:
+        type: The type of the events. Use one that your backend does not use, so that clients cannot imitate its events.
+        allow: ``allow(member)`` says whether a member may publish. By default all may.
     """
 
     type: str = "client"

@@ -73,16 +73,25 @@ _log = get_logger("zzol_relay.hub")
 
 @with_old_names  # compat
 class Hub:
-    """Serves WebSocket clients in the Centrifuge protocol. ``Relay.hub()`` creates it; use it with ``async with``.
+    """Serves WebSocket clients in the Centrifuge protocol. ``Relay.hub`` creates it.
 
-    Connect it to your server with ``websocket_handler`` (the websockets library), ``asgi`` (Starlette, FastAPI) or
-    ``serve`` (anything else). Use it on one event loop. ``len(hub)`` is the number of its connections.
+    ::
+
+        from websockets.asyncio.server import serve
+
+        async with relay, relay.hub("room", tokens=tokens) as hub:
+            async with serve(hub.websocket_handler, "127.0.0.1", 8000, **hub.websocket_options):
+                await hub.drain_on().wait()
+
+    Connect it to your server with ``Hub.websocket_handler`` (the websockets library), ``Hub.asgi`` (Starlette, FastAPI)
+    or ``Hub.serve`` (anything else). Use it on one event loop. ``len(hub)`` is the number of its connections.
 
     Any thread may call ``send``, ``Member.send``, ``Member.unsubscribe`` and ``Client.disconnect``. The loop then runs
     the calls in order. They raise ``RuntimeError`` while 10,000 calls of the hub, or of that client, wait for it.
 
-    ``http`` is an ASGI application for clients without a WebSocket: ``app.mount("/realtime", hub.http)``. It needs the
-    setting ``http_transports``.
+    Attributes:
+        http (ASGIApp): Serves clients without a WebSocket: ``app.mount("/realtime", hub.http)``. It needs the setting
+            ``http_transports``.
     """
 
     # old_names.attach() wraps the constructor: old calls go to compat.hub.methods.plain_rooms.
@@ -298,10 +307,15 @@ class Hub:
     async def drain(self, deadline: float = 10.0, *, batch: int | None = None, pause: float = 0.1) -> int:
         """Refuse new clients with 503, and close all others with 3001, so that they recover at another server.
 
-        ``batch`` clients are closed every ``pause`` seconds: by default 100, or enough to reach all in half of the
-        time. After ``deadline`` seconds the remaining ones are aborted; their number is returned.
-
         From now until the hub has stopped, ``relay.health()`` is not ready.
+
+        Args:
+            deadline: After this many seconds, the remaining clients are aborted.
+            batch: How many clients are closed at a time: by default 100, or enough to reach all in half of the time.
+            pause: Seconds between two batches.
+
+        Returns:
+            The number of aborted clients.
         """
         self.draining = True
         if self._running:
@@ -314,10 +328,16 @@ class Hub:
         return await close_all(self._clients.values(), deadline=deadline, batch=batch, pause=pause)
 
     def drain_on(self, *signals: signal.Signals, deadline: float = 10.0) -> DrainSignal:
-        """Drain at the first of ``signals`` (default: SIGTERM), then call the signal handler that was installed before,
-        such as uvicorn's. If there was none, use ``await hub.drain_on().wait()``.
+        """Drain at a signal, and then call the signal handler that was installed before, such as uvicorn's.
 
         Works in the main thread only. Elsewhere, for example under a test client, it logs a warning and does nothing.
+
+        Args:
+            *signals: The first of these starts the drain. The default is SIGTERM.
+            deadline: As in ``Hub.drain``.
+
+        Returns:
+            An object to wait on, if there was no handler before: ``await hub.drain_on().wait()``.
         """
         require_loop("hub.drain_on()")
         signals = signals or (signal.SIGTERM,)
@@ -360,7 +380,18 @@ class Hub:
 
     # old_names.attach() wraps asgi(): old calls go to compat.hub.methods.asgi.
     async def asgi(self, socket: asgi.AsgiSocket, *, identify: Identify | None = None) -> None:
-        """Serve a WebSocket of Starlette or FastAPI. Do not accept it before. ``serve`` explains ``identify``."""
+        """Serve a WebSocket of Starlette or FastAPI.
+
+        ::
+
+            @app.websocket("/ws")
+            async def connect(socket: WebSocket):
+                await hub.asgi(socket)
+
+        Args:
+            socket (WebSocket): The client's socket. Do not accept it before.
+            identify: As in ``Hub.serve``.
+        """
         refusal = self.admission(asgi.header(socket.scope, "origin"), asgi.header(socket.scope, "host") or "")
         if refusal is not None:
             await asgi.refuse(socket, *refusal)
@@ -389,12 +420,14 @@ class Hub:
         headers: Iterable[tuple[str, str]] = (),
         identify: Identify | None = None,
     ) -> None:
-        """Serve one client until it is gone. Call ``admission`` before you accept it.
+        """Serve one client until it is gone. Call ``Hub.admission`` before you accept it.
 
-        ``headers`` are all those of its handshake. The hub passes on the ones that ``Backend`` names.
-
-        ``await identify(client)`` replaces the connection's token, for example if a cookie says who the user
-        is. It returns a ``Grant``, or raises ``TokenError`` to refuse the client.
+        Args:
+            connection: The accepted WebSocket.
+            subprotocol: That of the handshake. ``centrifuge-protobuf`` chooses Protobuf, and anything else JSON.
+            headers: All headers of the handshake. The hub passes on the ones that ``Backend`` names.
+            identify: ``await identify(client)`` replaces the connection's token, for example if a cookie says who the
+                user is. It returns a ``Grant``, or raises ``TokenError`` to refuse the client.
         """
         codec = codec_of(binary=subprotocol == PROTOBUF_SUBPROTOCOL)
         client = self._make_client(connection, codec, "websocket", headers, identify)
@@ -433,7 +466,15 @@ class Hub:
             self._observe(HubClosed(reason))
 
     def admission(self, origin: str | None, host: str) -> tuple[int, str] | None:
-        """The HTTP status and text with which to refuse a handshake, or None to accept it."""
+        """Decide whether to accept a handshake.
+
+        Args:
+            origin: Its header ``Origin``, if it has one.
+            host: Its header ``Host``.
+
+        Returns:
+            The HTTP status and text with which to refuse it, or None to accept it.
+        """
         if self.draining:
             return self._refuse_handshake("draining", "the server restarts; come back")
         if not self._running:
@@ -481,7 +522,16 @@ class Hub:
     def send(self, channel: str, data: Any, *, latest: str | None = None) -> None:
         """Send a publication to the members on this server only. It has no offset, and is never recovered.
 
-        Use it for what each server computes itself, such as frames of an animation. ``latest``: see ``Relay.publish``.
+        ::
+
+            hub.send("room:ABCD", {"ball": [3, 4]}, latest="frame")
+
+        Use it for what each server computes itself, such as frames of an animation.
+
+        Args:
+            channel: The members' channel.
+            data: What they get.
+            latest: As in ``Relay.publish``.
         """
         room = self._rooms.get(self._rules.channel(channel))
         if room:
@@ -500,16 +550,32 @@ class Hub:
     # The clients of all servers. These raise BrokerError, and RefusedError for a channel that the hub does not serve.
 
     async def presence(self, channel: str) -> list[ClientInfo]:
-        """Who is in a channel, on all servers."""
+        """List who is in a channel, on all servers.
+
+        Args:
+            channel: The channel, as ``stream:key``.
+
+        Returns:
+            One item for each connection.
+
+        Raises:
+            RefusedError: The hub does not serve the channel.
+            BrokerError: Redis is unavailable.
+        """
         channel = self._rules.channel(channel)
         self._rooms.shard_of(channel)
         return list((await self._presence.of(channel)).clients.values())
 
     def watch_presence(self, listener: PresenceListener) -> None:
-        """Call ``listener(channel, joined, info)`` for each join and leave on any server. Needs ``presence=True``,
-        or ``Rules.joins`` for the stream.
+        """Call a function for each join and leave on any server.
 
         While Redis is unavailable, some may be missed or come twice. ``presence()`` is right again afterwards.
+
+        Args:
+            listener: Called as ``listener(channel, joined, info)``.
+
+        Raises:
+            ConfigurationError: No stream announces joins. Set ``presence=True``, or ``Rules.joins`` for the stream.
         """
         if not self._presence.public:
             raise ConfigurationError("joins and leaves are not announced: create the hub with presence=True")
@@ -518,12 +584,29 @@ class Hub:
     async def history(
         self, channel: str, limit: int = 0, since: tuple[int, str] | None = None, reverse: bool = False
     ) -> dict[str, Any]:
-        """The ``publications``, ``offset`` and ``epoch`` of a channel, as clients get them. Encode it with msgspec.
+        """Read the past publications of a channel, as clients get them.
 
-        There are at most ``Rules.history``, or else ``Limits.replay_entries``; ``limit=-1`` gives all. ``since`` is an
-        offset with its epoch. With ``Rules.per_user``, you get what a spectator gets.
+        ::
+
+            newest = await hub.history("room:ABCD", limit=10, reverse=True)
+
+        There are at most ``Rules.history``, or else ``Limits.replay_entries``. With ``Rules.per_user``, you get what a
+        spectator gets.
 
         In a durable stream this is one page of all that the outbox has. Ask again ``since`` its last offset.
+
+        Args:
+            channel: The channel, as ``stream:key``.
+            limit: The maximum number of publications. -1 gives all, and 0 only the position.
+            since: Begin after this offset, with its epoch.
+            reverse: Go from newer to older publications.
+
+        Returns:
+            The ``publications``, ``offset`` and ``epoch``. Encode it with msgspec.
+
+        Raises:
+            RefusedError: The hub does not serve the channel, is full, or cannot continue from ``since``.
+            BrokerError: The history could not be read in time.
         """
         channel = self._rules.channel(channel)
         epoch = since[1] if since else ""
@@ -536,9 +619,20 @@ class Hub:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
     async def position(self, channel: str, entry_id: str) -> tuple[int, str]:
-        """The offset and the epoch that clients see for an entry. Raises ``BrokerError``.
+        """Find the position that clients see for an entry.
 
         In a durable stream, direct events have no offset. You get the channel's last sequence.
+
+        Args:
+            channel: The entry's channel.
+            entry_id: Its id, as ``Relay.publish`` returns it.
+
+        Returns:
+            The offset and the epoch.
+
+        Raises:
+            RefusedError: The hub does not serve the channel.
+            BrokerError: The epoch could not be read in time.
         """
         channel = self._rules.channel(channel)
         shard = self._rooms.shard_of(channel)
@@ -563,9 +657,20 @@ class Hub:
         *,
         keep: Collection[str] = (),
     ) -> None:
-        """Close the connections of a ``user``, or the one of a ``client``, on all servers, except the clients ``keep``.
+        """Close the connections of a user, or one connection, on all servers.
 
-        They first get the events that were committed before. They may connect again; ``block`` prevents that.
+        They first get the events that were committed before. They may connect again; ``Hub.block`` prevents that.
+
+        Args:
+            user: The user whose connections to close.
+            client: The id of one connection.
+            code: From 3000 to 4999. ``CloseCode`` says after which codes clients reconnect.
+            reason: A text for the client, of up to 123 bytes.
+            keep: The ids of connections that stay open.
+
+        Raises:
+            ValueError: You named neither a user nor a client, or an argument is invalid.
+            BrokerError: Redis is unavailable.
         """
         check_close_code(code, reason)
         await self._directives.disconnect(user, client, int(code), reason, keep)
@@ -581,12 +686,30 @@ class Hub:
         since: tuple[int, str] | None = None,
         until: float | None = None,
     ) -> None:
-        """Subscribe the present connections of a ``user``, or one ``client``, on all servers.
+        """Subscribe the present connections of a user, or one connection, on all servers.
 
-        They get ``data``, and then a snapshot or else every event after this call, or after the offset and epoch
-        ``since``. Presence shows ``info``. The subscription ends at the Unix time ``until``. If you name the user, a
-        client that reconnects within a day keeps it, and recovers. If a connection turns out to be dead, the user's
+        ::
+
+            await hub.subscribe("room:ABCD", user="ann")
+
+        They get ``data``, and then a snapshot or else every event after this call. If you name the user, a client that
+        reconnects within a day keeps the subscription, and recovers. If a connection turns out to be dead, the user's
         next connections get the subscription in its place.
+
+        Args:
+            channel: The channel, as ``stream:key``.
+            user: The user whose connections to subscribe.
+            client: The id of one connection.
+            info: What presence shows.
+            data: What the clients get first.
+            since: Send the events after this offset and epoch, instead of those after this call.
+            until: The Unix time at which the subscription ends.
+
+        Raises:
+            RefusedError: The hub does not serve the channel, a rule or a block keeps the user out, or ``info`` or
+                ``data`` is too large.
+            ValueError: You named neither a user nor a client, or an argument is invalid.
+            BrokerError: Redis is unavailable.
         """
 
         async def position() -> tuple[int, str]:
@@ -598,26 +721,70 @@ class Hub:
         await self._directives.subscribe(channel, user, client, Options(info, data, until or 0.0), position)
 
     async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:
-        """Remove a ``user``, or one ``client``, from a channel on all servers.
+        """Remove a user, or one connection, from a channel on all servers.
 
-        They first get the events that were committed before. They may subscribe again; ``block`` prevents that.
+        They first get the events that were committed before. They may subscribe again; ``Hub.block`` prevents that.
+
+        Args:
+            channel: The channel, as ``stream:key``.
+            user: The user whose connections to remove.
+            client: The id of one connection.
+
+        Raises:
+            RefusedError: The hub does not serve the channel.
+            ValueError: You named neither a user nor a client.
+            BrokerError: Redis is unavailable.
         """
         await self._directives.unsubscribe(channel, user, client)
 
     async def block(self, user: User, channel: str | None = None, *, until: float | None = None) -> None:
-        """Kick a user from a ``channel``, or else from all servers, and keep the user out.
+        """Kick a user, and keep the user out.
 
-        Its clients first get the events that were committed before. The block ends at the Unix time ``until``, by
-        default after a day, or with ``unblock``. The subscriptions that ``subscribe`` has made there end for good.
+        ::
+
+            await hub.block("ann", "room:ABCD", until=time.time() + 600)
+
+        Its clients first get the events that were committed before. The subscriptions that ``Hub.subscribe`` has made
+        there end for good.
+
+        Args:
+            user: The user to block.
+            channel: Block the user only in this channel. By default, the user cannot connect to any server.
+            until: The Unix time at which the block ends, by default after a day. ``Hub.unblock`` ends it sooner.
+
+        Raises:
+            RefusedError: The hub does not serve the channel, or there are too many blocks.
+            ValueError: The user is empty, or ``until`` is not in the future.
+            BrokerError: Redis is unavailable.
         """
         await self._directives.block(user, channel, until)
 
     async def unblock(self, user: User, channel: str | None = None) -> None:
-        """End the block that was made with the same ``user`` and ``channel``."""
+        """End a block.
+
+        Args:
+            user: The user that you gave to ``Hub.block``.
+            channel: The channel that you gave to it, if any.
+
+        Raises:
+            RefusedError: The hub does not serve the channel.
+            ValueError: The user is empty.
+            BrokerError: Redis is unavailable.
+        """
         await self._directives.unblock(user, channel)
 
     async def refresh(self, user: User | None = None, client: str | None = None, *, until: float | None = None) -> None:
-        """Let the connections of a ``user``, or one ``client``, expire at the Unix time ``until``, or else never."""
+        """Change when the connections of a user, or one connection, expire.
+
+        Args:
+            user: The user whose connections to change.
+            client: The id of one connection.
+            until: The Unix time at which they expire. By default, they never do.
+
+        Raises:
+            ValueError: You named neither a user nor a client, or ``until`` is not in the future.
+            BrokerError: Redis is unavailable.
+        """
         await self._directives.refresh(user, client, until or 0.0)
 
 

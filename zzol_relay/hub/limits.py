@@ -52,7 +52,15 @@ def _set_state(limits: Limits, state: Sequence[object]) -> None:
 @with_stable_pickles
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Limits of a hub. Times are in seconds, sizes in bytes. Raises ``ConfigurationError`` if one is not positive."""
+    """Limits of a hub. Times are in seconds, sizes in bytes.
+
+    ::
+
+        relay.hub("room", tokens=tokens, limits=Limits(connections=5000))
+
+    Raises:
+        ConfigurationError: A limit is not positive.
+    """
 
     max_message: int = 128 * 1024
     """Size of a client's WebSocket message; a larger one closes it with 1009. After a reconnect, all subscriptions of a

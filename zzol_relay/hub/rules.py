@@ -26,9 +26,16 @@ _COMMANDS = ("publish", "presence", "history")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
-    """What clients may do in the channels of one stream: ``relay.hub(..., rules={"chat": Rules(presence=True)})``.
+    """What clients may do in the channels of one stream.
 
-    What you leave out is as for the whole hub. Raises ``ConfigurationError`` if a value is invalid.
+    ::
+
+        relay.hub("chat", tokens=tokens, rules={"chat": Rules(presence=True)})
+
+    What you leave out is as for the whole hub.
+
+    Raises:
+        ConfigurationError: A value is invalid.
     """
 
     subscribe: Subscribers | None = None

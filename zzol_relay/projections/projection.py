@@ -61,9 +61,18 @@ class ProjectionDefinition(Generic[S]):
 
 
 class Projection(Mapping[str, S]):
-    """The state of each channel of a stream, by the channel's key. Read it like a dict. See ``Relay.projection``.
+    """The state of each channel of a stream, by the channel's key. ``Relay.projection`` creates it.
 
-    It contains the shards that this process holds. ``errors`` counts how often your functions raised.
+    ::
+
+        async with relay, auctions:
+            change = await auctions.publish("auction:vase", "bid", {"price": 30})
+            print(change.outcome, auctions["vase"].price)
+
+    Read it like a dict. It contains the shards that this process holds.
+
+    Attributes:
+        errors (int): How often your functions raised, or returned a state that does not fit its type.
     """
 
     def __init__(
@@ -119,7 +128,11 @@ class Projection(Mapping[str, S]):
     async def start(self) -> Self:
         """Load the states, and keep them up to date. If Redis is unavailable, this returns, and they are loaded later.
 
-        Raises ``ConfigurationError`` if a snapshot was saved with another type of state.
+        Returns:
+            This projection.
+
+        Raises:
+            ConfigurationError: A snapshot was saved with another type of state.
         """
         if self._tasks:
             return self
@@ -200,18 +213,39 @@ class Projection(Mapping[str, S]):
         return all(shard.error is None for shard in self._shards.values())
 
     def now(self, key: str = "") -> int:
-        """Unix milliseconds by the clock of this channel's entries and timers, which is Redis's."""
+        """Read the clock of a channel's entries and timers, which is Redis's.
+
+        Args:
+            key: The channel's key.
+
+        Returns:
+            The time in Unix milliseconds.
+        """
         return self._shard(key).timers.clock.now()
 
     def position(self, key: str) -> str:
-        """The id of the last entry that was applied in this channel's shard; '' if this process does not hold it."""
+        """Find the last entry that was applied in a channel's shard.
+
+        Args:
+            key: The channel's key.
+
+        Returns:
+            The entry's id, or ``""`` if this process does not hold the shard.
+        """
         states = self._shard(key).states
         return "" if states is None else states.position
 
     def change(self, entry: Entry) -> Change[S] | None:
-        """What a recent entry did, or None if its outcome was empty. Use it in the ``render`` function of a hub.
+        """Look up what a recent entry did. Use it in the ``render`` function of a hub.
 
-        Raises ``LookupError`` if this process does not know.
+        Args:
+            entry: An entry of the projection's stream.
+
+        Returns:
+            The change, or None if its outcome was empty.
+
+        Raises:
+            LookupError: This process does not remember the entry.
         """
         states = self._shard(entry.key or "").states
         if states is None or not states.remembers(entry.id):
@@ -219,10 +253,22 @@ class Projection(Mapping[str, S]):
         return states.recent.get(entry.id)
 
     async def load(self, key: str, *, until: Callable[[S], object] | None = None, timeout: float = 5.0) -> S | None:
-        """The state of a channel. Loads its shard if this process does not hold it.
+        """Get the state of a channel. Loads its shard if this process does not hold it.
 
-        With ``until``, wait for a state for which it is true, because another process may be a moment ahead of this
-        one. After ``timeout`` seconds you get the state as it is, or ``BrokerUnavailableError`` if it is not loaded.
+        ::
+
+            auction = await auctions.load("vase", until=lambda auction: auction.sold)
+
+        Args:
+            key: The channel's key.
+            until: Wait for a state for which this is true, because another process may be a moment ahead of this one.
+            timeout: After this many seconds, you get the state as it is.
+
+        Returns:
+            The state, or None if the channel has none.
+
+        Raises:
+            BrokerUnavailableError: The shard was not loaded in time.
         """
         self._shard(key).use(key)
 
@@ -256,10 +302,22 @@ class Projection(Mapping[str, S]):
     async def publish(
         self, channel: str | Event, type: str = "", data: Any = None, *, timeout: float = 5.0
     ) -> Change[S]:
-        """Publish an event like ``Relay.publish``, wait until this process has applied it, and return what it did.
+        """Publish an event like ``Relay.publish``, and wait until this process has applied it.
 
-        ``BrokerUnavailableError`` means that the event was not published. ``PublishUncertainError`` means that it did
-        not come back within ``timeout`` seconds. At most ``request_limit`` calls wait at a time.
+        Args:
+            channel: A channel with a key in the projection's stream, or a whole ``Event``.
+            type: The event's type.
+            data: The event's data.
+            timeout: Seconds to wait for the event to come back. Loading its shard first may take as long again.
+
+        Returns:
+            What the event did.
+
+        Raises:
+            EventError: The event is invalid, or its channel is not one of this projection.
+            BrokerUnavailableError: The event was not published, for example because ``request_limit`` calls are already
+                waiting.
+            PublishUncertainError: The event did not come back in time.
         """
         event = complete(event_of(channel, type, data))
         key = event.key

@@ -21,7 +21,15 @@ Apply = Callable[[S | None, Entry], tuple[S | None, Any]]
 
 # Thousands are remembered, and each would make garbage collections longer.
 class Change(msgspec.Struct, Generic[S], frozen=True, gc=False):
-    """What the entry ``id`` did to the channel with this ``key``. ``apply`` returned ``state`` and ``outcome``."""
+    """What an entry did to the state of its channel.
+
+    Attributes:
+        id: The entry's id.
+        key: The channel's key.
+        before: The state before the entry.
+        state: The state that ``apply`` returned.
+        outcome: The outcome that ``apply`` returned.
+    """
 
     id: str
     key: str

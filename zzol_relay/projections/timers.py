@@ -35,10 +35,20 @@ _MAX_SLEEP_MS = 60_000
 
 
 class Timer(NamedTuple):
-    """Publish an event of this ``type`` and ``data`` at ``at``, in Unix milliseconds by Redis's clock.
+    """An event that a projection publishes later.
 
-    It goes to the channel of the state, or to the channel with the same key in another ``stream``. Two timers of a
-    channel are the same if all their fields are.
+    ::
+
+        def timers(auction):
+            return [] if auction.sold else [Timer(auction.ends, "ended")]
+
+    Two timers of a channel are the same if all their fields are.
+
+    Args:
+        at: When to publish it, in Unix milliseconds by Redis's clock.
+        type: The event's type.
+        data: The event's data.
+        stream: Send it to the channel with the same key in this stream. By default it goes to the state's channel.
     """
 
     at: int

@@ -84,24 +84,30 @@ TimeOfDay = Annotated[
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
-    """A stream: ``Stream(name="room", shards=4)`` holds the events of all channels ``room:...``.
+    """A stream holds the events of all channels that begin with its name.
 
-    ``shards``: how many Redis keys (partitions) share the load. Each channel is in one of them. To change the number
-    later, run ``zzol-relay reshard``.
+    ::
 
-    ``retention``: events are deleted from Redis after about this many seconds. 0 keeps them.
-
-    ``groups``: set this if consumers read the stream. Events then stay until all consumers have handled them.
-
-    ``durable``: WebSocket clients get their positions (offsets) from the outbox, so they can resume after Redis has
-    lost data.
-
-    ``keep``: retention in the database. The outbox keeps the events for this many seconds, if that is longer than the
-    setting ``retention``.
+        Stream(name="room", shards=4, retention="1h")  # room:ABCD, room:EFGH, ...
 
     The database remembers ``durable``, ``keep`` and ``retention``, and a process that leaves them out does not change
     them. To go back to the defaults, say ``durable=False``, ``keep=0`` and ``retention=600``. ``groups`` holds while a
     running process says so, for about ten minutes after that, and while the stream has a consumer group.
+
+    Args:
+        name (str): The part of a channel before the colon.
+        shards: How many Redis keys (partitions) share the load, up to 1024. Each channel with a key is in one of them.
+            To change the number later, run ``zzol-relay reshard``.
+        retention (float | str | timedelta): Events are deleted from Redis after about this many seconds, by default
+            600. 0 keeps them.
+        groups: Set this if consumers read the stream. Events then stay until all consumers have handled them.
+        durable: WebSocket clients get their positions (offsets) from the outbox, so they can resume after Redis has
+            lost data.
+        keep (float | str | timedelta | None): Retention in the database. The outbox keeps the events for this many
+            seconds, if that is longer than the setting ``retention``.
+
+    Raises:
+        ConfigurationError: A value is invalid.
     """
 
     name: StreamName

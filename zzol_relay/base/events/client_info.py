@@ -8,9 +8,13 @@ from msgspec import Struct
 
 
 class ClientInfo(Struct, frozen=True):
-    """A client in a channel. ``client`` is the id of its connection, and ``user`` is '' if it is anonymous.
+    """A client in a channel.
 
-    ``conn_info`` and ``chan_info`` are the ``info`` of its two tokens.
+    Attributes:
+        client: The id of its connection.
+        user: Its user, or ``""`` if it is anonymous.
+        conn_info: The ``info`` of its connection's token.
+        chan_info: The ``info`` of its subscription's token.
     """
 
     client: str

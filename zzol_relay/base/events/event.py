@@ -52,17 +52,25 @@ class Event:
 
         Event("room:ABCD", "created", {"host": "ann"})
 
-    ``channel`` is its address: ``room:ABCD`` is the key ``ABCD`` in the stream ``room``. Events of one channel stay in
-    order. Events of a channel without a key, such as ``room``, have no order.
+    ``Relay.record`` and ``Relay.publish_soon`` return the event with the fields that they have filled in. The fields
+    are checked when you record or publish it. Pass those after ``data`` by name.
 
-    ``data`` is any JSON value. Do not put secrets into it, because other systems read and store events.
-
-    ``record()`` and ``publish_soon()`` return the event with the fields that you left out: ``event_id``,
-    ``occurred_at`` (now), and for ``record()`` the next ``sequence`` of the channel. Set ``event_id`` if you may send
-    the event twice.
-
-    Only direct events can have ``bytes`` as data, ``latest``, a ``sender``, and ``tags``, which WebSocket clients get
-    with the event. ``Relay.publish`` explains the first three.
+    Args:
+        channel: Its address: ``room:ABCD`` is the key ``ABCD`` in the stream ``room``. Events of one channel stay in
+            order. Events of a channel without a key, such as ``room``, have no order.
+        type: What has happened: up to 128 ASCII letters, digits, ``.``, ``_`` and ``-``.
+        data: Any JSON value, or ``bytes`` in a direct event. Do not put secrets into it, because other systems read and
+            store events.
+        sequence: Its number in a channel with a key. By default, ``Relay.record`` takes the next one.
+        schema_version: The version of the data's format, from 1 to 65535.
+        event_id: By default a new id. Set it if you may send the event twice.
+        occurred_at: A time with a time zone. By default, the time at which you record or publish it.
+        correlation_id: An id that related events share.
+        causation_id: The id of the event that has caused this one.
+        traceparent: The W3C trace context.
+        latest: The "latest only" mark of ``Relay.publish``. Only for direct events.
+        sender: The client that has sent it. Only for direct events.
+        tags: WebSocket clients get these with the event. Only for direct events.
     """
 
     channel: str
@@ -101,13 +109,28 @@ class Event:
         return self.channel if self.ordered else str(self.event_id)
 
     def reply(self, type: str, data: Any = None, **changes: Any) -> Event:
-        """Make an answer to this event, in the same channel. Its ``causation_id`` is the id of this event.
+        """Make an answer to this event, in the same channel.
+
+        ::
+
+            await relay.publish(event.reply("seated", {"seat": 3}), once=True)
 
         The answer's id is derived from this event's id and ``type``. So if two processes answer, or one answers twice,
-        they make the same event, and ``publish(answer, once=True)`` adds it once. ``changes`` sets other fields.
+        they make the same event, and ``once=True`` adds it once.
 
         Two answers of one type have the same id, even with other data or in another channel. If you mean both, pass
         ``event_id=None``: each then gets a new id.
+
+        Args:
+            type: The answer's type.
+            data: The answer's data.
+            **changes: Other fields of the answer, such as ``channel``.
+
+        Returns:
+            The answer. Its ``causation_id`` is the id of this event.
+
+        Raises:
+            InvalidEventError: This event has no id yet.
         """
         if self.event_id is None:
             raise InvalidEventError(

@@ -76,10 +76,17 @@ class _NotValidYetError(TokenError):
 @with_old_names  # compat
 @dataclasses.dataclass(frozen=True, slots=True)
 class Grant:
-    """The claims of a valid token. ``expires`` is Unix time. ``Tokens.issue`` explains the rest.
+    """The claims of a valid token.
 
-    ``subs`` is like ``channels``, with the ``info`` and the ``data`` of each subscription. ``client`` is the id of
-    the only connection on which the token of a subscription works.
+    Args:
+        user: The user's id.
+        channel: The channel, if it is a token for one subscription.
+        allow: The channels and whole streams that the user may subscribe to.
+        expires: The Unix time at which it expires.
+        info: What presence shows to others.
+        channels: The server subscribes the connection to these.
+        subs: Like ``channels``, with the ``info`` and the ``data`` of each subscription.
+        client: The id of the only connection on which the token of a subscription works.
     """
 
     user: str
@@ -188,18 +195,27 @@ class _ClaimsEncoder(json.JSONEncoder):
 class Tokens:
     """Issues and checks tokens.
 
-    ``keys`` maps names of your choice to secrets of at least 32 bytes (HMAC), or to public RSA or EC keys in PEM form.
+    ::
+
+        tokens = Tokens({"2026-01": secret})
+        token = tokens.issue("ann", allow=["room:ABCD"])
+
     All keys are accepted, and the first secret signs. To rotate keys, put the new one first, and remove the old one
-    when its tokens have expired. A secret with a line end, a byte order mark or quotes around it is accepted with and
-    without them, and signs as it is.
+    when its tokens have expired. Give ``audience`` and ``issuer`` if your keys also sign tokens for other services.
 
-    ``jwks_url`` adds the public keys of a login service. A running hub fetches them, and keeps them up to date.
+    Args:
+        keys: Maps names of your choice to secrets of at least 32 bytes (HMAC), or to public RSA or EC keys in PEM form.
+            A secret with a line end, a byte order mark or quotes around it is accepted with and without them, and signs
+            as it is.
+        audience: The claim ``aud`` that a token must have. By default it is not checked.
+        issuer: The claim ``iss`` that a token must have. By default it is not checked.
+        leeway: Seconds by which clocks may differ.
+        jwks_url: Adds the public keys of a login service. A running hub fetches them, and keeps them up to date.
+        subscriptions: Whether the server subscribes a connection to the channels of the claims ``channels`` and
+            ``subs``. Otherwise these claims are ignored.
 
-    With ``subscriptions``, the server subscribes a connection to the channels of the claims ``channels`` and ``subs``.
-    Otherwise these claims are ignored.
-
-    Give ``audience`` and ``issuer`` if your keys also sign tokens for other services: only then are ``aud`` and ``iss``
-    checked. ``leeway`` (seconds) allows for clocks that differ. Raises ``ConfigurationError`` if a key is unusable.
+    Raises:
+        ConfigurationError: A key is unusable, or there is neither a key nor a ``jwks_url``.
     """
 
     # old_names.attach() wraps the constructor: old calls go to compat.hub.tokens.tokens.
@@ -236,11 +252,21 @@ class Tokens:
         info: Any = None,
         channels: Collection[str] = (),
     ) -> str:
-        """Issue a token with which ``user`` can connect for ``lifetime`` seconds.
+        """Issue a token with which a user can connect.
 
-        ``allow`` lists what the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as
-        ``chat``. With ``channel``, it is instead a token for one subscription. Presence shows ``info`` to others.
-        The server subscribes the connection to ``channels``, if its own ``Tokens`` have ``subscriptions=True``.
+        Args:
+            user: The user's id.
+            allow: What the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as ``chat``.
+            channel: Make a token for one subscription to this channel instead.
+            lifetime: Seconds until the token expires.
+            info: What presence shows to others.
+            channels: The server subscribes the connection to these, if its own ``Tokens`` have ``subscriptions=True``.
+
+        Returns:
+            The signed JWT.
+
+        Raises:
+            ConfigurationError: There is no secret to sign with, or ``allow`` or ``channels`` is a single string.
         """
         name = next((name for name, forms in self._keys.items() if isinstance(forms[0].key, bytes)), None)
         if name is None:
@@ -262,7 +288,18 @@ class Tokens:
         return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
 
     def check(self, token: str | None) -> Grant:
-        """Verify ``token`` and return its claims. Raises ``TokenExpiredError``, or ``TokenError`` for other faults."""
+        """Verify a token.
+
+        Args:
+            token: The JWT that a client has sent.
+
+        Returns:
+            Its claims.
+
+        Raises:
+            TokenExpiredError: It has expired.
+            TokenError: It is missing or invalid.
+        """
         if not token:
             raise TokenError("a token is missing")
         if len(token) > _MAX_LENGTH:

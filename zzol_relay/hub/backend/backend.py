@@ -35,10 +35,16 @@ _KINDS: dict[str, Any] = {
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Backend:
-    """The URLs at which your backend decides: ``relay.hub(..., backend=Backend(rpc=url, secret=secret))``.
+    """The URLs at which your backend decides.
 
-    Requests and answers are those of Centrifugo's proxies. docs/clients/backend.md describes them. Raises
-    ``ConfigurationError`` if a value is invalid.
+    ::
+
+        relay.hub("room", tokens=tokens, backend=Backend(rpc=url, secret=secret))
+
+    Requests and answers are those of Centrifugo's proxies. See docs/clients/backend.md.
+
+    Raises:
+        ConfigurationError: A value is invalid.
     """
 
     secret: str = dataclasses.field(repr=False)

@@ -25,14 +25,20 @@ class _Sequence(enum.IntEnum):
 @with_old_names  # compat
 @dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state of a room, for a client that cannot recover. The client gets ``data``, and then every later event.
+    """The state of a room, for a client that cannot recover.
 
     ``Snapshot(data)`` is right for state in memory that a subscription or a projection of this process keeps.
     ``Relay.snapshot()`` makes one from the database.
 
-    ``id``: the state has every entry of the shard up to this one, and no later one. By default that is the last entry
-    that this process had read when the hub called you. ``sequence``: it also has all recorded events up to this one.
-    Give it if you know it, also if it is 0: without it, the repair of a loss in Redis may need new snapshots.
+    Args:
+        data: The state. The client gets it, and then every later event.
+        id: The state has every entry of the shard up to this one, and no later one. By default that is the last entry
+            that this process had read when the hub called you.
+        sequence: The state also has all recorded events up to this one. Give it if you know it, also if it is 0:
+            without it, the repair of a loss in Redis may need new snapshots.
+
+    Raises:
+        ValueError: ``id`` is not the id of an entry.
     """
 
     data: Any

@@ -98,10 +98,17 @@ class UnsubscribeCode(IntEnum):
 
 
 class RefusedError(RelayError):
-    """Raise this in a callback to refuse a client's command. The client sees ``message``.
+    """Raise this in a callback to refuse a client's command.
 
-    ``code`` is 103 (permission denied), or one of your own from 400 to 1999. After a ``temporary`` error, clients
-    repeat a subscription by themselves. In ``publish`` and ``rpc``, set it only if the command has had no effect.
+    ::
+
+        raise RefusedError("it is not your turn", 409)
+
+    Args:
+        message: The text that the client sees.
+        code: 103 (permission denied), or one of your own from 400 to 1999.
+        temporary: Whether clients repeat a subscription by themselves. In ``publish`` and ``rpc``, set it only if the
+            command has had no effect.
     """
 
     def __init__(self, message: str, code: int = ErrorCode.PERMISSION_DENIED, *, temporary: bool = False) -> None:

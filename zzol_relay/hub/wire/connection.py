@@ -17,10 +17,15 @@ def select_subprotocol(offered: Sequence[str]) -> str | None:
 class Frames:
     """Encoded messages, in order. They are prepared once, however many connections get them.
 
-    Send each of the ``messages`` as one WebSocket message, ``binary`` or text. ``wire`` has them as frames, for
-    connections without extensions. ``kinds`` marks the "latest only" messages by their index.
-
     The protocol allows several messages in one frame, but centrifuge-js before 5.8 may then mix up their order.
+
+    Args:
+        messages: Send each of these as one WebSocket message.
+        binary: Whether they are binary messages, or text.
+        kinds: Marks the "latest only" messages by their index.
+
+    Attributes:
+        wire (bytes): The messages as frames, for connections without extensions.
     """
 
     __slots__ = ("binary", "kinds", "messages", "wire")

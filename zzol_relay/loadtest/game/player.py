@@ -68,7 +68,15 @@ class Device:
 class Player:
     """A simulated player. ``zzol-relay loadtest`` passes it to ``join`` and ``play`` of your file.
 
-    Its methods raise ``zzol_relay.hub.RefusedError`` if the game refuses, and ``ConnectionError`` without an answer.
+    ::
+
+        async def play(player):
+            with player.step("roll"):
+                await player.rpc("roll")
+                await player.wait_for("rolled")
+
+    Its methods raise ``RefusedError`` of ``zzol_relay.hub`` if the game refuses, and ``ConnectionError`` without an
+    answer. Those that need the WebSocket raise ``RuntimeError`` before ``Player.enter``.
     """
 
     name: str
@@ -108,13 +116,39 @@ class Player:
         self._own_cookies = value
 
     async def request(self, method: str, path: str, *, json: Any = None, form: Mapping[str, str] | None = None) -> Any:
-        """Send an HTTP request to the host of ``--target``, or to a whole URL. Returns the answer's JSON or text."""
+        """Send an HTTP request. Redirects are not followed.
+
+        ::
+
+            room = await player.request("POST", "/rooms", json={"host": player.name})
+
+        Args:
+            method: The HTTP method.
+            path: A path on the host of ``--target``, or a whole URL.
+            json: A body to send as JSON.
+            form: A body to send as a form.
+
+        Returns:
+            The answer's JSON or text.
+
+        Raises:
+            RefusedError: The status is 307, 308, or 400 and above. The error's ``code`` has it.
+            ConnectionError: There was no answer.
+        """
         is_move = method.upper() not in _READING_METHODS
         answer = self._device.browser.request(method, path, self.headers, json, form, self._count_redirect)
         return await self._send(answer, is_move=is_move)
 
     async def enter(self, channel: str, token: str = "") -> Any:
-        """Leave all channels, connect with this token, and subscribe. Returns the snapshot, or None."""
+        """Leave all channels, connect, and subscribe to a channel.
+
+        Args:
+            channel: The channel to subscribe to.
+            token: The connection's token.
+
+        Returns:
+            The snapshot, or None.
+        """
         if not isinstance(channel, str) or not isinstance(token, str):
             raise TypeError(f"enter() takes two strings, not {type(channel).__name__} and {type(token).__name__}")
         device = self._device
@@ -135,9 +169,14 @@ class Player:
         return await device.connection.open()
 
     async def subscribe(self, channel: str, token: str = "") -> Any:
-        """Subscribe to one more channel, on the connection of ``enter``. Returns the snapshot, or None.
+        """Subscribe to one more channel, on the connection of ``Player.enter``.
 
-        If the connection's token does not allow the channel, pass a token for this channel.
+        Args:
+            channel: The channel to subscribe to.
+            token: A token for this channel, if the connection's token does not allow it.
+
+        Returns:
+            The snapshot, or None.
         """
         if not isinstance(channel, str) or not isinstance(token, str):
             raise TypeError(f"subscribe() takes two strings, not {type(channel).__name__} and {type(token).__name__}")
@@ -150,7 +189,8 @@ class Player:
     async def reconnect(self) -> bool:
         """Reconnect to all channels. ``wait_for`` then gets the events that the player has missed.
 
-        Returns False if the server could not recover them, so that a real client would load its state again.
+        Returns:
+            False if the server could not recover them, so that a real client would load its state again.
         """
         connection = self._connection()
         await connection.connect()
@@ -159,17 +199,33 @@ class Player:
         return connection.has_recovered
 
     async def publish(self, data: Any, *, channel: str | None = None) -> None:
-        """Send data to the hub's callback ``publish``, and wait for its answer. ``channel`` is as in ``wait_for``."""
+        """Send data to the hub's callback ``publish``, and wait for its answer.
+
+        Args:
+            data: What the callback gets.
+            channel: As in ``Player.wait_for``.
+        """
         await self._send(self._connection().publish(data, channel))
 
     async def rpc(self, method: str, data: Any = None) -> Any:
-        """Call the hub's callback ``rpc``, and return its answer."""
+        """Call the hub's callback ``rpc``.
+
+        Args:
+            method: The name of the call.
+            data: Its data.
+
+        Returns:
+            The callback's answer.
+        """
         return await self._send(self._connection().rpc(method, data))
 
     async def send(self, data: Any) -> None:
         """Send data to the hub's callback ``send``. There is no reply, so the player does not learn of a refusal.
 
         It waits only while the player reconnects, or while its socket's buffer is full.
+
+        Args:
+            data: What the callback gets.
         """
         device = self._device
         if device.connection is None:
@@ -188,22 +244,46 @@ class Player:
     async def wait_for(
         self, type: str | None, where: Callable[[Any], object] | None = None, *, channel: str | None = None
     ) -> Any:
-        """Return the data of the next event of this type for which ``where(data)`` is true. Others are skipped.
+        """Wait for the next matching event of a channel. Its other events are skipped.
 
-        It waits in the channel of ``enter``. Name another ``channel`` if you or the server have subscribed the player
-        to it, such as its personal channel. The events of its other channels are kept.
+        ::
 
-        Once a step has sent something, events from before that do not count. Messages of ``member.send()`` have the
-        type None. Raises ``TimeoutError`` after ``--patience`` seconds.
+            roll = await player.wait_for("rolled", lambda data: data["player"] == player.name)
+
+        Once a step has sent something, events from before that do not count. The events of the player's other channels
+        are kept.
+
+        Args:
+            type: The event's type. Messages of ``Member.send`` have the type None.
+            where: Take only an event for which ``where(data)`` is true.
+            channel: By default the channel of ``Player.enter``. Name another if you or the server have subscribed the
+                player to it, such as its personal channel.
+
+        Returns:
+            The event's data.
+
+        Raises:
+            TimeoutError: No such event came within ``--patience`` seconds.
+            ConnectionError: None came and the player was disconnected meanwhile, or it was told to load its state
+                again.
         """
         return await self._connection().wait_for(type, where, channel)
 
     def watch(self, function: Callable[[Any], object]) -> None:
-        """Call ``function(data)`` for each snapshot, event and message that the player gets from now on.
+        """Call a function for each snapshot, event and message that the player gets from now on.
 
-        It sees all channels, also what ``wait_for`` skips, and the new snapshot after a break. So it can keep the
-        player's state, and check that no private data arrives. If it raises or returns False, the run fails.
-        A later call replaces the function.
+        ::
+
+            player.watch(lambda data: "deck" not in data)
+
+        It sees all channels, also what ``Player.wait_for`` skips, and the new snapshot after a break. So it can keep
+        the player's state, and check that no private data arrives. A later call replaces the function.
+
+        Args:
+            function: Called as ``function(data)``. If it raises or returns False, the run fails.
+
+        Raises:
+            TypeError: The function is async.
         """
         if not callable(function) or inspect.iscoroutinefunction(function):
             raise TypeError(_NOT_ASYNC)
@@ -211,7 +291,14 @@ class Player:
 
     @contextlib.contextmanager
     def step(self, name: str) -> Iterator[None]:
-        """Measure a ``with`` block. The report has a row for each name. A block that raises counts as failed."""
+        """Measure a ``with`` block. A block that raises counts as failed.
+
+        Args:
+            name: The step's row in the report.
+
+        Raises:
+            ValueError: There are too many different names. Leave rooms and players out of them.
+        """
         shared = self._shared
         shared.steps.add(name)
         if len(shared.steps) > _MAX_STEPS:
