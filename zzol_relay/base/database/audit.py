@@ -82,7 +82,11 @@ class AuditStore:
 
     def reaches_back(self, since: datetime, among: int) -> bool:
         """Whether the ``among`` newest entries include all that were written since this time."""
-        return all(row.at < since for row in self._entry_before_newest(among))
+        c = self._t.c
+        newest_first = select(c.at).where(self._is_entry).order_by(c.id.desc()).limit(1)
+        # The first query needs no scan. But job records take ids too, so only the second is exact.
+        candidates = (newest_first.where(c.id <= self.last_id() - among), newest_first.offset(max(0, among)))
+        return any(all(row.at < since for row in self._db.read("audit", older)) for older in candidates)
 
     def last_id(self) -> int:
         """The id of the newest row; 0 if there is none."""
@@ -92,10 +96,10 @@ class AuditStore:
     def about(self, event_id: uuid.UUID, among: int = 10_000) -> list[AuditEntry]:
         """The entries that name this event, oldest first, among the ``among`` newest."""
         t = self._t
-        older = self._entry_before_newest(among)
-        above = older[0].id if older else 0
-        named = (t.c.id > above, func.instr(t.c.detail, str(event_id).encode()) > 0)
-        found = self._read(select(t).where(*named).order_by(t.c.id))
+        is_named = func.instr(t.c.detail, str(event_id).encode()) > 0
+        newest = select(t.c.id, is_named).where(self._is_entry).order_by(t.c.id.desc()).limit(max(0, among))
+        ids = [id for id, has_name in self._db.read("audit", newest) if has_name]
+        found = self._read(select(t).where(t.c.id.in_(ids)).order_by(t.c.id)) if ids else []
         return [entry for entry in found if str(event_id) in entry.detail.get("event_ids", ())]
 
     def write(self, *, actor: str, action: str, affected: int, detail: Mapping[str, Any]) -> None:
@@ -118,12 +122,6 @@ class AuditStore:
         ids = [row.id for row in self._db.read("audit", of_job)]
         records = self._read(select(self._t).where(c.id.in_(ids)).order_by(c.id)) if ids else []
         return {record.action: record for record in records}
-
-    def _entry_before_newest(self, among: int) -> Sequence[Any]:
-        """The ``id`` and ``at`` of the entry that precedes the ``among`` newest: one row, or none."""
-        c = self._t.c
-        newest_first = select(c.id, c.at).where(self._is_entry).order_by(c.id.desc())
-        return self._db.read("audit", newest_first.offset(max(0, among)).limit(1))
 
     def _read(self, chosen: Select[Any]) -> list[AuditEntry]:
         rows = self._db.read("audit", chosen)
