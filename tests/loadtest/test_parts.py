@@ -212,8 +212,8 @@ def test_a_comparison_counts_lost_invented_and_duplicated_events():
 
 def documented() -> list[list[str]]:
     found = []
-    for page in (ROOT / "loadtest/README.md", ROOT / "README.md", ROOT / "docs/reference/performance.md"):
-        for line in page.read_text().splitlines():
+    for page in ("loadtest/README.md", "loadtest/bench/README.md", "README.md", "docs/reference/performance.md"):
+        for line in (ROOT / page).read_text().splitlines():
             line = line.strip().strip("`").split("`")[0]
             if line.startswith("python -m loadtest "):
                 found.append(shlex.split(line.replace("NAME", "commit").split(" [")[0])[3:])
