@@ -277,6 +277,8 @@ def _type(module: str, annotation: ast.expr) -> str:
         return _type(f"zzol_relay.{package}", ast.Name(word[2]))
 
     text = re.sub(r"(?<![\w.'])\w+", written_out, ast.unparse(annotation))
+    # The docstrings give the limits of Annotated[int, Meta(le=1024)] in words.
+    text = re.sub(r"Annotated\[(\w+), Meta\(.*?\)]", r"\1", text)
     return re.sub(r"\b(hubs|projections)\.(\w+)", without_package, text)
 
 
@@ -367,8 +369,6 @@ def _linked_type(module: str, kind: str) -> str:
             return f"[{name}]({_SQLALCHEMY}{_SQLALCHEMY_TYPES[name]})"
         return f"[{name}]({_addresses()[name]})" if name in _addresses() else word[0]
 
-    # The signature above shows the limits of Annotated[int, Meta(le=1024)].
-    kind = re.sub(r"Annotated\[(\w+), Meta\(.*?\)]", r"\1", kind)
     # Sphinx would give 'ack' typographic quotes.
     kind = re.sub(r"'([a-z]\w*)'", r'`"\1"`', kind)
     return re.sub(r"'\w+'|[\w.]+", linked, kind)

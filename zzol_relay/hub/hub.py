@@ -515,7 +515,14 @@ class Hub:
         return tuple(self._clients.values())
 
     def members(self, channel: str) -> tuple[Member, ...]:
-        """The members of a channel on this server."""
+        """List the members of a channel.
+
+        Args:
+            channel: The channel, as ``stream:key``.
+
+        Returns:
+            Only the members on this server. ``Hub.presence`` covers all servers.
+        """
         return self._rooms.members(self._rules.channel(channel))
 
     # old_names.attach() wraps send(): old calls go to compat.hub.methods.send.

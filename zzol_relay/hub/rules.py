@@ -49,7 +49,7 @@ class Rules:
     record_joins: str | None = None
     """The stream in which joins and leaves are recorded as events, also if this server is killed."""
     history: HistorySize | None = None
-    """The maximum number of publications that a client can recover, or find in the history."""
+    """The maximum number of publications that a client can recover, or find in the history. At most 1,000,000."""
     without_subscription: Collection[str] = ()
     """Which of ``publish``, ``presence`` and ``history`` a client may use without subscribing. It must pass the rule
     ``subscribe``, by default with its token. The callback ``subscribe`` is not asked."""

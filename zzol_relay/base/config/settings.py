@@ -84,18 +84,19 @@ TimeOfDay = Annotated[
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
-    """A stream holds the events of all channels that begin with its name.
+    """A named log of events. The stream ``room`` holds those of all channels ``room:...``.
 
     ::
 
-        Stream(name="room", shards=4, retention="1h")  # room:ABCD, room:EFGH, ...
+        Stream(name="room", shards=4, retention="1h")
 
     The database remembers ``durable``, ``keep`` and ``retention``, and a process that leaves them out does not change
     them. To go back to the defaults, say ``durable=False``, ``keep=0`` and ``retention=600``. ``groups`` holds while a
     running process says so, for about ten minutes after that, and while the stream has a consumer group.
 
     Args:
-        name (str): The part of a channel before the colon.
+        name: The part of a channel before the colon: up to 64 ASCII letters, digits, ``.``, ``_`` and ``-``. It begins
+            with a letter or a digit.
         shards: How many Redis keys (partitions) share the load, up to 1024. Each channel with a key is in one of them.
             To change the number later, run ``zzol-relay reshard``.
         retention (float | str | timedelta): Events are deleted from Redis after about this many seconds, by default
@@ -104,7 +105,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
         durable: WebSocket clients get their positions (offsets) from the outbox, so they can resume after Redis has
             lost data.
         keep (float | str | timedelta | None): Retention in the database. The outbox keeps the events for this many
-            seconds, if that is longer than the setting ``retention``.
+            seconds, if that is longer than the setting ``retention``. At most 100 years.
 
     Raises:
         ConfigurationError: A value is invalid.
