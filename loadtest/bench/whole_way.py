@@ -5,6 +5,7 @@
 3. ``whole_way_rule``: decides whether a rate is sustained, and which one to try next.
 4. ``whole_way_floor``: the baseline, a minimal system with the same stages.
 5. ``whole_way_comparison``: compares latency and CPU time with that baseline, with and without a consumer.
+6. ``whole_way_full_load``: compares throughput in the same way.
 
 Rows expire after seconds, and the cleanup runs every second, with its default batch and share of the time. It keeps up
 with a rate if a daily cleanup would delete a day's rows within a day. But a daily cleanup works in one stretch, and
@@ -13,7 +14,7 @@ then disturbs the others more. The variant ``night`` measures that.
 
 from __future__ import annotations
 
-from loadtest.bench import binary_log, whole_way_comparison
+from loadtest.bench import binary_log, whole_way_comparison, whole_way_full_load
 from loadtest.bench.benchmark import Aim, Benchmark, Findings, Options
 from loadtest.bench.whole_way_deployment import WARM_UP, Deployment
 from loadtest.bench.whole_way_processes import APPLICATIONS, DATA_BYTES, RETENTION, ROOMS, THREADS
@@ -34,6 +35,7 @@ def _run(services: Services, options: Options) -> Findings:
     seconds = options.seconds or options.choose(0.5, 8.0)
     warm_up = options.choose(0.0, WARM_UP)
     comparison = whole_way_comparison.measure(services, options, seconds / 2)
+    full_load = whole_way_full_load.measure(services, options, seconds / 2)
     with Deployment(services) as deployment:
         plain = _plain(services, deployment, seconds / 3)
         guess = deployment.guess_rate(seconds / 3)
@@ -56,6 +58,7 @@ def _run(services: Services, options: Options) -> Findings:
 
         night = deployment.night(half_rate, round(limit.held.rate * _NIGHT_BACKLOG_SECONDS))
         lost_or_doubled = deployment.lost_or_doubled() + comparison.figures["lost_or_doubled"]
+        lost_or_doubled += full_load.figures["lost_or_doubled"]
 
     # The application and the handler each write one row of their own, which is no cost of the event.
     outbox_bytes = logged[_OUTBOX] / events - plain["binlog_bytes"]
@@ -66,6 +69,7 @@ def _run(services: Services, options: Options) -> Findings:
         "binlog_bytes": Aim(outbox_bytes + consumer_bytes, "at most", 5600),
         "lost_or_doubled": Aim(lost_or_doubled, "at most", 0),
         **comparison.aims,
+        **full_load.aims,
     }
     names = {}
     if not options.quick:
@@ -83,6 +87,7 @@ def _run(services: Services, options: Options) -> Findings:
             "cleanup_batch": settings.cleanup_batch,
             "cleanup_share": settings.cleanup_share,
             "comparison": comparison.settings,
+            "full_load": full_load.settings,
         },
         variants={
             "plain": plain,
@@ -91,6 +96,7 @@ def _run(services: Services, options: Options) -> Findings:
             "half": _figures(half) | {"binlog_outbox_bytes": outbox_bytes, "binlog_consumer_bytes": consumer_bytes},
             "night": night,
             **comparison.variants,
+            **full_load.variants,
         },
         aims=aims,
         figures={"per_s": highest},
@@ -121,7 +127,9 @@ BENCHMARK = Benchmark(
         "half": "half the highest rate",
         "night": "the same beside a long cleanup",
         **whole_way_comparison.VARIANTS,
+        **whole_way_full_load.VARIANTS,
     },
     database_options=("log-bin=binlog", "sync-binlog=1", "binlog-format=ROW"),
     second_table=tuple(whole_way_comparison.VARIANTS),
+    groups=(tuple(whole_way_full_load.VARIANTS),),
 )

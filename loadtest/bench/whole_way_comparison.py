@@ -19,7 +19,7 @@ from loadtest.bench.whole_way_processes import RELAY, ROOMS, System, consumer
 from loadtest.harness.measuring import interleave, median_ratio
 from loadtest.harness.servers import Services
 
-__all__ = ["VARIANTS", "measure"]
+__all__ = ["VARIANTS", "Variant", "measure"]
 
 _RATE = 85.0
 _WARM_UP = ROOMS / _RATE + 0.5
@@ -33,18 +33,20 @@ _RATIOS = {
 _Figures = dict[str, float]
 
 
-class _Variant(NamedTuple):
+class Variant(NamedTuple):
+    """A system to measure, the name of the variant to compare it with, and its description."""
+
     system: System
     baseline: str
     what: str
 
 
 _VARIANTS = {
-    "floor_no_consumer": _Variant(FLOOR._replace(consumer=None), "floor_no_consumer", "a minimal outbox"),
-    "relay_no_consumer": _Variant(RELAY._replace(consumer=None), "floor_no_consumer", "only clients read"),
-    "floor": _Variant(FLOOR, "floor", "a minimal outbox and inbox"),
-    "relay": _Variant(RELAY._replace(consumer=consumer), "floor", "a default consumer"),
-    "linger": _Variant(RELAY._replace(consumer=partial(consumer, linger=LINGER)), "floor", f"linger={LINGER}"),
+    "floor_no_consumer": Variant(FLOOR._replace(consumer=None), "floor_no_consumer", "a minimal outbox"),
+    "relay_no_consumer": Variant(RELAY._replace(consumer=None), "floor_no_consumer", "only clients read"),
+    "floor": Variant(FLOOR, "floor", "a minimal outbox and inbox"),
+    "relay": Variant(RELAY._replace(consumer=consumer), "floor", "a default consumer"),
+    "linger": Variant(RELAY._replace(consumer=partial(consumer, linger=LINGER)), "floor", f"linger={LINGER}"),
 }
 VARIANTS = {name: variant.what for name, variant in _VARIANTS.items()}
 

@@ -30,10 +30,14 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.loadtest.processes import Processes
 
-__all__ = ["WARM_UP", "Deployment"]
+__all__ = ["MAX_BACKLOG", "WARM_UP", "Deployment"]
 
 WARM_UP = RETENTION + CLEANUP_EVERY
 """After this many seconds at one rate, rows expire and are deleted at that rate too."""
+MAX_BACKLOG = 200
+"""At full load, the applications are at most this many events ahead of the slowest reader."""
+_BACKPRESSURE_INTERVAL_SECONDS = 0.025
+"""With ``MAX_BACKLOG``, it limits the full load to 8,000 events per second."""
 _ROWS_PER_EVENT = 2
 """One in the outbox, and one in the inbox."""
 _SAMPLE_INTERVAL_SECONDS = 0.17
@@ -149,6 +153,16 @@ class Deployment:
                 wait_until("each reader has an event to measure", self._has_latencies)
         return figures
 
+    def run_at_full_load(self, seconds: float, warm_up: float) -> float:
+        """Commit as fast as the readers can follow. Returns the events per second that reach the slowest one."""
+        with self._load(math.inf, max_commits=MAX_BACKLOG):
+            self._apply_backpressure(warm_up)
+            before = self._delivered()
+            began = time.perf_counter()
+            self._apply_backpressure(seconds)
+            wait_until("each reader has an event to measure", lambda: self._delivered() > before)
+            return (self._delivered() - before) / (time.perf_counter() - began)
+
     def finish_with_cleanup(self) -> float:
         """Expire all rows, and return the CPU seconds of one cleanup that deletes them. No load may follow."""
         self._wait_for_readers()
@@ -195,11 +209,21 @@ class Deployment:
         return abs(self._read_by("client") - self.events) + abs(int(results) - expected_results)
 
     @contextmanager
-    def _load(self, rate: float) -> Iterator[Load]:
-        load = Load(time.time(), rate)
+    def _load(self, rate: float, max_commits: float = math.inf) -> Iterator[Load]:
+        load = Load(time.time(), rate, max_commits=max_commits)
         self._applications.send(load)
         yield load
         self.events += self._stop_load()
+
+    def _apply_backpressure(self, seconds: float) -> None:
+        end = time.perf_counter() + seconds
+        while time.perf_counter() < end:
+            self._applications.ask(self._delivered() + MAX_BACKLOG, TIMEOUT)
+            time.sleep(_BACKPRESSURE_INTERVAL_SECONDS)
+
+    def _delivered(self) -> int:
+        """The number of events of the current load that the slowest reader has."""
+        return min(self._read_by(name) for name in self._readers) - self.events
 
     def _wait_for_readers(self) -> None:
         def have_all() -> bool:

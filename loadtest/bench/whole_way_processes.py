@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -71,6 +72,8 @@ class Load(NamedTuple):
     start: float
     rate: float
     with_event: bool = True
+    max_commits: float = math.inf
+    """After this many commits in all, the applications wait until they are sent a higher number."""
 
 
 class System(NamedTuple):
@@ -97,6 +100,8 @@ class Application:
         self._first_indexes = range(number, APPLICATIONS * THREADS, APPLICATIONS)
         self._committed = dict.fromkeys(self._first_indexes, 0)
         self._stopping = threading.Event()
+        self._max_commits = math.inf
+        self._limit_changed = threading.Condition()
 
     def serve(self, pipe: Connection) -> None:
         """Run each ``Load`` that arrives, until the pipe closes."""
@@ -109,19 +114,33 @@ class Application:
         """Commit until "stop" comes. Answers this, and each message before it, with the number of commits."""
         self._committed = dict.fromkeys(self._first_indexes, 0)
         self._stopping.clear()
+        self._set_limit(load.max_commits)
         with ThreadPoolExecutor(THREADS) as pool:
             threads = [pool.submit(self._commit_loop, load, first) for first in self._first_indexes]
             try:
-                while pipe.recv() != "stop":
+                while (message := pipe.recv()) != "stop":
+                    if message != "count":
+                        self._set_limit(message)
                     pipe.send(sum(self._committed.values()))
             finally:
                 self._stopping.set()
+                self._set_limit(math.inf)
         for thread in threads:
             thread.result()
         pipe.send(sum(self._committed.values()))
 
+    def _set_limit(self, max_commits: float) -> None:
+        with self._limit_changed:
+            self._max_commits = max_commits
+            self._limit_changed.notify_all()
+
+    def _wait_until_allowed(self, index: int) -> None:
+        with self._limit_changed:
+            self._limit_changed.wait_for(lambda: index < self._max_commits)
+
     def _commit_loop(self, load: Load, first: int) -> None:
         for index in itertools.count(first, APPLICATIONS * THREADS):
+            self._wait_until_allowed(index)
             due = load.start + index / load.rate
             if self._stopping.wait(max(0.0, due - time.time())):
                 return

@@ -52,6 +52,8 @@ RATIOS = {
         ),
         ("relay.client_p50_to_floor", "relay.client_p50_ms", "floor.client_p50_ms"),
         ("linger.consumer_p50_to_floor", "linger.consumer_p50_ms", "floor.consumer_p50_ms"),
+        ("full_relay.rate_to_floor", "full_relay.per_s", "full_floor.per_s"),
+        ("full_relay_no_consumer.rate_to_floor", "full_relay_no_consumer.per_s", "full_floor_no_consumer.per_s"),
     ],
 }
 """A ratio, its figure and its baseline. A quick run has one round, so the ratio is the quotient of the two."""

@@ -4,7 +4,8 @@ import pytest
 
 from loadtest.bench import binary_log
 from loadtest.bench.whole_way import BENCHMARK
-from loadtest.bench.whole_way_deployment import Deployment
+from loadtest.bench.whole_way_deployment import MAX_BACKLOG, Deployment
+from loadtest.bench.whole_way_floor import FLOOR
 from loadtest.bench.whole_way_rule import TOLERANCE, Sample, Trial, find_limit, growth_of
 from loadtest.harness.servers import Services
 
@@ -80,6 +81,19 @@ def test_it_sees_a_slow_cleanup_and_a_slow_consumer_on_real_servers():
 
         assert growth_with("BEFORE INSERT ON bench_result", 0.2, watch=3, warm_up=0)["consumer"] > TOLERANCE
         assert growth_with("BEFORE DELETE ON zzol_outbox_event", 0.03, watch=6)["cleanup"] > TOLERANCE
+
+
+@pytest.mark.release
+@pytest.mark.timeout(120)
+def test_the_full_load_waits_for_a_slow_consumer_and_reports_its_rate():
+    with Services("mariadb") as services, Deployment(services, FLOOR, continuous_cleanup=False) as deployment:
+        with services.engine.begin() as connection:
+            connection.exec_driver_sql("CREATE TRIGGER slow BEFORE INSERT ON bench_result FOR EACH ROW DO SLEEP(0.1)")
+        rate = deployment.run_at_full_load(seconds=2, warm_up=0)
+        with services.engine.connect() as connection:
+            handled = connection.exec_driver_sql("SELECT COUNT(*) FROM bench_result").scalar_one()
+    assert 0 < rate <= handled / 2
+    assert deployment.events <= handled + MAX_BACKLOG
 
 
 def test_the_binary_log_is_counted_by_whole_transactions():

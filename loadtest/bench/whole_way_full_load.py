@@ -1,0 +1,64 @@
+"""Compares the relay's end-to-end throughput with that of the floor, with and without a consumer.
+
+The applications commit as fast as they can, but wait for the slowest reader. Without that backpressure, they would take
+the readers' CPU time to build a backlog. No cleanup runs.
+"""
+
+from __future__ import annotations
+
+import statistics
+from functools import partial
+
+from loadtest.bench.benchmark import Aim, Findings, Options
+from loadtest.bench.whole_way_comparison import Variant
+from loadtest.bench.whole_way_deployment import MAX_BACKLOG, Deployment
+from loadtest.bench.whole_way_floor import FLOOR
+from loadtest.bench.whole_way_processes import RELAY, System, consumer
+from loadtest.harness.measuring import interleave, median_ratio
+from loadtest.harness.servers import Services
+
+__all__ = ["VARIANTS", "measure"]
+
+_WARM_UP = 2.0
+_VARIANTS = {
+    "full_floor_no_consumer": Variant(FLOOR._replace(consumer=None), "full_floor_no_consumer", "a minimal outbox"),
+    "full_relay_no_consumer": Variant(RELAY._replace(consumer=None), "full_floor_no_consumer", "only clients read"),
+    "full_floor": Variant(FLOOR, "full_floor", "a minimal outbox and inbox"),
+    "full_relay": Variant(RELAY._replace(consumer=consumer), "full_floor", "a default consumer"),
+}
+VARIANTS = {name: f"{variant.what}, at full load" for name, variant in _VARIANTS.items()}
+
+
+def measure(services: Services, options: Options, seconds: float) -> Findings:
+    """Measure each of ``VARIANTS`` for this many seconds in each round."""
+    rounds = options.rounds or options.choose(1, 3)
+    warm_up = options.choose(0.0, _WARM_UP)
+    lost_or_doubled = 0
+
+    def run(system: System) -> float:
+        nonlocal lost_or_doubled
+        with Deployment(services, system, continuous_cleanup=False) as deployment:
+            rate = deployment.run_at_full_load(seconds, warm_up)
+            lost_or_doubled += deployment.lost_or_doubled()
+        return rate
+
+    rates = interleave({name: partial(run, each.system) for name, each in _VARIANTS.items()}, rounds=rounds, warmup=0)
+    variants = {name: _summarize(rates[name], rates[each.baseline]) for name, each in _VARIANTS.items()}
+    return Findings(
+        settings={"rounds": rounds, "seconds": seconds, "max_backlog": MAX_BACKLOG},
+        variants=variants,
+        aims={
+            "rate_to_floor": Aim(variants["full_relay"]["rate_to_floor"], "at least", 0.6),
+            "no_consumer_rate_to_floor": Aim(variants["full_relay_no_consumer"]["rate_to_floor"], "at least", 0.6),
+        },
+        figures={"lost_or_doubled": lost_or_doubled},
+    )
+
+
+def _summarize(rates: list[float], baseline: list[float]) -> dict[str, float]:
+    return {
+        "per_s": statistics.median(rates),
+        "min_per_s": min(rates),
+        "max_per_s": max(rates),
+        "rate_to_floor": median_ratio(rates, baseline),
+    }
