@@ -51,3 +51,10 @@ def test_an_action_reads_a_few_rows_for_each_dead_letter(make_relay, engine, con
     assert rows_read(relay, lambda: letters.discard(DeadLetterFilter(error="old", consumer=consumer))) < 15_000 * 10
     assert rows_read(relay, lambda: letters.replay(DeadLetterFilter(consumer=consumer))) < 15_000 * 7
     assert letters.count() == 0
+
+
+def test_a_search_in_several_statements_skips_no_dead_letter(producer, engine):
+    """With a limit of 1, the first statement reads two rows."""
+    add_dead_letters(engine, ["other", "other", "wanted", "other"])
+    producer.consumer_dead_letters.discard(DeadLetterFilter(error="wanted"), limit=1)
+    assert column(engine, "SELECT id FROM zzol_inbox_dead_letter WHERE status = 'DISCARDED'") == [3]

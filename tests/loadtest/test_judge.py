@@ -21,7 +21,7 @@ def place(letter):
     return ord(letter.lower()) - ord("a") + 1
 
 
-def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=False, start=0):
+def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=False, start=0, in_doubt=()):
     """Each word of ``players`` is what one has got, with the signs of ``RETURNS`` and ``ENDS``."""
     log = ChannelLog(durable)
     for word in players.split():
@@ -33,9 +33,11 @@ def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=Fa
                 continue
             event = log.event(sign, "t", place(sign) if sign.isupper() else None)
             event.offset = 0 if durable and sign.islower() else place(sign)
+            event.known_since = place(sign)
             membership.segments[-1].events.append(event)
     findings = Findings()
-    Verifier("room:A", log, [PublishedRow(each, "t", place(each), True) for each in outbox], {"t"}).add_to(findings)
+    rows = None if outbox is None else [PublishedRow(each, "t", place(each), True) for each in outbox]
+    Verifier("room:A", log, rows, {"t"}, in_doubt).add_to(findings)
     return {kind: count for kind, count in findings.counts.items() if count and kind not in ("expected", "direct")}
 
 
@@ -49,6 +51,12 @@ def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=Fa
         ("ba ba", {}, {"inverted": 2}),
         ("abc acb", {"durable": True}, {"inverted": 1}),
         ("Ab bA", {"durable": True}, {}),
+        ("BA BA", {"durable": True}, {"inverted": 2}),
+        ("ABC C", {"durable": True, "start": 1}, {"lost": 1}),
+        ("AD AD", {"outbox": None}, {"skipped": 2}),
+        # A data loss in Redis excuses only the direct events of its time. Event "c" has the time 3.
+        ("abcde ae", {"durable": True, "in_doubt": [(3, 4)]}, {"live_only": 1, "lost": 2}),
+        ("BCD BD", {"durable": True, "in_doubt": [(3, 4)]}, {"lost": 1}),
         # Before a player has entered, and after it has left.
         ("abc c", {"start": 2}, {}),
         ("AB B", {"snapshot": True}, {}),

@@ -151,6 +151,21 @@ def test_a_claim_that_an_outage_interrupts_does_not_wait_for_its_lease(
     assert len(entries_in_order(redis_client)) == 3
 
 
+@pytest.mark.usefixtures("relay_tables")
+def test_after_an_outage_a_poller_leaves_the_claims_of_other_processes_alone(producer, engine, make_relay, claims):
+    relay = make_relay(engine, STREAMS, start=False, claim_lease=60.0)
+    relay.run_once()
+    record(producer, engine, "A")
+    lose_the_connection(relay, "claim", 1)
+    with pytest.raises(DBAPIError):
+        relay.run_once()
+    record(producer, engine, "B")
+    claims.claim()
+    assert statuses(engine) == {"IN_PROGRESS": 2}
+    relay._process.outbox.poller.stand_by()
+    assert outbox_rows(engine, "channel, status") == [("room:A", "PENDING"), ("room:B", "IN_PROGRESS")]
+
+
 @pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("relay_tables")

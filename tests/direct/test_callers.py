@@ -1,0 +1,53 @@
+"""Callers that cancel a direct event, or publish from another event loop."""
+
+import asyncio
+
+import pytest
+
+from tests.support.direct import AsyncPublisher, tap
+from tests.support.streams import entries
+from zzol_relay import BrokerUnavailableError, ConfigurationError
+
+
+def numbers(redis_client):
+    return [entry.data["n"] for entry in entries(redis_client)]
+
+
+@pytest.mark.parametrize("cancelled", [0, 1], ids=["first", "second"])
+async def test_a_call_cancelled_in_the_queue_sends_nothing_and_frees_its_place(cancelled, publisher, redis_client):
+    sender = publisher(direct_queue=2)
+    calls = [asyncio.create_task(sender.publish(tap(n))) for n in range(2)]
+    await asyncio.sleep(0)
+    calls.pop(cancelled).cancel()
+    await calls[0]
+    await asyncio.gather(sender.publish(tap(2)), sender.publish(tap(3)))
+    assert numbers(redis_client) == [1 - cancelled, 2, 3]
+
+
+async def test_a_second_event_loop_is_refused_while_the_first_one_runs(publisher, redis_client):
+    async def publish_soon():
+        sender.publish_soon(tap(1))
+
+    sender = publisher()
+    await sender.publish(tap(0))
+    with pytest.raises(ConfigurationError, match="another event loop"):
+        await asyncio.to_thread(asyncio.run, publish_soon())
+    await sender.publish(tap(2))
+    assert numbers(redis_client) == [0, 2]
+
+
+def test_a_circuit_that_opened_on_an_earlier_event_loop_closes_on_the_next(redis_server, redis_client):
+    async def publish_after_the_outage():
+        with pytest.raises(BrokerUnavailableError):
+            await sender.publish(tap(1))
+        await sender.available()
+        await sender.publish(tap(2))
+        await sender.close()
+
+    sender = AsyncPublisher(redis_server.url.replace("redis://", "redis://player:p@"))
+    redis_client.acl_setuser("player", enabled=False, passwords=["+p"], keys=["*"], commands=["+@all"], reset=True)
+    with pytest.raises(BrokerUnavailableError):
+        asyncio.run(sender.publish(tap(0)))
+    redis_client.execute_command("ACL", "SETUSER", "player", "on")
+    asyncio.run(publish_after_the_outage())
+    assert numbers(redis_client) == [2]

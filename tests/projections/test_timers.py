@@ -1,0 +1,69 @@
+"""Which events the timers of a state publish, and where."""
+
+import pytest
+
+from tests.support.streams import entries
+from tests.support.waiting import until
+from zzol_relay import Stream, stream_keys
+from zzol_relay.projections import Timer
+from zzol_relay.telemetry import DirectFailed
+
+PAST = 1_000
+FAR_FUTURE = 10**13
+
+
+@pytest.fixture
+async def relay(sqlite_engine, make_relay):
+    streams = [Stream(name="room"), Stream(name="mail")]
+    async with make_relay(sqlite_engine, streams, start=False, worker=False) as relay:
+        yield relay
+
+
+async def start_with(relay, *timers):
+    """Start a projection in which room A has these timers."""
+    rooms = relay.projection("rooms", stream="room", state=int, apply=lambda *_: (1, None), timers=lambda _: timers)
+    await rooms.start()
+    await rooms.publish("room:A", "open")
+
+
+async def fired(redis_client):
+    """The type and data of the events between "open" and "end"."""
+    await until(lambda: entries(redis_client)[-1].type == "end")
+    return [(entry.type, entry.data) for entry in entries(redis_client)[1:-1]]
+
+
+@pytest.mark.parametrize("change", [{"at": PAST + 1}, {"type": "knock"}, {"data": 2}], ids=["time", "type", "data"])
+async def test_timers_that_differ_in_one_field_both_fire(change, relay, redis_client):
+    first = Timer(PAST, "ring", 1)
+    second = first._replace(**change)
+    await start_with(relay, first, second, Timer(PAST + 2, "end"))
+    assert await fired(redis_client) == [(first.type, first.data), (second.type, second.data)]
+
+
+async def test_a_timer_publishes_to_the_stream_that_it_names(relay, redis_client):
+    await start_with(relay, Timer(PAST, "remind", stream="mail"), Timer(PAST + 1, "end"))
+    assert await fired(redis_client) == []
+    ((_, fields),) = redis_client.xrange(*stream_keys("zzol", "mail", 1))
+    assert (fields["subject"], fields["type"]) == ("mail:A", "remind")
+
+
+async def test_a_due_timer_does_not_wait_for_a_distant_one(relay, redis_client):
+    await start_with(relay, Timer(FAR_FUTURE, "expire"), Timer(PAST, "end"))
+    assert await fired(redis_client) == []
+
+
+@pytest.mark.extended
+async def test_a_timer_that_redis_refuses_is_retried_before_later_ones(
+    sqlite_engine, make_relay, redis_server, redis_client, facts
+):
+    redis_client.acl_setuser(
+        "game", enabled=True, passwords=["+p"], keys=["zzol:{room:*"], commands=["+@all"], reset=True
+    )
+    url = redis_server.url.replace("redis://", "redis://game:p@")
+    streams = [Stream(name="room"), Stream(name="mail")]
+    async with make_relay(sqlite_engine, streams, start=False, worker=False, redis_url=url) as relay:
+        await start_with(relay, Timer(PAST, "remind", stream="mail"), Timer(PAST + 1, "end"))
+        await until(lambda: facts.of(DirectFailed))
+        redis_client.execute_command("ACL", "SETUSER", "game", "allkeys")
+        assert await fired(redis_client) == []
+        assert redis_client.xlen(*stream_keys("zzol", "mail", 1)) == 1
