@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.direct import AsyncPublisher, tap
 from tests.support.streams import entries
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import BrokerUnavailableError, ConfigurationError
 
 
@@ -51,3 +52,17 @@ def test_a_circuit_that_opened_on_an_earlier_event_loop_closes_on_the_next(redis
     redis_client.execute_command("ACL", "SETUSER", "player", "on")
     asyncio.run(publish_after_the_outage())
     assert numbers(redis_client) == [2]
+
+
+async def test_a_call_cancelled_after_it_was_sent_leaves_the_others_their_answers(
+    publisher, redis_server, redis_client
+):
+    sender = publisher()
+    await sender.publish(tap(0))
+    redis_server.pause()
+    cancelled, other = [asyncio.create_task(sender.publish(tap(n))) for n in (1, 2)]
+    await asyncio.sleep(0)
+    await until(lambda: not sender._budget.events)
+    cancelled.cancel()
+    redis_server.resume()
+    assert await asyncio.wait_for(other, MAX_WAIT) == entries(redis_client)[2].entry_id
