@@ -9,12 +9,6 @@ from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay.hub")
 
-ABOVE_LIMIT = (
-    "dropped a send above the client's rate limit; raise Limits.messages_burst if inputs arrive together after a"
-    " network stall, or else Limits.messages_per_second"
-)
-OVERLOADED = "dropped a send because the hub is overloaded; make the callbacks faster, or start more processes"
-
 _LOG_INTERVAL_SECONDS = 10.0
 
 
@@ -28,8 +22,25 @@ class DroppedSends:
         self._logged_at: dict[str, float] = {}
         self._counts: Counter[str] = Counter()
 
-    def record(self, message: str, user: str, now: float) -> None:
-        self._counts[message] += 1
-        if now - self._logged_at.get(message, -math.inf) >= _LOG_INTERVAL_SECONDS:
-            self._logged_at[message] = now
-            _log.warning(message, extra={"user": user, "dropped": self._counts.pop(message)})
+    def above_limit(self, user: str, now: float) -> None:
+        if dropped := self._count("limit", now):
+            _log.warning(
+                "dropped a send above the client's rate limit; raise Limits.messages_burst if inputs arrive together"
+                " after a network stall, or else Limits.messages_per_second",
+                extra={"user": user, "dropped": dropped},
+            )
+
+    def overloaded(self, user: str, now: float) -> None:
+        if dropped := self._count("overload", now):
+            _log.warning(
+                "dropped a send because the hub is overloaded; make the callbacks faster, or start more processes",
+                extra={"user": user, "dropped": dropped},
+            )
+
+    def _count(self, cause: str, now: float) -> int:
+        """Count one send. Returns the number to log, or 0 if no line is due."""
+        self._counts[cause] += 1
+        if now - self._logged_at.get(cause, -math.inf) < _LOG_INTERVAL_SECONDS:
+            return 0
+        self._logged_at[cause] = now
+        return self._counts.pop(cause)

@@ -19,7 +19,6 @@ from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, wait_to_leave
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.control.server_subscriptions import Connecting
-from zzol_relay.hub.dropped_sends import ABOVE_LIMIT, OVERLOADED
 from zzol_relay.hub.forwarding import Forwarded
 from zzol_relay.hub.keepalive import close_if_late
 from zzol_relay.hub.limits import CommandLimiter, Limits
@@ -139,7 +138,7 @@ class Session:
             # Not in a method of its own, because refusing must cost little.
             self._observe(_OVERLOAD)
             if name == "send":
-                self._commands.dropped_sends.record(OVERLOADED, client.user, time.monotonic())
+                self._commands.dropped_sends.overloaded(client.user, time.monotonic())
             elif command.id:
                 client.reply({"id": command.id, "error": _OVERLOADED})
             return
@@ -160,7 +159,7 @@ class Session:
     def _refuse_as_too_many(self, command: Command, name: str) -> None:
         now = time.monotonic()
         if name == "send" and self._client.connected:
-            self._commands.dropped_sends.record(ABOVE_LIMIT, self._client.user, now)
+            self._commands.dropped_sends.above_limit(self._client.user, now)
         if command.id:
             self._refuse(command.id, RefusedError("too many requests", ErrorCode.TOO_MANY_REQUESTS, temporary=True))
         if not self._limiter.tolerates_refusal(now, is_input=name in INPUTS, hub_is_late=self._overload.is_late):
