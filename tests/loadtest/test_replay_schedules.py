@@ -22,6 +22,7 @@ from loadtest.schedules.steps import (
     Wait,
 )
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue, PendingReplay
 from zzol_relay.consumers.transactions.transaction import Transaction
@@ -138,5 +139,6 @@ def test_the_requests_of_a_channel_never_overlap(servers, name):
 
 
 def test_an_overlap_of_two_processes_is_found(servers, monkeypatch):
+    monkeypatch.setattr(ShardDrain, "attempt", mock.AsyncMock(return_value=True))
     monkeypatch.setattr(ShardReader, "_finish_requests", mock.AsyncMock())
     assert kinds_found(servers, WEBHOOK_CASES["a handover"]) == {"overlapping requests"}
