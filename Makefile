@@ -23,6 +23,7 @@ PIP_INSTALL := $(PY) -m pip install --quiet --disable-pip-version-check -c $(CON
 DEMO_READY := $(VENV)/.ready-demo
 SERVE_READY := $(VENV)/.ready-serve
 TEST_READY := $(VENV)/.ready-test
+TESTS_COMPILED := $(VENV)/.ready-bytecode
 DEV_READY := $(VENV)/.ready-dev
 DOCS_READY := $(VENV)/.ready-docs
 OLDEST_VENV := .venv-oldest
@@ -104,7 +105,7 @@ quick: lint ## Lint, and run the tests that matter most, in about a minute; PYTE
 # The servers are installed beside the Python packages.
 .PHONY: test
 test: $(PY) ## Run the main tests of each feature on MariaDB and Redis, and play the game; DISTURB=seed imitates a bad machine
-	@$(MAKE) --no-print-directory --jobs 2 $(TEST_READY) basic-servers
+	@$(MAKE) --no-print-directory --jobs 2 $(TESTS_COMPILED) basic-servers
 	@loadtest/harness/prepare.sh basic
 	$(PY) $(PYTEST) --tier=core $(PYTEST_OPTIONS)
 
@@ -282,6 +283,11 @@ $(SERVE_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 $(TEST_READY): $(PY) pyproject.toml $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[test]'
 	@touch $@ $(DEMO_READY) $(SERVE_READY)
+
+# Otherwise all test processes compile the same files at the same time. The run that follows reports any error.
+$(TESTS_COMPILED): $(TEST_READY)
+	@$(PY) -m pytest --collect-only --quiet --tier=core >/dev/null 2>&1 || true
+	@touch $@
 
 # The tests of the wheel need the installed version to be that of the code.
 $(DEV_READY): $(PY) pyproject.toml zzol_relay/version.py $(CONSTRAINTS)
