@@ -102,8 +102,8 @@ def check_clean_stop(servers, engine):
     ("options", "has_queue"),
     [
         ("--threads 50 flask_game:create_app()", True),
-        ("--threads 50 --preload flask_scores:create_app()", False),
-        ('-k gevent flask_scores:create_app("gevent")', True),
+        pytest.param("--threads 50 --preload flask_scores:create_app()", False, marks=pytest.mark.release),
+        pytest.param('-k gevent flask_scores:create_app("gevent")', True, marks=pytest.mark.release),
         ('-k gevent --preload flask_scores:create_app("gevent")', False),
     ],
     ids=["threads-queue", "threads-preload", "gevent-queue", "gevent-preload"],
