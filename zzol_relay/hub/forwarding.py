@@ -35,6 +35,9 @@ class Forward:
     Args:
         type: The type of the events. Use one that your backend does not use, so that clients cannot imitate its events.
         allow: ``allow(member)`` says whether a member may publish. By default all may.
+
+    Raises:
+        ConfigurationError: The type is invalid, or ``allow`` is async or not callable.
     """
 
     type: str = "client"

@@ -639,6 +639,7 @@ class Hub:
 
         Raises:
             RefusedError: The hub does not serve the channel.
+            ValueError: ``entry_id`` is not the id of an entry, and the stream is not durable.
             BrokerError: The epoch could not be read in time.
         """
         channel = self._rules.channel(channel)

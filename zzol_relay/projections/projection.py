@@ -268,7 +268,7 @@ class Projection(Mapping[str, S]):
             The state, or None if the channel has none.
 
         Raises:
-            BrokerUnavailableError: The shard was not loaded in time.
+            BrokerUnavailableError: The shard was not loaded in time, or the projection is not started.
         """
         self._shard(key).use(key)
 

@@ -45,6 +45,7 @@ class RecordedEvents(list[Event]):
 
     @property
     def types(self) -> list[str]:
+        """The type of each event, in order."""
         return [event.type for event in self]
 
     def matching(self, where: Callable[[Event], object] | None = None, /, **fields: Any) -> RecordedEvents:

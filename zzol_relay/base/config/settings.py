@@ -90,6 +90,8 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
         Stream(name="room", shards=4, retention="1h")
 
+    Pass all arguments by name.
+
     The database remembers ``durable``, ``keep`` and ``retention``, and a process that leaves them out does not change
     them. To go back to the defaults, say ``durable=False``, ``keep=0`` and ``retention=600``. ``groups`` holds while a
     running process says so, for about ten minutes after that, and while the stream has a consumer group.

@@ -23,7 +23,7 @@ class Entry:
     """One entry of a stream.
 
     - ``id`` is its entry id. ``milliseconds`` is when Redis added it, in Unix time by Redis's clock.
-    - ``channel`` and ``type`` are those of the event, and ``data`` is its JSON.
+    - ``channel`` and ``type`` are those of the event, and ``data`` is its JSON as bytes. ``Entry.json`` decodes it.
     - ``key`` is ``ABCD`` for the channel ``room:ABCD``, and None if the channel has no key.
 
     Other programs may write entries too. If one is not an event of ours, the attributes are empty or have defaults.

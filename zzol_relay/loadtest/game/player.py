@@ -204,6 +204,9 @@ class Player:
         Args:
             data: What the callback gets.
             channel: As in ``Player.wait_for``.
+
+        Raises:
+            RuntimeError: The player is not in that channel.
         """
         await self._send(self._connection().publish(data, channel))
 
@@ -297,7 +300,7 @@ class Player:
             name: The step's row in the report.
 
         Raises:
-            ValueError: There are too many different names. Leave rooms and players out of them.
+            ValueError: There are over 50 different names. Leave rooms and players out of them.
         """
         shared = self._shared
         shared.steps.add(name)
