@@ -95,8 +95,7 @@ _METRIC_NOTES = {
     "zzol_outbox_commit_wait_seconds": "They wait for up to `commit_wait`.",
     "zzol_outbox_restored": "The poller or `republish` has sent them.",
     "zzol_outbox_cleaned_up": "`table` is the name without the prefix.",
-    "zzol_consumer_handler_seconds": "Failed calls and replays count too. It includes the flush, and the commit if no"
-    " other handler may follow, as with `own_transaction`. Missing for webhooks.",
+    "zzol_consumer_handler_seconds": "Failed calls and replays count too. Missing for webhooks.",
     "zzol_consumer_dead_letters": "Missing if there are none.",
     "zzol_consumer_trimmed_after_seconds": "0 means never. The relay keeps it at 0 while a stream has consumers,"
     " [unless a process is outdated](../operations.md#streamtrimmedbytime).",

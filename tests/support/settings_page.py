@@ -134,22 +134,37 @@ def markdown() -> str:
 
 def _settings() -> str:
     meanings, kinds = _docstrings(Settings), get_type_hints(Settings, include_extras=True)
-    text = ""
+    topics: dict[str, list[tuple[str, ...]]] = {}
+    topic = ""
     for field in msgspec.structs.fields(Settings):
         name, kind = field.name, kinds[field.name]
-        if name in _TOPICS:
-            text += f"\n### {_TOPICS[name]}\n\n" + _header("Setting", "Default", "Values", "Meaning")
-        text += _row(f"`{name}`", _default(field.default, _unit(kind)), _values(kind), meanings[name])
-    return text
+        topic = _TOPICS.get(name, topic)
+        row = (f"`{name}`", _default(field.default, _unit(kind)), _values(kind), meanings[name])
+        topics.setdefault(topic, []).append(row)
+    header = ("Setting", "Default", "Values", "Meaning")
+    return "".join(f"\n### {topic}\n\n{_table(header, rows)}" for topic, rows in topics.items())
 
 
 def _limits(fields: Any, meanings: dict[str, str]) -> str:
-    text = _header("Limit", "Default", "Meaning")
+    rows: list[tuple[str, ...]] = []
     for field in fields:
         # No count is a multiple of 1024.
         default = _default(field.default, "bytes" if isinstance(field.default, int) else "")
-        text += _row(f"`{field.name}`", default, meanings[field.name])
-    return text
+        rows.append((f"`{field.name}`", default, meanings[field.name]))
+    return _table(("Limit", "Default", "Meaning"), rows)
+
+
+def _table(header: tuple[str, ...], rows: list[tuple[str, ...]]) -> str:
+    """A cell gets the first paragraph of a meaning. The other paragraphs become a note below the table."""
+    table = _header(*header)
+    notes = ""
+    for name, *cells, meaning in rows:
+        summary, *details = meaning.split("\n\n")
+        if details:
+            summary += " See below."
+            notes += f"- **{name}**: {' '.join(details)}\n"
+        table += _row(name, *cells, summary)
+    return f"{table}\n{notes}" if notes else table
 
 
 def _header(*names: str) -> str:
@@ -170,7 +185,8 @@ def _docstrings(owner: type) -> dict[str, str]:
         if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
             name = statement.target.id
         elif isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant) and name:
-            text = " ".join(str(statement.value.value).split())
+            paragraphs = str(statement.value.value).split("\n\n")
+            text = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
             found[name] = re.sub(r"``(.+?)``", r"`\1`", text).replace("|", "\\|")
             name = ""
     return found

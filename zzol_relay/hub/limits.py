@@ -69,14 +69,22 @@ class Limits:
     """Size of the data that a client publishes, or sends with a call or a subscription."""
     messages_per_second: float = 20.0
     """Inputs of a client: ``publish``, ``rpc`` and ``send``. When ``messages_burst`` is used up, further ones are
-    refused with error 111, and a ``send`` is dropped and logged. Other commands have the same rate, with a burst of
-    four for each of ``subscriptions``."""
+    refused with error 111, and a ``send`` is dropped and logged.
+
+    Other commands have the same rate, with a burst of four for each of ``subscriptions``.
+    """
     strikes: int = 40
-    """Commands above the rate within about 20 s, after which the client is closed with 3013. Commands that arrive
-    together after a network stall of up to 15 s do not count, if the client's average rate is within the limit."""
+    """Commands above the rate within about 20 s, after which the client is closed with 3013.
+
+    Commands that arrive together after a network stall of up to 15 s do not count, if the client's average rate is
+    within the limit.
+    """
     frames_per_second: float = 200.0
     """WebSocket frames of a client, including pings and fragments. The client is closed with 3013 if it sends more and
-    ``frames_burst`` is used up. Works with the websockets library only."""
+    ``frames_burst`` is used up.
+
+    Works with the websockets library only.
+    """
     frames_burst: int = 1000
     """Frames that a client may send at once. Unfragmented messages that a network stall has delayed come on top."""
     connections: int = 10_000
@@ -94,8 +102,11 @@ class Limits:
     command_timeout: float = 10.0
     """Time for a command, with your callback. After it, the callback is cancelled and the client gets error 100."""
     max_delay: float = 0.25
-    """How long inputs may wait for the process. If more arrive than it can do within this time, some are refused with
-    a temporary error 100, and new connections with 503."""
+    """How long inputs may wait for the process.
+
+    If more inputs arrive than the process can handle within this time, some are refused with a temporary error 100, and
+    new connections with 503.
+    """
     ping_interval: float = 25.0
     """Time between pings."""
     ping_timeout: float = 10.0
@@ -108,9 +119,11 @@ class Limits:
     lag_bytes: int = 16 * 1024
     """A client with more unsent bytes lags. It gets only the newest of each kind of "latest only" events."""
     max_buffered: int = 1024 * 1024
-    """Unsent bytes of a connection. The client is closed with 3008 if there are more. It can recover half as much.
-    One message of more than half this size is allowed on top, and up to a quarter more once a client has lagged
-    behind "latest only" events."""
+    """Unsent bytes of a connection. The client is closed with 3008 if there are more.
+
+    A client can recover half as much. One message of more than half this size is allowed on top, and up to a quarter
+    more once a client has lagged behind "latest only" events.
+    """
     replay_entries: int = 256
     """Entries of a room that are kept in memory for clients that reconnect."""
     replay_bytes: int = 256 * 1024
@@ -127,8 +140,11 @@ class Limits:
     position_interval: float = 10.0
     """How often the hub records in Redis which rooms are quiet. Keep it well below the retention of the streams."""
     messages_burst: int | None = None
-    """Inputs that a client may send at once. Unset, it is ``messages_per_second``. To lose no input in a network stall,
-    multiply the client's rate by the stall's length: 15 inputs per second for 5 s need 75."""
+    """Inputs that a client may send at once. Unset, it is ``messages_per_second``.
+
+    To lose no input in a network stall, multiply the client's rate by the stall's length: 15 inputs per second for 5 s
+    need 75.
+    """
 
     def __init_subclass__(cls, **options: Any) -> None:
         super(Limits, cls).__init_subclass__(**options)

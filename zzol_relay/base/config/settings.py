@@ -200,8 +200,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """``hybrid`` publishes events right after the commit, for low latency, and polls for those that are left.
     ``polling`` only polls."""
     on_dead_letter: Literal["skip", "block"] = LEFT_OUT["on_dead_letter"]
-    """What happens to a channel with a dead letter: ``skip`` publishes its later events, ``block`` lets them wait until
-    an operator has replayed or discarded it. It belongs to the deployment."""
+    """Whether a channel goes on after a dead letter (``skip``), or waits until an operator has replayed or discarded it
+    (``block``). It belongs to the deployment."""
     max_payload_bytes: Annotated[int, Meta(gt=0, lt=1 << 24, extra={"unit": "bytes"})] = 256 * 1024
     """Maximum payload size of one event, as JSON. The database column takes less than 16 MiB."""
     tracing: bool = False
@@ -217,20 +217,28 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Time between two polls of the outbox when there is nothing to publish. A shorter one lowers the latency of polled
     events, and costs more queries."""
     wake: Literal["probe", "binlog", "off"] = "probe"
-    """How the poller notices events of ``CALL zzol_record`` and scheduled events with low latency. ``probe`` runs the
-    wake query, a frequent check for due events. ``binlog`` also reads the binary log. With ``off``, in the mode
-    ``polling`` and on SQLite, they wait for the next poll."""
+    """How the poller notices events of ``CALL zzol_record`` and scheduled events with low latency.
+
+    ``probe`` runs the wake query, a frequent check for due events. ``binlog`` also reads the binary log. With ``off``,
+    in the mode ``polling`` and on SQLite, the events wait for the next poll.
+    """
     wake_interval: Seconds = DEFAULT_WAKE_INTERVAL
     """A fixed interval between two wake queries, which trades latency for database load. By default it is 25 ms, and
-    shorter while events of ``zzol_record`` flow. Keep it below ``poll_interval``."""
+    shorter while events of ``zzol_record`` flow.
+
+    Keep it below ``poll_interval``.
+    """
     batch_rows: Annotated[int, Meta(ge=1, le=5000)] = 500
     """Maximum batch size. The poller claims at most this many events at a time."""
     batch_bytes: Bytes = 4 * 1024 * 1024
     """Maximum batch size in bytes. The poller claims at most this much data at a time. A single larger event is claimed
     alone."""
     claim_lease: Seconds = 30.0
-    """Visibility timeout of claimed events. A poller must finish the events that it has claimed within this time. If it
-    hangs for longer, another process takes over. If its process dies, the next poller takes its events at once."""
+    """Visibility timeout of claimed events. A poller must finish the events that it has claimed within this time.
+
+    If a poller hangs for longer, another process takes over. If its process dies, the next poller takes its events at
+    once.
+    """
     poller_lease: Seconds = 3.0
     """Failover timeout of the poller's leader election. One process at a time runs the poller. If it dies, another one
     takes over after this time."""
@@ -268,11 +276,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     sequence_ttl: Seconds = 24 * 3600.0
     """Redis remembers the last sequence of each channel for this long."""
     restore: Literal["auto", "manual"] = "auto"
-    """What happens to recorded events that Redis has lost. ``auto``: the poller sends them again, and later events of
-    their channels wait for them. ``manual``: you are alerted, and run ``zzol-relay republish``."""
+    """What happens to recorded events that Redis has lost.
+
+    With ``auto``, the poller sends the lost events again, and later events of their channels wait for them. With
+    ``manual``, you are alerted, and run ``zzol-relay republish``.
+    """
     restore_bytes: Bytes = 256 * 1024 * 1024
-    """After one loss, the poller sends at most about this much of a stream again: first what consumers still need,
-    and then the newest events. You are alerted for the rest."""
+    """After one loss, the poller sends at most about this much of a stream again.
+
+    The poller first sends what consumers still need, and then the newest events. You are alerted for the rest.
+    """
 
     redis_timeout: Seconds = 1.0
     """Timeout for a response from Redis."""
@@ -338,8 +351,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """How often each process reports its state to the table ``zzol_relay_instance``. It checks for operators' pauses
     five times as often."""
     liveness_grace: Seconds = 120.0
-    """Timeout of the liveness check. A process counts as hung if a background loop is late by more than this time. Keep
-    it longer than ``database_timeout``, so that a slow database does not restart your processes."""
+    """Timeout of the liveness check. A process counts as hung if a background loop is late by more than this time.
+
+    Keep it longer than ``database_timeout``, so that a slow database does not restart your processes.
+    """
     shutdown_timeout: Seconds = 8.0
     """Timeout of a graceful shutdown. ``stop()`` waits at most this long for work in progress."""
 
@@ -366,10 +381,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     second_webhook_secret: Secret = ""
     """For key rotation: a second secret that also signs webhook requests while you change ``webhook_secret``."""
     inbox_retention: TableRetention = LEFT_OUT["inbox_retention"]
-    """Deduplication window of consumers. Consumers remember for this long which events they have handled. Keep it
-    longer than events stay in a stream, much longer than ``heartbeat_interval``, and longer than any outage. If the
-    cleanup deletes a consumer's last events from the inbox, the consumer can conclude that the database has lost them,
-    and handle them again. It belongs to the deployment."""
+    """Deduplication window of consumers. Consumers remember for this long which events they have handled. It belongs to
+    the deployment.
+
+    Keep it longer than events stay in a stream, much longer than ``heartbeat_interval``, and longer than any outage. If
+    the cleanup deletes a consumer's last events from the inbox, the consumer can conclude that the database has lost
+    them, and handle them again.
+    """
     checkpoint_retention: TableRetention = LEFT_OUT["checkpoint_retention"]
     """Consumers remember the last sequence of an inactive channel for this long. It belongs to the deployment."""
 

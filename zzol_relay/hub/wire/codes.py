@@ -56,10 +56,8 @@ class ErrorCode(IntEnum):
     """Why the hub refuses a command."""
 
     INTERNAL = 100
-    """If it is ``temporary``, retry: the server is overloaded, or the server, Redis or your backend has failed, or the
-    token's ``nbf`` has not come yet, or its key is not known yet. Otherwise it is unknown whether your publication or
-    call had its effect: your callback has raised an exception or timed out, your backend has failed, or Redis has not
-    responded."""
+    """An internal error. If it is ``temporary``, retry. Otherwise it is unknown whether your publication or call had
+    its effect."""
     UNKNOWN_CHANNEL = 102
     """Unknown channel: the hub does not serve it."""
     PERMISSION_DENIED = 103
