@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy.event import listen
 
 from tests.support.backend import SECRET, Backend
-from tests.support.consumers import FAST, add_numbers, add_replays, hold, order
+from tests.support.consumers import FAST, add_numbers, add_replays, hold, inbox, order
 from tests.support.databases import ON_ONE_DATABASE, TABLES
-from tests.support.outbox import column
+from tests.support.outbox import column, execute
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, Stream
 from zzol_relay.base.redis.keys import shard_of
@@ -285,3 +285,21 @@ def test_a_live_request_writes_its_checkpoint_only_afterwards(start, backend):
     backend.go_on.set()
     assert len(of_channel) == 1
     assert "INSERT" not in of_channel[0]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_request_is_not_repeated_while_the_database_refuses_its_checkpoint(engine, start, backend):
+    relay = start()
+    errors = []
+    listen(relay._process.database.engine, "handle_error", errors.append)
+    table_is_full = f"IF NEW.channel = 'orders:{A}' THEN SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114; END IF"
+    execute(engine, f"CREATE TRIGGER refuse BEFORE INSERT ON {TABLES.checkpoint.name} FOR EACH ROW {table_is_full}")
+    try:
+        relay.publish_sync(order(A, 2))
+        wait_until(lambda: len(errors) >= 10)
+        assert sent(backend) == [2]
+    finally:
+        execute(engine, "DROP TRIGGER refuse")
+    wait_until(lambda: inbox(engine) == {"applied": 1})
+    assert sent(backend) == [2, 2]

@@ -117,6 +117,7 @@ class WebhookExecution:
         self._own_shards: list[int] = []
         self._busy_lanes = BusyLanes(context.lanes)
         self._replay_connection = ReplayConnection(database)
+        self._has_write_failed = False
 
     @property
     def concurrency(self) -> int:
@@ -266,10 +267,18 @@ class WebhookExecution:
                 parts = [part for part in parts if not part.events]
         done = [part.progress for part in parts if part.progress is not None and part.result.handled]
         if done:
-            await self._in_transaction(lambda steps: self._stores.inbox.write(steps.connection, done))
+            await self._write_inbox(done)
         for part in parts:
             part.result.limit = self._wider_limit(part.result.batch)
         return results + [part.result for part in parts]
+
+    async def _write_inbox(self, done: list[LaneProgress]) -> None:
+        try:
+            await self._in_transaction(lambda steps: self._stores.inbox.write(steps.connection, done))
+        except Exception:
+            self._has_write_failed = True
+            raise
+        self._has_write_failed = False
 
     def _penalty(self, sent: list[_Part]) -> Penalty:
         entry = _only_entry(sent)
@@ -307,7 +316,8 @@ class WebhookExecution:
     def _select(self, batches: list[LaneBatch], connection: Connection) -> list[_Part]:
         steps = self._steps(connection)
         lane_batches = steps.decode(batches, steps.screen(batches))
-        if not steps.peek_if_free(lane_batches):
+        # ``lock`` writes. So while the database refuses writes, a retry fails before it repeats the request.
+        if self._has_write_failed or not steps.peek_if_free(lane_batches):
             # This leaves out a lane in which another process sends a replay.
             steps.lock(lane_batches)
         parts = []
