@@ -16,7 +16,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 from msgspec import Meta
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -27,6 +27,7 @@ from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.sessions import Scope, SessionClass
 from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
@@ -34,6 +35,7 @@ from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPo
 if TYPE_CHECKING:
     from zzol_relay.consumers.webhooks.requests import Webhook
 
+_log = get_logger("zzol_relay.consumer")
 
 Handler = Callable[[Any, InboundEvent], Any]
 """``handler(session, event)``, plain or ``async def``. It must not commit or roll back the session."""
@@ -41,6 +43,16 @@ Handler = Callable[[Any, InboundEvent], Any]
 UnknownPolicy = Literal["ack", "leave"]
 """What to do with an event type or schema version that the consumer does not know. ``ack``: acknowledge and count it.
 ``leave``: keep it for a process of a newer release; its channel waits until then."""
+
+_DeadLetterPolicy = Literal["skip", "block"]
+_Start = Literal["begin", "end"]
+_CHOICES = {
+    "unknown": get_args(UnknownPolicy),
+    "on_gap": get_args(GapPolicy),
+    "on_dead_letter": get_args(_DeadLetterPolicy),
+    "on_replay": get_args(ReplayPolicy),
+    "start": get_args(_Start),
+}
 
 _LingerSeconds = Annotated[float, Meta(ge=0, le=1, extra={"unit": "s"})]
 """The upper bound catches a value in milliseconds, as Kafka's ``linger.ms`` has it."""
@@ -58,10 +70,10 @@ class Consumer:
     versions: Mapping[str, int] = dataclasses.field(default_factory=dict)
     unknown: UnknownPolicy = "ack"
     on_gap: GapPolicy = "apply"
-    on_dead_letter: Literal["skip", "block"] = "skip"
+    on_dead_letter: _DeadLetterPolicy = "skip"
     on_replay: ReplayPolicy = "apply"
     upcast: Callable[[InboundEvent], InboundEvent] | None = None
-    start: Literal["begin", "end"] = "begin"
+    start: _Start = "begin"
     webhook: Webhook | None = None
     """If it is set, the events go there, and not to ``handler``."""
     session_class: SessionClass | None = None
@@ -113,6 +125,18 @@ class Consumer:
                 f"consumer {self.name!r}: declare Stream(name={self.stream.name!r}, groups=True) in every process;"
                 " otherwise entries can be trimmed before the consumer has read them"
             )
+        self._warn_of_unknown_choices()
+
+    def _warn_of_unknown_choices(self) -> None:
+        """An error would stop the programs that already run with such a value."""
+        for option, choices in _CHOICES.items():
+            value = getattr(self, option)
+            if value not in choices:
+                advice = " or ".join(map(repr, choices))
+                _log.warning(
+                    "a consumer's option has an unknown value, and may not do what you intend",
+                    extra={"consumer": self.name, "option": option, "written": repr(value), "write": advice},
+                )
 
     def _apply_timeout(self) -> None:
         if not self.is_async:
