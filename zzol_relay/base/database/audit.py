@@ -96,9 +96,9 @@ class AuditStore:
     def about(self, event_id: uuid.UUID, among: int = 10_000) -> list[AuditEntry]:
         """The entries that name this event, oldest first, among the ``among`` newest."""
         t = self._t
-        is_named = func.instr(t.c.detail, str(event_id).encode()) > 0
-        newest = select(t.c.id, is_named).where(self._is_entry).order_by(t.c.id.desc()).limit(max(0, among))
-        ids = [id for id, has_name in self._db.read("audit", newest) if has_name]
+        is_named = (func.instr(t.c.detail, str(event_id).encode()) > 0).label("is_named")
+        newest = select(t.c.id, is_named).where(self._is_entry).order_by(t.c.id.desc()).limit(max(0, among)).subquery()
+        ids = [row.id for row in self._db.read("audit", select(newest.c.id).where(newest.c.is_named))]
         found = self._read(select(t).where(t.c.id.in_(ids)).order_by(t.c.id)) if ids else []
         return [entry for entry in found if str(event_id) in entry.detail.get("event_ids", ())]
 
