@@ -19,6 +19,12 @@ from zzol_relay.base.database.audit import AuditStore
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE, pytest.mark.extended]
 
 
+@pytest.fixture(autouse=True)
+def long_record_wait(monkeypatch):
+    for module in ("jobs", "job_pages"):
+        monkeypatch.setattr(f"zzol_relay.dashboard.{module}.RECORD_WAIT_SECONDS", 30.0)
+
+
 @pytest.fixture
 def other(visit, worker):
     visitor = visit(worker, token=None)

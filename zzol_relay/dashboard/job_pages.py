@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import time
@@ -20,7 +21,7 @@ from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.failure_lists import CONSUMERS, EVENTS, RETRIES, UNDONE, ListPages
 from zzol_relay.dashboard.forms import Form
-from zzol_relay.dashboard.jobs import BulkAction, first_entry
+from zzol_relay.dashboard.jobs import RECORD_WAIT_SECONDS, BulkAction, first_entry
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.operations.formatting import parse_number
 from zzol_relay.operations.job_results import JobResult, JobTracker
@@ -87,11 +88,11 @@ class JobPages:
         id, above = _parse_id(request)
         actor = f"{viewer.name} (dashboard)"
         request_stop = functools.partial(site.jobs.request_stop, site.parts.audit, id, above, actor)
-        if site.jobs.stop_if_local(id, actor):
+        if site.jobs.stop_local(id, actor):
             # The job stops in any case. The record is for the pages of other processes.
-            with contextlib.suppress(SQLAlchemyError, HTTPException):
-                await site.fetch(request_stop)
-        elif await site.fetch(request_stop) is None:
+            with contextlib.suppress(SQLAlchemyError, HTTPException, TimeoutError):
+                await asyncio.wait_for(asyncio.shield(site.fetch(request_stop)), RECORD_WAIT_SECONDS)
+        elif not site.jobs.is_local(id) and await site.fetch(request_stop) is None:
             raise HTTPException(409, _CANNOT_STOP)
         return RedirectResponse(f"{root(request)}/jobs/{id}", 303)
 

@@ -6,11 +6,13 @@ process can show it. Any process can record a stop request there, and the job lo
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable
+from concurrent.futures import Future
 from datetime import UTC
 from typing import Literal
 
@@ -24,6 +26,8 @@ from zzol_relay.operations.job_results import new_tag
 _log = get_logger("zzol_relay.dashboard")
 
 _MAX_KEPT_JOBS = 50
+RECORD_WAIT_SECONDS = 1.0
+"""How long a request waits for a record that only other processes need. A backup may lock the table for much longer."""
 
 State = Literal["running", "done", "stopped", "failed"]
 Work = Callable[[str, Callable[[int], None]], int]
@@ -76,13 +80,14 @@ class Jobs:
                 if other.state == "running":
                     raise Busy(other.id)
             job = BulkAction(new_tag(above), title, kind, actor, expected, time.time())
-            detail = {"title": title, "list": kind, "by": actor, "expected": expected}
-            audit.write_job_record(job.id, JobRecord.START, detail)
             self._jobs[job.id] = job
             while len(self._jobs) > _MAX_KEPT_JOBS:
                 self._jobs.popitem(last=False)
-        arguments = (audit, job, above, work)
+        started: Future[None] = Future()
+        arguments = (audit, job, above, work, started)
         threading.Thread(target=self._run, args=arguments, name="zzol-relay-dashboard-job", daemon=True).start()
+        with contextlib.suppress(TimeoutError):
+            started.result(RECORD_WAIT_SECONDS)
         return job
 
     def get(self, audit: AuditStore, id: str, above: int) -> BulkAction | None:
@@ -95,12 +100,16 @@ class Jobs:
             local.stop_requested_by = stored.stop_requested_by
         return dataclasses.replace(local)
 
-    def stop_if_local(self, id: str, actor: str) -> bool:
-        """Stop a job of this process after the current batch, also without the database. Returns whether it is one."""
+    def is_local(self, id: str) -> bool:
+        return id in self._jobs
+
+    def stop_local(self, id: str, actor: str) -> bool:
+        """Stop a job of this process after its batch, without the database. Returns whether the request is new."""
         job = self._jobs.get(id)
-        if job is not None:
-            job.stop_requested_by = job.stop_requested_by or actor
-        return job is not None
+        if job is None or job.stop_requested_by:
+            return False
+        job.stop_requested_by = actor
+        return True
 
     def request_stop(self, audit: AuditStore, id: str, above: int, actor: str) -> BulkAction | None:
         """Ask the job's process to stop after the current batch. Returns the job, or None if it takes no requests."""
@@ -109,7 +118,7 @@ class Jobs:
             audit.write_job_record(id, JobRecord.STOP_REQUEST, {"by": actor})
         return job
 
-    def _run(self, audit: AuditStore, job: BulkAction, above: int, work: Work) -> None:
+    def _run(self, audit: AuditStore, job: BulkAction, above: int, work: Work, started: Future[None]) -> None:
         def progress(moved: int) -> None:
             job.moved = moved
             if moved >= job.expected:
@@ -118,31 +127,34 @@ class Jobs:
             if job.stop_requested_by or JobRecord.STOP_REQUEST in audit.job_records(job.id, above=above):
                 raise _Stopped
 
-        state: State = "done"
+        detail = {"title": job.title, "list": job.kind, "by": job.actor, "expected": job.expected}
         try:
+            audit.write_job_record(job.id, JobRecord.START, detail)
+            started.set_result(None)
             job.moved = work(job.id, progress)
+            job.state = "done"
         except _Stopped:
-            state = "stopped"
+            job.state = "stopped"
         except Exception as error:
             job.error = type(error).__name__
-            state = "failed"
+            job.state = "failed"
             _log.exception("a job of the dashboard failed", extra={"job": job.id, "moved": job.moved})
-        self._end(audit, job, state)
+            if not started.done():
+                started.set_exception(error)
+        job.ended = time.time()
         _log.info("a job of the dashboard ended", extra={"job": job.id, "state": job.state, "moved": job.moved})
+        # After the state has changed: once another process shows the end, this one must accept the next job.
+        _write_end(audit, job)
 
-    def _end(self, audit: AuditStore, job: BulkAction, state: State) -> None:
-        # Under the lock: once another process shows the end, this one must accept the next job.
-        with self._lock:
-            try:
-                audit.write_job_record(job.id, JobRecord.END, {"state": state, "moved": job.moved, "error": job.error})
-            except (SQLAlchemyError, SchemaError) as error:
-                _log.warning(
-                    "the end of a job could not be stored; other dashboard processes will show it as stalled",
-                    extra={"job": job.id, "error": type(error).__name__},
-                )
-            finally:
-                job.state = state
-                job.ended = time.time()
+
+def _write_end(audit: AuditStore, job: BulkAction) -> None:
+    try:
+        audit.write_job_record(job.id, JobRecord.END, {"state": job.state, "moved": job.moved, "error": job.error})
+    except (SQLAlchemyError, SchemaError) as error:
+        _log.warning(
+            "the end of a job could not be stored; other dashboard processes will show it as stalled",
+            extra={"job": job.id, "error": type(error).__name__},
+        )
 
 
 def _read_job(audit: AuditStore, id: str, above: int) -> BulkAction | None:
