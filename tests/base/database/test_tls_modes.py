@@ -1,9 +1,13 @@
 """A mode in ``database_url`` means the same with each version of a driver. ``make test-tls`` tries several."""
 
+import ssl
+from unittest import mock
+
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 from sqlalchemy.exc import OperationalError
 
+from loadtest.harness.proxy import TcpProxy
 from tests.support.requirements import require_mysqlclient
 from tests.support.tls_matrix import LEAKY_DRIVERS, read_cipher
 
@@ -49,6 +53,22 @@ def test_preferred_tls_aborts_no_handshake(certificate_servers):
     before = aborted_connects(server)
     assert not cipher(server, "ssl_mode=PREFERRED")
     assert aborted_connects(server) == before
+
+
+def test_preferred_tls_does_not_load_the_systems_authorities_for_each_connection(certificate_servers):
+    assert cipher(certificate_servers["untrusted"], "ssl_mode=PREFERRED")
+    with mock.patch.object(ssl.SSLContext, "load_default_certs") as load:
+        assert cipher(certificate_servers["untrusted"], "ssl_mode=PREFERRED")
+    load.assert_not_called()
+
+
+def test_preferred_tls_follows_a_failover_between_servers_with_and_without_tls(certificate_servers):
+    plain = make_url(certificate_servers["no TLS"])
+    encrypted = make_url(certificate_servers["untrusted"])
+    with TcpProxy(plain.host, plain.port) as proxy:
+        for server in (plain, encrypted, encrypted, plain, encrypted):
+            proxy.lead_to(server.host, server.port)
+            assert bool(cipher(server.set(port=proxy.port), "ssl_mode=PREFERRED")) == (server is encrypted)
 
 
 @pytest.mark.parametrize("query", PREFERRED)

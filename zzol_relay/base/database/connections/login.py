@@ -36,6 +36,9 @@ _TLS_NAME = re.compile("(^|_|use|require)(ssl|tls)", re.IGNORECASE)
 _PYMYSQL_PREFERS_TLS = pymysql.VERSION[:2] >= (1, 2)
 _SOURCES_OF_TLS_FILES = ("ssl", "ssl_key_password", "read_default_file", "read_default_group")
 
+_offers_tls: dict[tuple[object, ...], bool] = {}
+"""By a server's address: whether it offered TLS at the last login."""
+
 
 def tls_context(mode: str, files: Mapping[str, Any]) -> ssl.SSLContext:
     """Without ``ca`` or ``capath`` in ``files``, the system's authorities are trusted. Raises ``OSError``."""
@@ -66,8 +69,8 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
     if mode == "DISABLED":
         keywords["ssl_disabled"] = True
     elif mode == "PREFERRED" and _PYMYSQL_PREFERS_TLS and keywords.keys().isdisjoint(_SOURCES_OF_TLS_FILES):
-        # The driver's default needs no second handshake. A server logs each aborted one.
         refuse_tls_arguments(keywords, "beside ssl_mode")
+        connect = functools.partial(_with_preferred_tls, connect)
     elif mode is not None:
         files = {**keywords.get("ssl", {}), "key_password": keywords.pop("ssl_key_password", "")}
         # With ssl_ca or the like, PyMySQL would drop the context.
@@ -134,6 +137,21 @@ def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
     if isinstance(keywords.get("ssl"), bool | str):
         wanted = read_ssl_switch(keywords.pop("ssl"))
         keywords |= {"ssl": tls_context("REQUIRED", {})} if wanted else {}
+
+
+def _with_preferred_tls(connect: Callable[..., Any], /, **keywords: Any) -> Any:
+    """For PyMySQL 1.2. Both ways use TLS if the server offers it, and differ only in their cost.
+
+    The driver's default loads all the system's authorities for each connection, although it verifies nothing. With our
+    context, it aborts the handshake with a server without TLS, and a server blocks a host after too many of those.
+    """
+    address = (keywords.get("host"), keywords.get("port"), keywords.get("unix_socket"))
+    if _offers_tls.get(address):
+        connection = _with_tls_if_offered(connect, **keywords, ssl=tls_context("PREFERRED", {}))
+    else:
+        connection = connect(**keywords)
+    _offers_tls[address] = bool(connection.server_capabilities & CLIENT.SSL)
+    return connection
 
 
 def _with_tls_if_offered(connect: Callable[..., Any], /, **keywords: Any) -> Any:
