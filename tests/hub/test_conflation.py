@@ -147,6 +147,24 @@ async def test_an_early_backlog_leaves_all_of_max_buffered_to_a_burst(serve):
 @ON_LINUX
 @ON_EACH_SERVER
 @pytest.mark.extended
+async def test_large_frames_behind_an_early_backlog_replace_each_other(adapter, serve):
+    server = await serve(adapter)
+    peer = await lagging_peer(server, unread_bytes=40_000)
+    send(server, "x" * 250_000)
+    # With both frames, these would exceed max_buffered.
+    for name in ("old", "new"):
+        send(server, name.ljust(500_000), "world")
+    send(server, "x" * 250_000)
+    send(server, "end")
+    peer.websocket.transport.resume_reading()
+    await until(lambda: "end" in peer.data or server.closed())
+    assert not server.closed()
+    assert [each[:3] for each in peer.data[-4:]] == ["xxx", "new", "xxx", "end"]
+
+
+@ON_LINUX
+@ON_EACH_SERVER
+@pytest.mark.extended
 async def test_a_lagging_client_that_never_reads_is_still_closed(adapter, serve):
     server = await serve(adapter, max_buffered=100_000)
     await lagging_peer(server)

@@ -271,6 +271,8 @@ class Client:
         connection = self.connection
         limits = self._limits
         try:
+            if self._backlog is not None:
+                self._release_before_burst(self._backlog, frames)
             buffered = connection.buffered
             size = len(frames.wire)
             must_hold = self._backlog is not None or (frames.kinds and self._is_lagging())
@@ -307,9 +309,16 @@ class Client:
             self._max_lag_bytes = self.connection.buffered + unsent_downstream(self.connection)
         return self._max_lag_bytes > self._limits.lag_bytes
 
-    def _is_burst(self, backlog: _Backlog) -> bool:
+    def _is_burst(self, backlog: _Backlog, growth: int = 0) -> bool:
         """Whether the backlog is so large that it needs the space downstream. To hold it could close the client."""
-        return backlog.size > self._limits.max_buffered // 4
+        return backlog.size + growth > self._limits.max_buffered // 4
+
+    def _release_before_burst(self, backlog: _Backlog, frames: Frames) -> None:
+        """Write the backlog without the frames that would make it a burst, so that those can still be conflated."""
+        replaced = sum(len(backlog.messages.get(kind, b"")) for kind in set(frames.kinds.values()))
+        growth = len(frames.wire) - replaced
+        if self._is_burst(backlog, growth) and not self._is_buffer_lagging():
+            self._release_backlog(backlog)
 
     def _add_to_backlog(self, frames: Frames) -> None:
         if self._backlog is None:
