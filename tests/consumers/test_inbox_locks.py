@@ -52,3 +52,18 @@ def test_outcomes_are_replaced_with_lists_that_mariadb_does_not_turn_into_joins(
         write(connection, "orders:A", event_ids, "applied")
     assert max(len(values) for sql, values in statements if sql.startswith("DELETE")) < 1000
     assert inbox(database) == {"applied": 1200}
+
+
+@pytest.mark.parametrize("is_translated", [False, True])
+def test_outcomes_are_replaced_without_waiting_for_another_lane(database, make_engine, is_translated):
+    if is_translated:
+        elsewhere = make_engine(database.url.set(database="information_schema"), isolation_level="READ COMMITTED")
+        database = elsewhere.execution_options(schema_translate_map={None: database.url.database})
+    event_ids = [uuid.UUID(int=number) for number in range(1000)]
+    with database.begin() as connection:
+        write(connection, "orders:A", event_ids, "dead")
+    with database.connect() as holder, database.begin() as connection:
+        write(holder, "orders:B", [uuid.UUID(int=5000)], "applied")
+        connection.exec_driver_sql("SET innodb_lock_wait_timeout = 1")
+        write(connection, "orders:A", event_ids, "applied")
+        assert [row.outcome for row in connection.execute(TABLES.inbox.select())] == ["applied"] * 1000
