@@ -94,3 +94,10 @@ def test_a_hub_under_a_test_client(caplog):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(lambda: asyncio.run(lifespan())).result()
     assert "call drain() yourself" in caplog.text
+
+
+@pytest.mark.parametrize("tokens", ["hunter2", b"hunter2", {"2026-01": "hunter2"}])
+def test_a_secret_in_place_of_tokens(tokens, tmp_path):
+    with pytest.raises(ConfigurationError, match="tokens=Tokens") as refused:
+        Relay(sqlite_url(tmp_path), STREAMS).hub("room", tokens=tokens)
+    assert "hunter2" not in str(refused.value)

@@ -436,6 +436,11 @@ class ClientAuthenticator:
     """The backend decides about clients without a token. So nobody is let in here without one."""
     default_stream: str | None = None
 
+    def __post_init__(self) -> None:
+        given: object = self.tokens
+        if isinstance(given, str | bytes | Mapping):
+            raise ConfigurationError("tokens takes no bare secret; pass tokens=Tokens({'2026-01': secret})")
+
     @property
     def key_set(self) -> KeySet | None:
         return None if self.tokens is None else self.tokens._key_set
