@@ -28,7 +28,7 @@ pytestmark = [ON_MARIADB_11_TOO, pytest.mark.extended, pytest.mark.usefixtures("
 
 MAX_BATCH_ROWS = 5000
 SHORT_LOCK_WAIT = "SET SESSION innodb_lock_wait_timeout = 1"
-EVENT_ID = "UNHEX(MD5(n))"
+EVENT_ID = "UNHEX(LEFT(SHA2(n, 256), 32))"
 PAST = "UTC_TIMESTAMP(6) - INTERVAL 1 SECOND"
 EVENT = {"event_id": EVENT_ID, "stream_key": ":key", "channel": "CONCAT('room:', n)", "event_type": "'t'"}
 CONTENT = {"schema_version": "1", "payload": "'1'", "occurred_at": PAST, "created_at": PAST, "due_at": PAST}
