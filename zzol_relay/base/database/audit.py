@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any
 
 import orjson
-from sqlalchemy import Connection, Select, func, select
+from sqlalchemy import ColumnElement, Connection, Select, false, func, select
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
@@ -82,11 +82,11 @@ class AuditStore:
 
     def reaches_back(self, since: datetime, among: int) -> bool:
         """Whether the ``among`` newest entries include all that were written since this time."""
-        c = self._t.c
-        newest_first = select(c.at).where(self._is_entry).order_by(c.id.desc()).limit(1)
-        # The first query needs no scan. But job records take ids too, so only the second is exact.
-        candidates = (newest_first.where(c.id <= self.last_id() - among), newest_first.offset(max(0, among)))
-        return any(all(row.at < since for row in self._db.read("audit", older)) for older in candidates)
+        # The first check needs no scan. But job records take ids too, so only the second is exact.
+        if self._ends_before(self.last_id() - among, since):
+            return True
+        _, unsearched = self._search_newest(among, false())
+        return self._ends_before(unsearched, since)
 
     def last_id(self) -> int:
         """The id of the newest row; 0 if there is none."""
@@ -96,9 +96,7 @@ class AuditStore:
     def about(self, event_id: uuid.UUID, among: int = 10_000) -> list[AuditEntry]:
         """The entries that name this event, oldest first, among the ``among`` newest."""
         t = self._t
-        is_named = (func.instr(t.c.detail, str(event_id).encode()) > 0).label("is_named")
-        newest = select(t.c.id, is_named).where(self._is_entry).order_by(t.c.id.desc()).limit(max(0, among)).subquery()
-        ids = [row.id for row in self._db.read("audit", select(newest.c.id).where(newest.c.is_named))]
+        ids, _ = self._search_newest(among, func.instr(t.c.detail, str(event_id).encode()) > 0)
         found = self._read(select(t).where(t.c.id.in_(ids)).order_by(t.c.id)) if ids else []
         return [entry for entry in found if str(event_id) in entry.detail.get("event_ids", ())]
 
@@ -122,6 +120,30 @@ class AuditStore:
         ids = [row.id for row in self._db.read("audit", of_job)]
         records = self._read(select(self._t).where(c.id.in_(ids)).order_by(c.id)) if ids else []
         return {record.action: record for record in records}
+
+    def _search_newest(self, among: int, matches: ColumnElement[bool]) -> tuple[list[int], int]:
+        """The ids of the matching entries among the newest, and the highest id that was not searched.
+
+        The server reads each row once. The range of ids grows by one for each job record in it.
+        """
+        c = self._t.c
+        chosen = select(c.id, self._is_entry).where(~self._is_entry | matches)
+        ids = []
+        highest = self.last_id()
+        left = among
+        while left > 0 and highest > 0:
+            rows = self._db.read("audit", chosen.where(c.id > highest - left, c.id <= highest))
+            entries = [id for id, is_entry in rows if is_entry]
+            ids += entries
+            highest -= left
+            left = len(rows) - len(entries)
+        return ids, highest
+
+    def _ends_before(self, highest_id: int, time: datetime) -> bool:
+        """Whether the entries up to this id were written before this time."""
+        c = self._t.c
+        newest = select(c.at).where(self._is_entry, c.id <= highest_id).order_by(c.id.desc()).limit(1)
+        return all(row.at < time for row in self._db.read("audit", newest))
 
     def _read(self, chosen: Select[Any]) -> list[AuditEntry]:
         rows = self._db.read("audit", chosen)
