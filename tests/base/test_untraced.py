@@ -230,20 +230,44 @@ def test_only_the_application_is_traced(name, run_child, engine, database_url, r
     assert child.wait(60) == 0, child.errors
 
 
-@pytest.mark.release
-@ON_ONE_DATABASE
-def test_the_datadog_filter_of_the_manual(run_child, engine, database_url, redis_server, tmp_path):
-    migrate(engine)
-    program = f"import sys; sys.path.append({str(installed('python-datadog'))!r})\n" + DATADOG
+@pytest.fixture
+def run_with_datadog(run_child, tmp_path):
+    prelude = f"import sys; sys.path.append({str(installed('python-datadog'))!r})\n" + DATADOG
     without_agent = {
         "DD_TRACE_AGENT_URL": f"unix://{tmp_path}/agent",
         "DD_INSTRUMENTATION_TELEMETRY_ENABLED": "false",
         "DD_REMOTE_CONFIGURATION_ENABLED": "false",
         "DD_CRASHTRACKING_ENABLED": "false",
     }
-    servers = {"DATABASE_URL": database_url, "REDIS_URL": redis_server.url}
-    child = run_child(program + COMMON + SYNC_ENGINE + SCENARIO, **servers, **without_agent)
-    assert child.wait(60) == 0, child.errors
+
+    def run(program, **env):
+        child = run_child(prelude + program, **env, **without_agent)
+        assert child.wait(60) == 0, child.errors
+
+    return run
+
+
+@pytest.mark.release
+@ON_ONE_DATABASE
+def test_the_datadog_filter_of_the_manual(run_with_datadog, engine, database_url, redis_server):
+    migrate(engine)
+    run_with_datadog(COMMON + SYNC_ENGINE + SCENARIO, DATABASE_URL=database_url, REDIS_URL=redis_server.url)
+
+
+@pytest.mark.release
+def test_the_datadog_filter_keeps_a_span_that_ends_during_a_poll_of_its_trace(run_with_datadog):
+    run_with_datadog("""
+import contextvars
+from zzol_relay.base.untraced import untraced
+
+with start_span("start"):
+    inherited = tracer.current_trace_context()
+tracer.context_provider.activate(inherited)
+other_task = contextvars.copy_context()
+with untraced(), start_span("poll"):
+    other_task.run(lambda: start_span("handler").finish())
+assert spans() == ["start", "handler"], spans()
+""")
 
 
 @pytest.mark.extended
