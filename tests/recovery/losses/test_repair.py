@@ -380,6 +380,31 @@ def test_a_loss_that_reaches_back_further_than_the_outbox_is_not_silent(deploy, 
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
+@pytest.mark.parametrize("old_entries_survive", [True, False])
+def test_a_redis_error_neither_raises_nor_hides_the_alert_about_deleted_rows(deploy, old_entries_survive):
+    here = deploy(Stream(name="room", groups=True))
+    here.redis.xgroup_create(KEY, "behind", "0", mkstream=True)
+    now, _ = here.redis.time()
+    for age in (8 * 86400, 60):
+        here.redis.xadd(KEY, {"id": "no outbox row"}, id=f"{(now - age) * 1000}-0")
+    older_copy = {key: here.redis.execute_command("DUMP", key, NEVER_DECODE=True) for key in here.redis.keys("*")}
+    here.publish("A", 2)
+    here.redis.flushall()
+    if old_entries_survive:
+        for key, value in older_copy.items():
+            here.redis.restore(key, 0, value)
+
+    with mock.patch(f"{Verifier.__module__}._HAS_ANY", "return redis.error_reply('ERR unavailable')"):
+        here.worker.run_once()
+    here.publish("A")
+
+    recorded = here.redis.xrange(KEY, f"{now * 1000}-0")
+    assert (len(recorded), statuses(here.engine)) == (3, {"PUBLISHED": 3})
+    assert (here.worker.republish.loss() is None) == old_entries_survive
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
 @pytest.mark.parametrize(("retention", "losses"), [("10m", 2), ("7d", 1)], ids=["empty-at-a-loss", "long-retention"])
 def test_a_stream_that_never_had_old_events_causes_no_alert_for_them(deploy, retention, losses):
     here = deploy(Stream(name="room", groups=True, retention=retention))

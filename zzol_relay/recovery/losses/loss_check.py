@@ -484,9 +484,16 @@ class _Round:
         shard.possibly_lost = None
         holdings = shard.holdings
         young = rules.part_with_rows(loss, holdings, self._repair.row_retention(shard.key))
-        if young is None or self._verifier.has_any(shard.key, young.oldest, young.newest):
+        if young is None:
+            return
+        has_survivors = self._verifier.has_any(shard.key, young.oldest, young.newest)
+        if has_survivors:
             return
         if not shard.has_all_rows:
+            if has_survivors is None:
+                # Redis didn't answer, so leave the decision to the next round.
+                shard.failed = True
+                return
             since = max(self._progress.now - holdings.age_of(loss.oldest), BEGINNING)
             why = "the stream held events that are older than the outbox keeps them (those are gone for good)"
             self._check.losses.open(shard.key, since, why)

@@ -129,9 +129,11 @@ class Verifier:
             raise BrokerUnavailableError(f"cannot look for entries of {stream_key}: {describe(error)}") from error
         return states
 
-    def has_any(self, stream_key: str, first: str, last: str) -> bool:
-        """Return whether the shard has an entry in this inclusive ID range, or False if Redis doesn't respond."""
-        return bool(self._execute({stream_key: ("EVAL", _HAS_ANY, "1", stream_key, first, last)}).get(stream_key))
+    def has_any(self, stream_key: str, first: str, last: str) -> bool | None:
+        """Return whether the shard has an entry in this inclusive ID range, or None if the command fails."""
+        command = ("EVAL", _HAS_ANY, "1", stream_key, first, last)
+        count = self._execute({stream_key: command}).get(stream_key)
+        return None if count is None else bool(count)
 
     def without_entries(self, ranges: Mapping[str, tuple[str, str]]) -> list[str]:
         """Return the shards that have no entry in their given ID range (inclusive)."""
