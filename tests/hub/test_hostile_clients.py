@@ -47,6 +47,15 @@ async def test_a_client_that_makes_a_callback_fail_does_not_fill_the_log(serve, 
     assert (caplog.text.count("a command failed"), server.refused()) == (1, ["internal"] * 5)
 
 
+async def test_a_failing_send_callback_is_logged_once_per_client(serve, caplog):
+    server = await serve(send=lambda client, data: data["text"])
+    peer = await server.peer()
+    await peer.websocket.send('{"send": {"data": {}}}\n' * 5)
+    await until(lambda: server.refused() == ["internal"] * 5)
+    assert caplog.text.count("a command failed") == 1
+    assert "KeyError" in caplog.text
+
+
 @pytest.mark.extended
 async def test_a_client_cannot_make_the_hub_read_the_past_without_pause(serve, redis_client):
     peer = await (await serve(history_entries=5000)).peer("A")

@@ -262,8 +262,8 @@ class Session:
             _log.debug("a message was refused", extra={"command": "send", "error": type(error).__name__})
             reason = name_of(ErrorCode, error.code) if isinstance(error, RefusedError) else "internal"
             self._observe(HubRefused(reason))
-        except CALLBACK_ERRORS:
-            _log.exception("a command failed", extra={"command": "send"})
+        except CALLBACK_ERRORS as error:
+            self._log_once("send", error, timed_out=False)
             self._observe(HubRefused("internal"))
 
     def _forward(self, id_: int, request: Request) -> Forwarded | None:
