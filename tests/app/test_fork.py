@@ -407,7 +407,17 @@ def test_a_stopped_relay_stays_stopped(fork):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("first", ["relay.start()", "record(relay, 0)", "relay.publish_sync('room:A', 't', 0)"])
+@pytest.mark.parametrize(
+    "first",
+    [
+        "relay.start()",
+        "record(relay, 0)",
+        "relay.publish_sync('room:A', 't', 0)",
+        "relay.run_once()",
+        "relay.cleanup()",
+        "relay.ping_redis()",
+    ],
+)
 def test_a_fork_that_python_is_not_told_of_is_noticed(first, fork):
     """uWSGI forks like this. Its workers must share neither the relay's name, nor its id, nor its connections."""
     child = fork(f"""
