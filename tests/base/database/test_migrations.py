@@ -11,6 +11,7 @@ from tests.support.cli import run_cli_process
 from tests.support.outbox import execute, record
 from zzol_relay.base.database import migrate
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.errors import SchemaError
 
 PREFIXES = ["zzol_", "", "other_"]
 
@@ -107,3 +108,13 @@ def test_the_schema_of_a_newer_release_needs_no_migration(sqlite_url):
     assert migrate.pending_revisions(sqlite_url, ours) == ()
     assert migrate.upgrade(sqlite_url, ours) == ()
     assert migrate.current_revision(sqlite_url, ours) == "9999"
+
+
+@pytest.mark.extended
+def test_a_timed_out_wait_for_another_migration_leaves_the_session_unchanged(engine, monkeypatch):
+    monkeypatch.setattr(migrate, "_LOCK_WAIT_SECONDS", 1)
+    with engine.connect() as holder, engine.connect() as waiter, migrate.schema_lock(holder, settings()):
+        waiter.exec_driver_sql("SET SESSION lock_wait_timeout = 123")
+        with pytest.raises(SchemaError, match="another process has been migrating"):
+            migrate.upgrade(waiter, settings())
+        assert waiter.exec_driver_sql("SELECT @@SESSION.lock_wait_timeout").scalar_one() == 123

@@ -203,8 +203,6 @@ def schema_lock(connection: Connection, settings: Settings) -> Iterator[None]:
         yield
         return
     lock_wait = connection.execute(text("SELECT @@SESSION.lock_wait_timeout")).scalar_one()
-    # An ALTER waiting for a table lock blocks all later queries on that table, by default for a day or more.
-    connection.execute(text(f"SET SESSION lock_wait_timeout = {_LOCK_WAIT_SECONDS}"))
     target = f"{settings.schema or connection.engine.url.database}.{settings.table_prefix}"
     name = f"zzol-migrate-{hashlib.sha256(target.encode()).hexdigest()[:32]}"
     try:
@@ -220,6 +218,8 @@ def schema_lock(connection: Connection, settings: Settings) -> Iterator[None]:
     if locked != 1:
         raise SchemaError(f"another process has been migrating for {_LOCK_WAIT_SECONDS} s; see whether it still runs")
     try:
+        # An ALTER waiting for a table lock blocks all later queries on that table, by default for a day or more.
+        connection.execute(text(f"SET SESSION lock_wait_timeout = {_LOCK_WAIT_SECONDS}"))
         yield
     finally:
         # A broken connection has released the lock already.
