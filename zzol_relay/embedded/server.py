@@ -108,6 +108,7 @@ class Server(ABC):
         if self.running:
             return self
         self._resources.end_process()
+        has_kept_data = self._resources.directory is not None
         if self._explicit_directory is not None:
             self._explicit_directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         elif self._resources.directory is None:
@@ -116,7 +117,10 @@ class Server(ABC):
         try:
             self._launch()
         except BaseException:
-            self.stop()
+            if has_kept_data:
+                self._resources.end_process(_STOP_TIMEOUT_SECONDS)
+            else:
+                self.stop()
             raise
         self._port_may_change = False
         return self
