@@ -147,7 +147,8 @@ def test_only_a_few_jobs_and_commands_read_more_in_a_larger_database(
     monkeypatch.setattr("zzol_relay.operations.sql.statistics.CAP", SMALL // 2)
     run("migrate")
     streams = [Stream(name="room", groups=True), Stream(name="chat")]
-    relay = make_relay(engine, streams, mode="polling", poller_lease=600.0, heartbeat_interval=60.0)
+    # The scheduler never sees the poller succeed, so the relay would give up the poller lease after ``claim_lease``.
+    relay = make_relay(engine, streams, mode="polling", poller_lease=600.0, claim_lease=300.0, heartbeat_interval=60.0)
     for job in relay._process.scheduler._jobs:
         job.run()
 
