@@ -97,6 +97,8 @@ class Plan:
     @property
     def client_processes(self) -> int:
         """How many processes run players."""
+        if self.processes > self.rooms and not self.creations:
+            return self.rooms
         return self.processes or max(1, min((os.cpu_count() or 2) - 1, self.rooms, 8))
 
     @property

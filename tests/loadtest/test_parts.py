@@ -250,3 +250,8 @@ def test_docs_list_every_fault():
         for kind, (seconds, _) in {**faults.WORKER_FAULTS, **FAULTS}.items()
     }
     assert {kind: rows.get(kind) for kind in usual} == usual
+
+
+def test_no_player_process_starts_without_work():
+    assert Plan(rooms=2, processes=3).client_processes == 2
+    assert Plan(rooms=2, processes=3, creations=5).client_processes == 3
