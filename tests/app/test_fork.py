@@ -416,6 +416,9 @@ def test_a_stopped_relay_stays_stopped(fork):
         "relay.run_once()",
         "relay.cleanup()",
         "relay.ping_redis()",
+        "relay.subscribe('room', print)",
+        "relay.hub('room', tokens=None)",
+        "relay.projection('taps', stream='room', state=dict, apply=print)",
     ],
 )
 def test_a_fork_that_python_is_not_told_of_is_noticed(first, fork):
