@@ -9,7 +9,7 @@ from tests.support.direct import AsyncPublisher, tap
 from tests.support.streams import entries
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import BrokerUnavailableError, ConfigurationError
-from zzol_relay.core.telemetry import DirectCircuitChanged
+from zzol_relay.core.telemetry import DirectCircuitChanged, DirectPublished
 
 
 def numbers(redis_client):
@@ -60,6 +60,32 @@ def test_a_circuit_that_opened_on_an_earlier_event_loop_closes_on_a_later_one(ba
     wait_until(job_succeeds)
     asyncio.run(sender.close())
     assert numbers(redis_client) == [2]
+    assert [fact.open for fact in sender.facts.of(DirectCircuitChanged)] == [True, False]
+
+
+@pytest.mark.extended
+def test_publish_soon_on_short_lived_event_loops_is_refused_until_redis_recovers(redis_server, redis_client):
+    async def publish_soon(number):
+        sender.publish_soon(tap(number))
+        await until(lambda: sender.facts.of(DirectPublished) or sender.dropped)
+
+    def job_succeeds(number):
+        try:
+            asyncio.run(publish_soon(number))
+        except BrokerUnavailableError:
+            return False
+        return True
+
+    url = redis_server.url.replace("redis://", "redis://player:p@")
+    sender = AsyncPublisher(url, reconnect_delay=0.001, reconnect_delay_max=0.001)
+    redis_client.acl_setuser("player", enabled=False, passwords=["+p"], keys=["*"], commands=["+@all"], reset=True)
+    with pytest.raises(BrokerUnavailableError):
+        asyncio.run(sender.publish(tap(0)))
+    assert not any(job_succeeds(1) for _ in range(50))
+    redis_client.execute_command("ACL", "SETUSER", "player", "on")
+    wait_until(lambda: job_succeeds(2))
+    asyncio.run(sender.close())
+    assert (numbers(redis_client), sender.dropped) == ([2], 0)
     assert [fact.open for fact in sender.facts.of(DirectCircuitChanged)] == [True, False]
 
 

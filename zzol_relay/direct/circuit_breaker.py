@@ -10,8 +10,11 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import suppress
 
 from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import backoff
 from zzol_relay.base.telemetry import DirectCircuitChanged, Observer
@@ -28,12 +31,23 @@ class DirectCircuitBreaker:
     Test writes stop when their event loop ends, so they may never finish in a program that calls ``asyncio.run()`` for
     each job. To let such a program recover, the circuit becomes half-open once the test writes have stopped and the
     backoff has elapsed. Real events are then let through, and the first success closes the circuit.
+
+    An event that nobody awaits is never used as a probe, because its caller wouldn't learn that it was lost. It is
+    refused, and ``blocking_test_write`` runs on a thread that outlives the event loop.
     """
 
     def __init__(
-        self, test_write: Callable[[], Awaitable[None]], *, delay: float, delay_max: float, observe: Observer
+        self,
+        test_write: Callable[[], Awaitable[None]],
+        blocking_test_write: Callable[[], None],
+        *,
+        delay: float,
+        delay_max: float,
+        observe: Observer,
     ) -> None:
         self._test_write = test_write
+        self._blocking_test_write = blocking_test_write
+        self._thread_test: Future[None] | None = None
         self._delay = delay
         self._delay_max = delay_max
         self._observe = observe
@@ -50,6 +64,7 @@ class DirectCircuitBreaker:
             self.is_open = True
             self.reason = reason
             self._failures = 0
+            self._thread_test = None
             _log.warning("Redis is unavailable; direct events are refused", extra={"reason": reason})
             self._observe(DirectCircuitChanged(True, reason))
         if not self._is_testing():
@@ -57,17 +72,26 @@ class DirectCircuitBreaker:
             self._half_open_at = time.monotonic() + self._backoff(self._failures)
         self.keep_testing()
 
-    def is_half_open(self) -> bool:
-        """Return whether the running event loop may probe the open circuit with real events instead of test writes."""
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
+    def admits(self, *, is_awaited: bool) -> bool:
+        """Return whether an event may be sent although the circuit is open. May start a test write on a thread."""
+        if not self._is_half_open():
             return False
-        return not self._is_testing() and time.monotonic() >= self._half_open_at
+        if is_awaited:
+            return True
+        test = self._thread_test
+        if test is not None and not test.done():
+            return False
+        if test is not None and test.exception() is None:
+            self._mark_available()
+            return True
+        # If no thread can be started, as at interpreter shutdown, the caller should still get the usual error.
+        with suppress(RuntimeError):
+            self._thread_test = call_on_thread(self._blocking_test_write, name="zzol-relay-direct-test")
+        return False
 
     def on_published(self) -> None:
         """Close the circuit if it is half-open. Called when Redis accepts an event."""
-        if self.is_half_open():
+        if self._is_half_open():
             self._mark_available()
 
     def keep_testing(self) -> None:
@@ -93,6 +117,14 @@ class DirectCircuitBreaker:
                 self.reason = str(error) or type(error).__name__
             await asyncio.sleep(self._backoff(failures))
         self._mark_available()
+
+    def _is_half_open(self) -> bool:
+        """Return whether the running event loop may probe the open circuit with real events instead of test writes."""
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return False
+        return not self._is_testing() and time.monotonic() >= self._half_open_at
 
     def _is_testing(self) -> bool:
         return self._task is not None and not self._task.done()

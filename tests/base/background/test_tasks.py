@@ -26,7 +26,7 @@ async def test_a_test_write_that_turns_its_cancellation_into_an_error_ends():
             raise
 
     facts: list[TelemetryEvent] = []
-    circuit = DirectCircuitBreaker(probe, delay=0.01, delay_max=0.02, observe=facts.append)
+    circuit = DirectCircuitBreaker(probe, pytest.fail, delay=0.01, delay_max=0.02, observe=facts.append)
     circuit.open("gone")
     await begun.wait()
     async with asyncio.timeout(MAX_WAIT):

@@ -19,7 +19,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Literal, NamedTuple
 
 from hiredis import pack_command
@@ -30,7 +30,8 @@ from zzol_relay.base.background.loop_timer import LoopTimer, loop_timeout
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError, PublishUncertainError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.redis.connections.async_client import Connection, Connector, checked
+from zzol_relay.base.redis.connections.async_client import Command, Connection, Connector, checked
+from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.telemetry import DirectFailed, DirectPublished, Observer
@@ -67,6 +68,11 @@ _BUSY_CPU_SHARE = 0.75
 """The event loop counts as busy at or above this CPU utilization."""
 
 _Reason = Literal["full", "circuit", "closed", "unavailable", "refused", "uncertain"]
+
+
+def _test_command(key: str) -> Command:
+    """Return a command that checks everything that publishing needs, but writes nothing: its stream doesn't exist."""
+    return ("XADD", f"{ShardKeys(key).test_write}:direct", "NOMKSTREAM", "*", "probe", "1")
 
 
 class _Sent(NamedTuple):
@@ -120,6 +126,7 @@ class DirectPipeline:
         *,
         closed: bool = False,
     ) -> None:
+        self._url = settings.redis_url
         self._timeout = settings.redis_timeout
         self._observe = observe
         self._commands = commands
@@ -127,7 +134,11 @@ class DirectPipeline:
         self._connector = Connector(settings.redis_url, timeout=settings.redis_timeout, key=key)
         self._connection: Connection | None = None
         self._circuit = DirectCircuitBreaker(
-            self._test_write, delay=settings.reconnect_delay, delay_max=settings.reconnect_delay_max, observe=observe
+            self._test_write,
+            self._blocking_test_write,
+            delay=settings.reconnect_delay,
+            delay_max=settings.reconnect_delay_max,
+            observe=observe,
         )
         self._failed_key = key
         self._pipeline_of = pipeline_of
@@ -182,7 +193,7 @@ class DirectPipeline:
 
         Raise ``BrokerUnavailableError`` if the pipeline is closed, the circuit is open or the queue is full.
         """
-        self._admit(prepared.size)
+        self._admit(prepared)
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
@@ -212,18 +223,18 @@ class DirectPipeline:
         self._flush_is_due = True
         loop.call_soon(self._flush)
 
-    def _admit(self, size: int) -> None:
+    def _admit(self, prepared: PreparedEvent) -> None:
         reason: _Reason
         if self._closed:
             reason = "closed"
             why = "the publisher was closed"
-        elif self._circuit.is_open and not self._circuit.is_half_open():
+        elif self._circuit.is_open and not self._circuit.admits(is_awaited=prepared.answer is not None):
             # A thread without an event loop can't start the test writes, but should still get the usual error.
             with suppress(RuntimeError):
                 self._circuit.keep_testing()
             reason = "circuit"
             why = f"Redis is unavailable: {self._circuit.reason}"
-        elif not self._budget.has_room(size):
+        elif not self._budget.has_room(prepared.size):
             reason = "full"
             why = f"{self._budget.events} events wait for Redis already"
         else:
@@ -439,20 +450,24 @@ class DirectPipeline:
 
     async def _test_write(self) -> None:
         """Reconnect to the current primary and attempt a write. Raise an exception if either step fails."""
-        while self._sent:
-            # Reconnecting now would lose the replies that tell us whether the in-flight events were written.
+        while self._sent or self._pending:
+            # Reconnecting now would lose the replies that tell us whether these events were written.
             await asyncio.sleep(_STALL_SECONDS)
         try:
             connection = await self._reconnect()
-            # This checks everything that publishing needs, but writes nothing because the stream doesn't exist.
-            command = ("XADD", f"{ShardKeys(self._failed_key).test_write}:direct", "NOMKSTREAM", "*", "probe", "1")
-            checked(await connection.ask([command], self._timeout))
+            checked(await connection.ask([_test_command(self._failed_key)], self._timeout))
         except BaseException:
             self._disconnect("the test write failed")
             raise
         if self._sender is None or self._sender.done():
             # Without a sender task, the connection would outlive this event loop, and the next loop couldn't use it.
             self._disconnect("the test write has ended")
+
+    def _blocking_test_write(self) -> None:
+        """Attempt a write on a temporary connection, without an event loop. Raise an exception if it fails."""
+        key = self._failed_key
+        with closing(Servers(self._url, timeout=self._timeout)) as servers:
+            servers.of(key).execute_command(*_test_command(key))
 
     # Notifying the callers
 
