@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from tests.support.consumers import FAST, ORDERS
-from tests.support.waiting import until, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay.base.telemetry import LoopSucceeded
 
 MESSAGE = "a background loop has ended unexpectedly"
@@ -55,3 +55,39 @@ def test_a_thread_that_ends_fails_liveness(sqlite_engine, make_relay, caplog, lo
     reports = [str(vars(record)) for record in caplog.records if MESSAGE in record.message]
     assert "SystemExit" in reports[0]
     assert secret not in reports[0]
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+def test_stop_returns_if_the_consumers_thread_is_just_ending(sqlite_engine, make_relay, monkeypatch):
+    exits = [SystemExit()]
+    loop_has_ended = threading.Event()
+    stop_is_submitted = threading.Event()
+    run_forever = asyncio.BaseEventLoop.run_forever
+    submit = asyncio.run_coroutine_threadsafe
+
+    def observer(event):
+        if exits and type(event) is LoopSucceeded and threading.current_thread().name == "zzol-relay-consumers":
+            raise exits.pop()
+
+    def run_and_linger(loop):
+        try:
+            run_forever(loop)
+        finally:
+            loop_has_ended.set()
+            stop_is_submitted.wait(MAX_WAIT)
+
+    def submit_and_report(coroutine, loop):
+        future = submit(coroutine, loop)
+        if loop_has_ended.is_set():
+            stop_is_submitted.set()
+        return future
+
+    monkeypatch.setattr("zzol_relay.consumers.consumers.new_event_loop", asyncio.SelectorEventLoop)
+    monkeypatch.setattr(asyncio.BaseEventLoop, "run_forever", run_and_linger)
+    monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", submit_and_report)
+    relay = make_relay(sqlite_engine, [ORDERS], start=False, observers=[observer], **FAST)
+    relay.consumer("billing", stream="orders")(lambda session, event: None)
+    with relay:
+        assert loop_has_ended.wait(MAX_WAIT)
+    assert stop_is_submitted.is_set()
+    assert "zzol-relay-consumers" not in {thread.name for thread in threading.enumerate()}

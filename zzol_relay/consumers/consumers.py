@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import dataclasses
 import functools
 import threading
@@ -58,6 +59,7 @@ _log = get_logger("zzol_relay.consumer")
 
 _LAYOUT_POLL_SECONDS = 0.2
 _IDLE_LIVENESS_SECONDS = 2.0
+_THREAD_POLL_SECONDS = 0.1
 """Maximum interval between an idle consumer's liveness reports."""
 
 
@@ -99,6 +101,7 @@ class Consumers(Part):
         self._activity: dict[str, ActivityWindow] = {}
         self._own_engine: Engine | None = None
         self._thread: threading.Thread | None = None
+        self._is_thread_needed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started = False
         self._runs_for_test = False
@@ -281,27 +284,31 @@ class Consumers(Part):
         if self._loop is None:
             self._loop = new_event_loop()
             self._thread = self._supervisor.new_thread(
-                self._loop.run_forever, name="zzol-relay-consumers", is_needed=lambda: self._thread is not None
+                self._loop.run_forever, name="zzol-relay-consumers", is_needed=lambda: self._is_thread_needed
             )
+            self._is_thread_needed = True
             self._thread.start()
-        asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+        assert self._thread is not None
+        outcome = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        while concurrent.futures.wait([outcome], _THREAD_POLL_SECONDS).not_done:
+            # A listener can kill the thread at any time by raising SystemExit. Restart the loop, or we'd wait forever.
+            if not self._thread.is_alive():
+                self._thread = threading.Thread(target=self._loop.run_forever, name=self._thread.name, daemon=True)
+                self._thread.start()
+        outcome.result()
 
     def stop_thread(self, deadline: float, last_step: Callable[[float], Coroutine[Any, Any, None]]) -> None:
         """Stop the consumers, run ``last_step(deadline)`` on their loop, and close that loop."""
-        thread = self._thread
-        loop = self._loop
-        if thread is None or loop is None:
+        if not self._is_thread_needed:
             return
-        self._thread = None
-        if not thread.is_alive():
-            # A listener killed the thread by raising SystemExit. Restart the loop, because the steps below need it.
-            thread = threading.Thread(target=loop.run_forever, name=thread.name, daemon=True)
-            thread.start()
-        asyncio.run_coroutine_threadsafe(self.stop(deadline), loop).result()
-        asyncio.run_coroutine_threadsafe(last_step(deadline), loop).result()
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+        self._is_thread_needed = False
+        self.run_on_thread(self.stop(deadline))
+        self.run_on_thread(last_step(deadline))
+        assert self._loop is not None
+        assert self._thread is not None
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
 
     async def _stop_after_main_thread_exit(self, runner: ConsumerRunner) -> None:
         """Stop the consumer and release its leases to other processes.
