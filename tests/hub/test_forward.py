@@ -74,6 +74,8 @@ async def test_a_write_from_another_thread_arrives_and_does_not_silence_the_clie
     server = await serve()
     (wire,) = await players(server, 1, "A")
     await asyncio.to_thread(server.hub.members("room:A")[0].send, 1)
+    # Since Python 3.13, awaiting a thread that has already finished doesn't let the loop run the thread's calls.
+    await asyncio.sleep(0)
     server.hub.send("room:A", 2)
     await until(lambda: len(wire.messages) == 2)
     assert [each["push"]["pub"]["data"] for each in wire.take()] == [1, 2]
