@@ -41,6 +41,43 @@ async def test_calls_from_a_thread_run_on_the_loop_in_order(adapter, serve):
     assert set(loops) == {asyncio.get_running_loop()}
 
 
+async def test_calls_from_a_thread_keep_their_order_with_its_call_soon_threadsafe(serve):
+    server = await serve()
+    peer = await server.peer("A")
+    (member,) = server.hub.members("room:A")
+    loop = asyncio.get_running_loop()
+
+    def endpoint():
+        loop.call_soon_threadsafe(server.hub.send, "room:A", 1)
+        server.hub.send("room:A", 2)
+        loop.call_soon_threadsafe(member.send, 3)
+        member.client.disconnect(4500)
+
+    on_thread(endpoint)
+    assert await peer.closed() == 4500
+    assert peer.data == [1, 2, 3]
+
+
+async def test_one_sleep_runs_all_calls_that_a_finished_thread_has_queued(serve):
+    server = await serve()
+    ann, bob = [await server.peer("A") for _ in range(2)]
+    first, second = server.hub.members("room:A")
+
+    def endpoint():
+        first.unsubscribe()
+        for number in range(1000):
+            second.send(number)
+
+    on_thread(endpoint)
+    await asyncio.sleep(0)
+    server.hub.send("room:A", "game over")
+    second.client.disconnect(4500)
+
+    assert await bob.closed() == 4500
+    await ann.leave("A")
+    assert (ann.data, bob.data) == ([], [*range(1000), "game over"])
+
+
 async def test_a_thread_may_write_to_a_client(serve):
     server = await serve()
     peer = await server.peer()

@@ -87,9 +87,16 @@ class Hub:
     Attach the hub to your web server with ``Hub.websocket_handler`` (the websockets library), ``Hub.asgi`` (Starlette,
     FastAPI) or ``Hub.serve`` (anything else). Use it on a single event loop. ``len(hub)`` is the number of connections.
 
-    You can call ``send``, ``Member.send``, ``Member.unsubscribe`` and ``Client.disconnect`` from any thread. Calls from
-    other threads are queued and run in order on the event loop. They raise ``RuntimeError`` if 10,000 calls are already
-    queued for the hub, or for that client.
+    You can call ``Hub.send``, ``Member.send``, ``Member.unsubscribe`` and ``Client.disconnect`` from any thread. Calls
+    from other threads are queued and run in order on the event loop, as with ``loop.call_soon_threadsafe()``. The hub
+    can queue 10,000 ``Hub.send`` calls, plus 10,000 calls for each client. Further calls raise ``RuntimeError``.
+
+    A call on the event loop runs immediately, so it can overtake queued calls. To let those run first, use
+    ``await asyncio.sleep(0)``. On Python 3.13 and later, awaiting the thread isn't always enough::
+
+        await asyncio.to_thread(send_results, member)
+        await asyncio.sleep(0)
+        member.client.disconnect()
 
     Attributes:
         http (ASGIApp): An application for clients that don't use a WebSocket: ``app.mount("/realtime", hub.http)``.
@@ -699,8 +706,8 @@ class Hub:
     ) -> None:
         """Close a user's connections, or a single connection, on all servers.
 
-        The clients first receive the events committed before this call. To stop them from connecting again, use
-        ``Hub.block``.
+        The clients first receive the events committed before this call. This method may return before the connections
+        close, so later messages can still reach them. To stop the clients from connecting again, use ``Hub.block``.
 
         Args:
             user: The user whose connections to close.
