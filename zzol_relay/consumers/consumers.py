@@ -59,8 +59,8 @@ _log = get_logger("zzol_relay.consumer")
 
 _LAYOUT_POLL_SECONDS = 0.2
 _IDLE_LIVENESS_SECONDS = 2.0
-_THREAD_POLL_SECONDS = 0.1
 """Maximum interval between an idle consumer's liveness reports."""
+_THREAD_POLL_SECONDS = 0.1
 
 
 class Consumers(Part):
