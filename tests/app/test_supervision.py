@@ -1,12 +1,14 @@
 """A long-lived task or thread that ends too early is logged, and fails the liveness probe."""
 
 import asyncio
+import sys
 import threading
 
 import pytest
 
 from tests.support.consumers import FAST, ORDERS
 from tests.support.waiting import MAX_WAIT, until, wait_until
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.telemetry import LoopSucceeded
 
 MESSAGE = "a background loop has ended unexpectedly"
@@ -90,4 +92,15 @@ def test_stop_returns_if_the_consumers_thread_is_just_ending(sqlite_engine, make
     with relay:
         assert loop_has_ended.wait(MAX_WAIT)
     assert stop_is_submitted.is_set()
+    assert "zzol-relay-consumers" not in {thread.name for thread in threading.enumerate()}
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.extended
+def test_stop_returns_if_a_background_listener_has_ended_its_thread(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, [ORDERS], start=False, **FAST)
+    process_of(relay).subscribe_in_background("orders", lambda stream, entries: sys.exit(), print)
+    with relay:
+        relay.publish_sync("orders:A", "placed")
+        wait_until(lambda: "loop consumers has ended unexpectedly" in relay.health().reasons)
     assert "zzol-relay-consumers" not in {thread.name for thread in threading.enumerate()}
