@@ -92,11 +92,8 @@ class Hub:
     can queue 10,000 ``Hub.send`` calls, plus 10,000 calls for each client. Further calls raise ``RuntimeError``.
 
     A call on the event loop runs immediately, so it can overtake queued calls. To let those run first, use
-    ``await asyncio.sleep(0)``. On Python 3.13 and later, awaiting the thread isn't always enough::
-
-        await asyncio.to_thread(send_results, member)
-        await asyncio.sleep(0)
-        member.client.disconnect()
+    ``await asyncio.sleep(0)``. Do this even after awaiting ``asyncio.to_thread``, which on Python 3.13 and later can
+    return before the thread's queued calls have run. Otherwise, a disconnect could drop the thread's last message.
 
     Attributes:
         http (ASGIApp): An application for clients that don't use a WebSocket: ``app.mount("/realtime", hub.http)``.
