@@ -126,7 +126,7 @@ def test_flask_socketio(options, has_queue, guide, run_program, engine, redis_se
     check_clean_stop(servers, engine)
 
 
-@pytest.mark.parametrize("has_queue", [False, True])
+@pytest.mark.parametrize("has_queue", [pytest.param(False, marks=pytest.mark.release), True])
 def test_python_socketio(has_queue, guide, run_program, engine, redis_server, redis_client):
     env = {"MESSAGE_QUEUE": redis_server.url} if has_queue else {}
     ports = [free_port(), free_port()]

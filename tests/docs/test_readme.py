@@ -79,7 +79,7 @@ def link(package, folder):
             (folder / name).symlink_to(package.locate_file(name))
 
 
-@pytest.fixture(params=["MariaDB", "SQLite"])
+@pytest.fixture(params=["MariaDB", pytest.param("SQLite", marks=pytest.mark.release)])
 def database(request):
     return request.param
 

@@ -96,11 +96,13 @@ def test_an_event_that_an_old_reader_has_ignored_may_be_declined_after_a_loss(se
     assert servers.database.declined() == {1}
 
 
+@pytest.mark.release
 def test_an_undeclared_event_is_found(servers, monkeypatch):
     monkeypatch.setattr(Consumer, "knows", lambda *_: True)
     assert kinds_found(servers, CASES["a rollback to fewer types"]) == {"handled, but not declared"}
 
 
+@pytest.mark.release
 def test_a_replay_that_passes_an_older_one_is_found(servers, monkeypatch):
     lock_oldest = DeadLetterQueue.lock_oldest
 
@@ -113,11 +115,13 @@ def test_a_replay_that_passes_an_older_one_is_found(servers, monkeypatch):
     assert kinds_found(servers, CASES["a second process"]) == {"replayed out of order"}
 
 
+@pytest.mark.release
 def test_a_replay_that_is_not_declined_is_found(servers, monkeypatch):
     monkeypatch.setattr(DeadLetterQueue, "has_newer_done", lambda *_: False)
     assert kinds_found(servers, CASES["the newer one first"]) == {"not declined"}
 
 
+@pytest.mark.release
 def test_a_replay_that_is_done_without_its_handler_is_found(servers, monkeypatch):
     def only_finish(transaction, dead, *_):
         transaction._stores.dead_letters.finish(transaction.connection, dead)
@@ -126,6 +130,7 @@ def test_a_replay_that_is_done_without_its_handler_is_found(servers, monkeypatch
     assert kinds_found(servers, CASES["a discard"]) == {"not consumed"}
 
 
+@pytest.mark.release
 def test_a_replay_that_stays_pending_is_found(servers, monkeypatch):
     monkeypatch.setattr(DeadLetterQueue, "pending_after", lambda *_: [])
     assert "replay stuck" in kinds_found(servers, CASES["a discard"])
@@ -138,6 +143,7 @@ def test_the_requests_of_a_channel_never_overlap(servers, name):
     assert "2 done" in outcome.state
 
 
+@pytest.mark.release
 def test_an_overlap_of_two_processes_is_found(servers, monkeypatch):
     monkeypatch.setattr(ShardDrain, "attempt", mock.AsyncMock(return_value=True))
     monkeypatch.setattr(ShardReader, "_finish_requests", mock.AsyncMock())
