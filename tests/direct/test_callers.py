@@ -4,12 +4,16 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+import redis
 
+from loadtest.harness.cluster import start_cluster
 from tests.support.direct import AsyncPublisher, tap
+from tests.support.sentinel import relaxed_sentinel
 from tests.support.streams import entries
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import BrokerUnavailableError, ConfigurationError
 from zzol_relay.core.telemetry import DirectCircuitChanged, DirectPublished
+from zzol_relay.embedded import RedisServer
 
 
 def numbers(redis_client):
@@ -63,29 +67,63 @@ def test_a_circuit_that_opened_on_an_earlier_event_loop_closes_on_a_later_one(ba
     assert [fact.open for fact in sender.facts.of(DirectCircuitChanged)] == [True, False]
 
 
-@pytest.mark.extended
-def test_publish_soon_on_short_lived_event_loops_is_refused_until_redis_recovers(redis_server, redis_client):
-    async def publish_soon(number):
+def job_succeeds(sender, number):
+    async def job():
         sender.publish_soon(tap(number))
         await until(lambda: sender.facts.of(DirectPublished) or sender.dropped)
 
-    def job_succeeds(number):
-        try:
-            asyncio.run(publish_soon(number))
-        except BrokerUnavailableError:
-            return False
-        return True
+    try:
+        asyncio.run(job())
+    except BrokerUnavailableError:
+        return False
+    return True
 
+
+@pytest.mark.extended
+def test_publish_soon_on_short_lived_event_loops_is_refused_until_redis_recovers(redis_server, redis_client):
     url = redis_server.url.replace("redis://", "redis://player:p@")
     sender = AsyncPublisher(url, reconnect_delay=0.001, reconnect_delay_max=0.001)
     redis_client.acl_setuser("player", enabled=False, passwords=["+p"], keys=["*"], commands=["+@all"], reset=True)
     with pytest.raises(BrokerUnavailableError):
         asyncio.run(sender.publish(tap(0)))
-    assert not any(job_succeeds(1) for _ in range(50))
+    assert not any(job_succeeds(sender, 1) for _ in range(50))
     redis_client.execute_command("ACL", "SETUSER", "player", "on")
-    wait_until(lambda: job_succeeds(2))
+    wait_until(lambda: job_succeeds(sender, 2))
     asyncio.run(sender.close())
     assert (numbers(redis_client), sender.dropped) == ([2], 0)
+    assert [fact.open for fact in sender.facts.of(DirectCircuitChanged)] == [True, False]
+
+
+@pytest.fixture(params=["sentinel", "cluster"])
+def topology(request):
+    """The URL of a Redis deployment, and its primaries."""
+    if request.param == "cluster":
+        with start_cluster(down_after_ms=120_000) as cluster:
+            yield cluster.url, cluster.nodes
+    else:
+        with RedisServer() as primary, relaxed_sentinel(primary) as sentinel:
+            with redis.Redis.from_url(sentinel.url) as client:
+                (service,) = client.sentinel_masters()
+            yield f"sentinel://127.0.0.1:{sentinel.port}/{service}", [primary]
+
+
+@pytest.mark.release
+def test_publish_soon_on_short_lived_event_loops_recovers_with_sentinel_and_cluster(topology):
+    def require_replicas(count):
+        for primary in primaries:
+            with redis.Redis.from_url(primary.url) as client:
+                client.config_set("min-replicas-to-write", count)
+
+    url, primaries = topology
+    sender = AsyncPublisher(url, reconnect_delay=0.001, reconnect_delay_max=0.001)
+    require_replicas(1)
+    with pytest.raises(BrokerUnavailableError):
+        asyncio.run(sender.publish(tap(0)))
+    assert not any(job_succeeds(sender, 1) for _ in range(50))
+    require_replicas(0)
+    wait_until(lambda: job_succeeds(sender, 2))
+    asyncio.run(sender.close())
+    assert sender.dropped == 0
     assert [fact.open for fact in sender.facts.of(DirectCircuitChanged)] == [True, False]
 
 
