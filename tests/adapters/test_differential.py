@@ -16,6 +16,11 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 SEED = 97
 CLIENTS = 4
 SCENARIOS = ("one-process", "two-processes", "redis-killed", "sender-killed")
+CASES = [
+    pytest.param(kind, scenario, marks=[pytest.mark.release] if kind == "gevent" else [])
+    for kind in KINDS
+    for scenario in SCENARIOS
+]
 
 
 @pytest.fixture(scope="module")
@@ -110,9 +115,7 @@ def test_the_client_of_python_socketio_gets_the_arguments(deployment):
     assert received == [arguments]
 
 
-@pytest.mark.parametrize(
-    ("kind", "scenario"), [*((kind, each) for kind in KINDS for each in SCENARIOS), ("msgpack", "one-process")]
-)
+@pytest.mark.parametrize(("kind", "scenario"), [*CASES, ("msgpack", "one-process")])
 def test_clients_get_the_same_frames_as_from_the_native_api(kind, scenario, deployment, native_frames):
     """The main process is the native side, and the sender that dies. The two others share Socket.IO's message queue."""
     servers = [deployment.server()]

@@ -157,7 +157,9 @@ def record_in_bulk(deployment, numbers):
         relay.stop()
 
 
-@pytest.mark.parametrize("kind", ["threading", "asyncio", "channels"])
+@pytest.mark.parametrize(
+    "kind", ["asyncio", *(pytest.param(each, marks=pytest.mark.release) for each in ("threading", "channels"))]
+)
 def test_a_backlog_arrives_whole_and_in_order_while_another_socket_never_reads(kind, deployment):
     first = deployment.connect()
     stuck = deployment.connect(reads=False)

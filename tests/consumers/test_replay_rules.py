@@ -281,7 +281,7 @@ def test_a_replay_that_a_backend_defers_holds_up_only_its_channel(how, engine, s
     wait_until(lambda: backend.of("orders:A") == [1, 2])
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_MARIADB_11_TOO
 @pytest.mark.parametrize("channels", [1, 1000])
 @pytest.mark.parametrize(("on_replay", "max_rows"), [("apply", 25), ("decline", 150)])

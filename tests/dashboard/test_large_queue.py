@@ -20,6 +20,7 @@ def estimates(page):
     return {name: int(count.replace(",", "")) for count, name in re.findall(r"≈([\d,]+) (\w+) in billing", words(page))}
 
 
+@pytest.mark.release
 def test_the_largest_cause_of_the_whole_queue_comes_first(engine, admin):
     add_dead_letters(engine, [OLD] * 12_000 + [NEW] * 6_000 + ["OSError: rare"])
     page = admin.get(LIST)
@@ -36,6 +37,7 @@ def test_a_sample_sees_alternating_causes_and_a_narrow_filter_is_exact(engine, a
     assert " 2 OSError in billing" in words(admin.get(f"{LIST}?error=rare"))
 
 
+@pytest.mark.release
 def test_a_preview_counts_a_recent_cause(engine, admin, monkeypatch):
     add_dead_letters(engine, [OLD] * 26_000 + [NEW] * 3_000)
     form = fields(admin.get(f"{LIST}?error=closed"), '/preview"') | {"do": "replay-matching", "error": ""}

@@ -72,6 +72,7 @@ def test_job_records_are_no_entries_of_the_audit_log(producer, engine, admin, ot
     assert "job-" not in other.get("/audit").text
 
 
+@pytest.mark.release
 def test_a_job_whose_process_was_killed_is_never_called_done_or_stopped(producer, engine, process, other, monkeypatch):
     with blocked_discard(producer, engine, admin_of(process)) as place:
         execute(engine, "UPDATE zzol_relay_audit SET at = at - INTERVAL 1 HOUR WHERE action = 'job-start'")

@@ -165,6 +165,7 @@ class TestBefore(TransactionTestCase):
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("command", "says"), [("django test", "Ran 7 tests"), ("pytest -p pytest_django.plugin", "7 passed")]
 )

@@ -101,7 +101,7 @@ def check_clean_stop(servers, engine):
 @pytest.mark.parametrize(
     ("options", "has_queue"),
     [
-        ("--threads 50 flask_game:create_app()", True),
+        pytest.param("--threads 50 flask_game:create_app()", True, marks=pytest.mark.release),
         pytest.param("--threads 50 --preload flask_scores:create_app()", False, marks=pytest.mark.release),
         pytest.param('-k gevent flask_scores:create_app("gevent")', True, marks=pytest.mark.release),
         ('-k gevent --preload flask_scores:create_app("gevent")', False),
@@ -136,6 +136,7 @@ def test_python_socketio(has_queue, guide, run_program, engine, redis_server, re
     check_clean_stop(servers, engine)
 
 
+@pytest.mark.release
 def test_fastapi_websocket(guide, run_program, engine, redis_client):
     ports = [free_port(), free_port()]
     servers = [run_program(guide, UVICORN, "websocket_game:app", f"--port={port}") for port in ports]
@@ -150,6 +151,7 @@ def test_fastapi_websocket(guide, run_program, engine, redis_client):
     check_clean_stop(servers, engine)
 
 
+@pytest.mark.release
 def test_flask_db_keeps_our_tables_and_starts_no_relay(page, run_program, engine, tmp_path):
     guide = page("tutorials/existing-app.md")
     subprocess.run(["/bin/sh", "-ec", guide.commands[0]], env={"PATH": str(Path(sys.executable).parent)}, check=True)

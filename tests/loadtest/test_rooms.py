@@ -63,6 +63,7 @@ def is_load(member) -> bool:
     return member.channel.endswith("-0")
 
 
+@pytest.mark.release
 async def test_each_flaw_is_found_and_refusals_are_none(relay, tmp_path):
     held = []
 

@@ -49,7 +49,7 @@ def test_in_a_listener_of_all_sessions(moment, run_child, sqlite_engine, env):
     assert recorded == (["now", "last"] if moment == "before_commit" else [])
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_nothing_that_loads_later_listens_to_a_whole_class(run_child, sqlite_engine, env):
     script = """
     def listeners():

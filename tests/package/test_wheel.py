@@ -168,6 +168,7 @@ def test_the_dockerfile_copies_all_that_the_wheel_is_built_from():
     assert [each for each in needed if copied.isdisjoint({Path(each), *Path(each).parents})] == []
 
 
+@pytest.mark.release
 def test_the_image_of_a_clone_has_the_same_package(wheel, tmp_path):
     assert run_cli("init", str(tmp_path), "--compose").code == 0
     assert package_in(tmp_path / "relay-image" / wheel.name) == package_in(wheel)

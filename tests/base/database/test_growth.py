@@ -115,6 +115,7 @@ def rows_read_by_server(engine, action):
     return total() - before
 
 
+@pytest.mark.release
 def test_only_a_few_jobs_and_commands_read_more_in_a_larger_database(
     engine, database_url, redis_server, make_relay, monkeypatch
 ):

@@ -209,7 +209,7 @@ def check(tools: Any, limits: dict[str, tuple[int, Callable[[], object]]]) -> No
     assert {name: (rows, limit) for name, (rows, limit) in found.items() if rows > limit} == {}
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_pages_of_the_dashboard(tools, monkeypatch):
     letters, consumers, overview = tools.dead_letters, tools.consumer_dead_letters, tools.overview
     letter = letters.list(limit=1)[0]
@@ -241,7 +241,7 @@ def test_pages_of_the_dashboard(tools, monkeypatch):
     check(tools, {"history": (4200, lambda: tools.events.history(letter.event_id, seconds=0.0))})
 
 
-@pytest.mark.extended
+@pytest.mark.release
 @ON_ONE_DATABASE
 def test_pages_lead_to_the_end_of_the_list(tools):
     """Each dead letter is on one page, and a filter that matches nothing ends, too."""
@@ -259,7 +259,7 @@ def test_pages_lead_to_the_end_of_the_list(tools):
         assert store.count(DeadLetterFilter(error="REFUSED"), scan_limit=total).exact
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_lists_of_the_command_line(tools, engine):
     # Settled rows stand before the dead letters, as they do after a replay.
     execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DONE' ORDER BY id LIMIT 8000")
