@@ -62,15 +62,19 @@ def worker(engine: Engine, make_relay: Any) -> Relay:
     return relay
 
 
+def load_statistics(engine: Engine) -> None:
+    """MariaDB reads the statistics of a table when it first uses it, and counts those rows too."""
+    for table in TABLES.metadata.tables:
+        column(engine, f"SELECT * FROM {table} LIMIT 1")
+
+
 @pytest.mark.extended
 def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, redis_client, digits):
     """Among many rows that wait for a retry in an hour, and many published ones."""
     execute(engine, FILL, status="PENDING", due=3600, rows=ROWS)
     execute(engine, FILL, status="PUBLISHED", due=-60, rows=ROWS)
     column(engine, "ANALYZE TABLE zzol_outbox_event")
-    # MariaDB reads the statistics of a table when it first uses it, and counts those rows too.
-    for table in TABLES.metadata.tables:
-        column(engine, f"SELECT * FROM {table} LIMIT 1")
+    load_statistics(engine)
     # The first check for losses counts and reads the rows of the last minutes. From then on it reads only new ones.
     assert rows_read(worker, worker.run_once) <= 2 * ROWS + COUNTED + 100 + IDLE
     assert rows_read(worker, worker.run_once) <= IDLE
@@ -200,6 +204,7 @@ def tools(engine: Engine, digits: None, make_relay: Any) -> DashboardTools:
         execute(engine, FILL, status=status, due=-60, rows=rows)
     execute(engine, FILL_CONSUMERS, rows=CONSUMERS)
     column(engine, "ANALYZE TABLE zzol_outbox_event, zzol_inbox_dead_letter")
+    load_statistics(engine)
     return make_relay(engine, [], worker=False, start=False)._process.operator.parts
 
 
