@@ -42,7 +42,7 @@ def republish(
 
     Republished events arrive after newer events on the same channel. Consumers skip events that they have already
     handled. Projections, subscriptions and clients of non-durable streams receive them again, so a projection may count
-    them twice.
+    them twice. A consumer's dead letter doesn't count as handled, so its handler runs again even if you discarded it.
 
     The exit code is 1 if Redis rejects any events.
     """
