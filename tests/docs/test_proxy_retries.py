@@ -1,5 +1,6 @@
 """nginx and HAProxy resend a request that may have reached the application only if its method is safe."""
 
+import re
 import socket
 from contextlib import asynccontextmanager
 
@@ -9,12 +10,18 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from tests.support.balancers import WITH_PAGES, balancer
+from tests.support.pages import Page
 from tests.support.waiting import until
 from zzol_relay.embedded import free_port
 
-pytestmark = [pytest.mark.docs, pytest.mark.release, pytest.mark.parametrize("name", ["nginx", "haproxy"])]
+pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 UNSAFE = ["POST", "PATCH", "PUT", "DELETE", "MOVE"]
+
+
+@pytest.fixture(params=["nginx", "haproxy"])
+def name(request):
+    return request.param
 
 
 @asynccontextmanager
@@ -109,3 +116,13 @@ async def test_a_put_that_times_out_is_answered_with_504(name, tmp_path):
         balancer(name, tmp_path, [hung.getsockname()[1]], changes) as proxy,
     ):
         assert await send(proxy, "PUT") == 504
+
+
+async def test_nginx_resends_a_put_only_for_a_route_with_its_own_location(tmp_path):
+    (location,) = re.findall(r"(?s)```nginx\n(location /profile .*?)```", Page("running/proxies.md").text)
+    changes = {old: location + new for old, new in WITH_PAGES["nginx"].items()}
+    async with backend("crash") as (port, received):
+        with balancer("nginx", tmp_path, [port] * 3, changes) as proxy:
+            await send(proxy, "PUT", "/profile", body="profile")
+            await send(proxy, "PUT", "/orders", body="order")
+    assert received == [("PUT", "profile")] * 3 + [("PUT", "order")]
