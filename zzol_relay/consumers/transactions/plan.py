@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import uuid
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from zzol_relay.base.errors import InvalidEventError
@@ -53,8 +54,8 @@ def plan(
     consumer: Consumer, safeguards: ConsumerSafeguards, arrivals: Sequence[Arrival], progress: LaneProgress
 ) -> Iterator[Step]:
     """Yield one step per arrival, without modifying ``progress``."""
-    if consumer.on_gap == "wait":
-        arrivals = sorted(arrivals, key=lambda arrival: arrival.event.sequence or 0)
+    if consumer.on_gap == "wait" and len(arrivals) > 1:
+        arrivals = _in_sequence(arrivals)
     checkpoint = progress.last
     # Track the planned outcomes, because the same event may appear twice in one batch.
     planned: dict[uuid.UUID, str] = {}
@@ -82,6 +83,13 @@ def id_of(event: InboundEvent) -> uuid.UUID:
     if event.event_id is None:
         raise InvalidEventError("event_id", f"the upcast of {event.entry_id} dropped the event's id")
     return event.event_id
+
+
+def _in_sequence(arrivals: Sequence[Arrival]) -> list[Arrival]:
+    """Sort the numbered events among their own positions. Events without a sequence number stay where they are."""
+    numbered = [arrival for arrival in arrivals if arrival.event.sequence is not None]
+    in_order = iter(sorted(numbered, key=attrgetter("event.sequence")))
+    return [arrival if arrival.event.sequence is None else next(in_order) for arrival in arrivals]
 
 
 def _step_of_known(
