@@ -1,9 +1,12 @@
 """The order and the decisions that a consumer plans for a channel's events. These tests need no server."""
 
+import dataclasses
 import uuid
 from datetime import datetime
 from types import SimpleNamespace
 from typing import Any
+
+import pytest
 
 from tests.support.consumers import KEY, ORDERS, write
 from zzol_relay.base.events.inbound_event import decode_event
@@ -41,3 +44,37 @@ def test_sorting_leaves_unnumbered_events_in_place():
     arrivals = [arrival(sequence=1), arrival(type="tap"), arrival(sequence=3), arrival(type="bid"), arrival(sequence=2)]
     planned = steps(*arrivals, on_gap="wait")
     assert [step.event.sequence or step.event.type for step in planned] == [1, "tap", 2, "bid", 3]
+
+
+@pytest.mark.parametrize("on_gap", ["apply", "wait"])
+@pytest.mark.parametrize("middle", [{}, {"type": "ignored"}, {"replay": 1}], ids=["live", "ignored", "replayed"])
+def test_numbers_that_the_application_skipped_are_no_gap(on_gap, middle):
+    planned = steps(
+        arrival(sequence=10, prevsequence=0),
+        arrival(sequence=20, prevsequence=10, **middle),
+        arrival(sequence=30, prevsequence=20),
+        on_gap=on_gap,
+        types=frozenset({"paid"}),
+    )
+    assert [(step.checkpoint, step.event.gap) for step in planned] == [(10, False), (20, False), (30, False)]
+
+
+def test_a_discarded_replay_after_skipped_numbers_advances_the_checkpoint():
+    replay = arrival(sequence=20, prevsequence=10, replay=1)
+    (step,) = steps(replay, checkpoint=10, outcomes={replay.event.event_id: "discarded"}, on_gap="wait")
+    assert step.checkpoint == 20
+
+
+@pytest.mark.parametrize("fields", [{"prevsequence": 20}, {}, {"prevsequence": "x"}, {"prevsequence": -1}])
+def test_a_predecessor_above_the_checkpoint_is_missing(fields):
+    early = arrival(sequence=30, **fields)
+    assert steps(early, checkpoint=10)[0].event.gap
+    assert steps(early, checkpoint=10, on_gap="wait")[0].decision == "wait"
+    assert steps(early, checkpoint=10, types=frozenset({"other"}))[0].checkpoint == 10
+    assert not steps(early)[0].event.gap, "a first event has no gap"
+
+
+def test_prevsequence_does_not_apply_to_an_event_that_an_upcast_renumbered():
+    sent = arrival(sequence=3, prevsequence=2)
+    renumbered = sent._replace(event=dataclasses.replace(sent.event, sequence=103))
+    assert steps(renumbered, checkpoint=101)[0].event.gap

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.base.redis.entry import previous_sequence
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.redis.group import Received
@@ -72,10 +73,17 @@ def plan(
         yield step
 
 
-def checkpoint_after_duplicate(consumer: Consumer, event: InboundEvent, checkpoint: int, outcome: str | None) -> int:
+def checkpoint_after_handled(received: Received, event: InboundEvent, checkpoint: int) -> int:
+    previous = _previous_of(received, event, checkpoint)
+    return next_checkpoint(checkpoint, event.sequence, previous=previous, replayed=event.replayed)
+
+
+def checkpoint_after_duplicate(
+    consumer: Consumer, received: Received, event: InboundEvent, checkpoint: int, outcome: str | None
+) -> int:
     """Return the checkpoint, advanced past an event that an operator discarded so later events don't wait for it."""
     if outcome == "discarded" and consumer.on_gap == "wait":
-        return next_checkpoint(checkpoint, event.sequence, replayed=event.replayed)
+        return checkpoint_after_handled(received, event, checkpoint)
     return checkpoint
 
 
@@ -92,6 +100,22 @@ def _in_sequence(arrivals: Sequence[Arrival]) -> list[Arrival]:
     return [arrival if arrival.event.sequence is None else next(in_order) for arrival in arrivals]
 
 
+def _previous_of(received: Received, event: InboundEvent, checkpoint: int) -> int | None:
+    """Return the entry's ``prevsequence``, or None if it is unusable or the event skips no number anyway.
+
+    An application that numbers its own events may skip numbers, as in 10, 20, 30.
+    """
+    if event.sequence is None or event.sequence <= checkpoint + 1:
+        return None
+    entry = received.entry
+    assert entry is not None
+    if entry.sequence != event.sequence:
+        # An upcast has renumbered the event, so the field can't be compared with the checkpoint.
+        return None
+    previous = previous_sequence(entry)
+    return previous if previous is not None and previous >= 0 else None
+
+
 def _step_of_known(
     consumer: Consumer,
     safeguards: ConsumerSafeguards,
@@ -103,23 +127,25 @@ def _step_of_known(
     received, sent, gap_timed_out = arrival
     sequence = sent.sequence
     event, checkpoint = safeguards.adjust_for_data_loss(received, sent, outcome, checkpoint)
+    previous = _previous_of(received, event, checkpoint)
     decision = decide(
         sequence,
         checkpoint,
         outcome,
         consumer.on_gap,
+        previous=previous,
         gap_timed_out=gap_timed_out,
         replayed=event.replayed,
         on_replay=consumer.on_replay,
     )
     if decision is Decision.DUPLICATE:
-        checkpoint = checkpoint_after_duplicate(consumer, event, checkpoint, outcome)
+        checkpoint = checkpoint_after_duplicate(consumer, received, event, checkpoint, outcome)
     elif progress.blocks(sequence):
         decision = Decision.BLOCKED
     elif decision is Decision.APPLY:
-        if has_gap(sequence, checkpoint):
+        if has_gap(sequence, checkpoint, previous=previous):
             event = dataclasses.replace(event, gap=True)
-        checkpoint = next_checkpoint(checkpoint, sequence, replayed=event.replayed)
+        checkpoint = next_checkpoint(checkpoint, sequence, previous=previous, replayed=event.replayed)
     return Step(received, event, decision, checkpoint)
 
 
@@ -132,7 +158,8 @@ def _step_of_ignored(consumer: Consumer, arrival: Arrival, progress: LaneProgres
     assert event.sequence is not None
     if progress.blocks(event.sequence):
         return Step(received, event, Decision.BLOCKED, checkpoint)
-    if must_wait(event.sequence, checkpoint, consumer.on_gap, gap_timed_out=gap_timed_out):
+    previous = _previous_of(received, event, checkpoint)
+    if must_wait(event.sequence, checkpoint, consumer.on_gap, previous=previous, gap_timed_out=gap_timed_out):
         return Step(received, event, Decision.WAIT, checkpoint)
-    checkpoint = checkpoint_after_ignored(checkpoint, event.sequence, gap_timed_out=gap_timed_out)
+    checkpoint = checkpoint_after_ignored(checkpoint, event.sequence, previous=previous, gap_timed_out=gap_timed_out)
     return Step(received, event, Decision.IGNORED, checkpoint)

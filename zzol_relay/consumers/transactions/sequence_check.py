@@ -43,6 +43,7 @@ def decide(
     outcome: str | None,
     on_gap: GapPolicy,
     *,
+    previous: int | None = None,
     gap_timed_out: bool = False,
     replayed: bool = False,
     on_replay: ReplayPolicy = "apply",
@@ -52,6 +53,7 @@ def decide(
     - ``sequence``: the event's sequence number, if it has one.
     - ``checkpoint``: the last sequence number handled in the channel, or 0 if there is none.
     - ``outcome``: the outcome already stored in the inbox for this event, if any.
+    - ``previous``: the sequence number of the event's predecessor. None means ``sequence - 1``.
     - ``gap_timed_out``: whether the event's wait for missing predecessors has timed out.
     """
     if is_done(outcome, replayed):
@@ -64,17 +66,17 @@ def decide(
         if on_replay == "decline":
             return Decision.DECLINED
         return Decision.APPLY
-    if must_wait(sequence, checkpoint, on_gap, gap_timed_out=gap_timed_out):
+    if must_wait(sequence, checkpoint, on_gap, previous=previous, gap_timed_out=gap_timed_out):
         return Decision.WAIT
     return Decision.APPLY
 
 
-def must_wait(sequence: int, checkpoint: int, on_gap: GapPolicy, *, gap_timed_out: bool) -> bool:
+def must_wait(sequence: int, checkpoint: int, on_gap: GapPolicy, *, previous: int | None, gap_timed_out: bool) -> bool:
     """Return whether the event must wait for missing predecessors.
 
     This applies even to the first event received in a channel, because earlier events may still arrive.
     """
-    return on_gap == "wait" and not gap_timed_out and sequence > checkpoint + 1
+    return on_gap == "wait" and not gap_timed_out and _lacks_predecessor(sequence, checkpoint, previous)
 
 
 def is_done(outcome: str | None, replayed: bool) -> bool:
@@ -82,27 +84,27 @@ def is_done(outcome: str | None, replayed: bool) -> bool:
     return outcome is not None and not (replayed and outcome in _WITHOUT_EFFECT)
 
 
-def has_gap(sequence: int | None, checkpoint: int) -> bool:
+def has_gap(sequence: int | None, checkpoint: int, *, previous: int | None = None) -> bool:
     """Return whether events are missing between the checkpoint and this event.
 
     The first event that a consumer handles in a channel never has a gap, whatever its sequence number.
     """
-    return sequence is not None and 0 < checkpoint < sequence - 1
+    return sequence is not None and checkpoint > 0 and _lacks_predecessor(sequence, checkpoint, previous)
 
 
-def next_checkpoint(checkpoint: int, sequence: int | None, *, replayed: bool) -> int:
+def next_checkpoint(checkpoint: int, sequence: int | None, *, previous: int | None = None, replayed: bool) -> int:
     """Return the channel's checkpoint after handling the event. The result is never below ``checkpoint``.
 
     A replayed event advances the checkpoint only if it is next in sequence. Otherwise the events in between, which may
     still be in flight, would be dropped as stale. For example, at checkpoint 4, replaying event 5 advances the
     checkpoint, but replaying event 7 doesn't.
     """
-    if sequence is None or sequence <= checkpoint or (replayed and sequence > checkpoint + 1):
+    if sequence is None or sequence <= checkpoint or (replayed and _lacks_predecessor(sequence, checkpoint, previous)):
         return checkpoint
     return sequence
 
 
-def checkpoint_after_ignored(checkpoint: int, sequence: int, *, gap_timed_out: bool) -> int:
+def checkpoint_after_ignored(checkpoint: int, sequence: int, *, previous: int | None, gap_timed_out: bool) -> int:
     """Return the channel's checkpoint after ignoring an event because of its type or schema version.
 
     The checkpoint doesn't skip over missing events: they may matter to the handler, so the next event it receives must
@@ -112,6 +114,10 @@ def checkpoint_after_ignored(checkpoint: int, sequence: int, *, gap_timed_out: b
     The exception is a new channel, which may start at any sequence number once the gap wait has timed out. Otherwise
     each of its ignored events would wait for the same missing predecessors again.
     """
-    is_next = sequence == checkpoint + 1
+    is_next = sequence > checkpoint and not _lacks_predecessor(sequence, checkpoint, previous)
     begins_channel = gap_timed_out and not checkpoint
     return sequence if is_next or begins_channel else checkpoint
+
+
+def _lacks_predecessor(sequence: int, checkpoint: int, previous: int | None) -> bool:
+    return (sequence - 1 if previous is None else previous) > checkpoint
