@@ -101,6 +101,8 @@ class ShardReader:
         """The number of the last lease for which the committed offset was checked against the database."""
         self._is_assigned = False
         """False if another member should take over the shard, to share the work evenly."""
+        self._is_handing_over = False
+        """Once set, nothing more is read under this lease, because a takeover may have been cut short."""
         self._last_takeover = 0.0
         self._generation = ""
         """The shard's generation at the time the queued entries were read."""
@@ -155,6 +157,7 @@ class ShardReader:
         # Always request a new lease. Since the old one ended, another process may have read entries and died, and those
         # entries must be taken over first.
         self._has_lease = False
+        self._is_handing_over = False
         self._lease_number += 1
         while not await self._take_lease():
             # Another process handles these entries now.
@@ -167,8 +170,8 @@ class ShardReader:
             await self._resume()
             await self._take_over(0.0)
             self._dropped_deliveries = {}
-            is_handover = await self._read_until_handover()
-            if is_handover or not self._is_assigned:
+            await self._read_new_entries()
+            if self._is_handing_over or not self._is_assigned:
                 # Refund running batches too, because a transaction may end before finishing its batch. Exclude each
                 # batch's first entry, or two processes could pass a crashing event back and forth forever.
                 await self.refund(self._lanes.idle_entries(self.group.key, running=1))
@@ -200,30 +203,33 @@ class ShardReader:
             self._dropped_deliveries |= self._lanes.drop_shard(self.group.key)
             self._generation = self.group.generation
 
-    async def _read_until_handover(self) -> bool:
-        """Read until the shard can be handed over. Return False if the lease is lost or must be given up first."""
-        while await self._read_new_entries():
-            if not self._consumer.webhook or await self._drain.attempt(self._report_alive):
-                return True
-        return False
-
-    async def _read_new_entries(self) -> bool:
-        """Read until a handover is due. Return False if the lease is lost or must be given up first."""
-        last = await self.group.last_read()
-        is_announced = False
-        while self._drain.poll() or self._is_assigned:
-            if self._is_assigned and self._drain.was_postponed:
+    async def _try_handover(self) -> bool:
+        """Begin a handover if one is due and no slow webhook request postpones it. Return whether one has begun."""
+        if self._is_handing_over:
+            return True
+        is_postponed = self._drain.poll()
+        if self._is_assigned:
+            if self._drain.was_postponed:
                 # The handover was canceled.
                 self._drain.reset()
+        elif not is_postponed:
+            self._is_handing_over = not self._consumer.webhook or await self._drain.attempt(self._report_alive)
+        return self._is_handing_over
+
+    async def _read_new_entries(self) -> None:
+        """Read until a handover begins, or the lease is lost or must be given up."""
+        last = await self.group.last_read()
+        is_announced = False
+        while not await self._try_handover():
             started = time.monotonic()
             if not await self._wait_for_lanes():
-                return False
+                return
             async with self._linger.read() if is_announced else contextlib.nullcontext():
                 # Ask for at least one entry, because Redis treats a count of 0 as unlimited.
                 max_entries = max(1, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free))
                 received = await self.group.read(self._token, self._lease_number, max_entries)
                 if received is None:
-                    return False
+                    return
                 self._add(received)
             if received:
                 last = received[-1].id
@@ -236,7 +242,6 @@ class ShardReader:
                 # This can't run in a separate task, because entries must be added to the lanes in order.
                 await self._take_over(self._settings.consumer_idle)
             self._report_alive(time.monotonic() - started)
-        return True
 
     async def refill(self) -> bool:
         """Fetch entries that didn't fit into the lane buffer earlier. Return False if no lane needs any."""
@@ -428,8 +433,9 @@ class ShardReader:
         while self._may_continue() and (self._lanes.buffer.free <= 0 or self._flow.is_paused()):
             # A full buffer doesn't mean that this loop is stuck: the handlers may be waiting for the database.
             self._report_alive()
-            # Resume suspended lanes where possible, because their entries may be filling the buffer.
-            self._drain.poll()
+            # This also resumes suspended lanes where possible, whose entries may be filling the buffer.
+            if await self._try_handover():
+                return False
             await self._flow.wait_until_free()
         return self._may_continue()
 
