@@ -128,3 +128,58 @@ def test_a_worker_does_not_sleep_while_a_parked_lane_can_have_a_slot(monkeypatch
     lanes.ready.clear()
     lanes.release_batch(LaneResult(first, handled=list(first.entries)))
     assert (lanes.ready.is_set(), lanes.next_in()) == (True, 0.0)
+
+
+def add_entries(lanes, names, shards=None):
+    for number, name in enumerate(names):
+        lanes.add(name, Received(shards[number] if shards else "k", f"1-{number}", Entry(f"1-{number}", ())))
+
+
+def load(lanes, shard, wanted):
+    lanes.buffer.load(shard, wanted, [Received(shard, id_, Entry(id_, ())) for ids in wanted.values() for id_ in ids])
+
+
+@pytest.mark.parametrize("batch", [1, 2])
+def test_a_lane_runs_while_a_hanging_transaction_fills_the_buffer(batch):
+    lanes = Lanes(capacity=4, depth=2, batch=batch)
+    add_entries(lanes, "aabbc")
+    assert len(lanes.take_batch(2, max_entries=2)) == 2
+    load(lanes, "k", lanes.buffer.to_load("k"))
+    assert lanes.take().lane == "c"
+
+
+def test_a_lane_runs_while_suspended_lanes_fill_the_buffer():
+    lanes = Lanes(capacity=4, depth=2, batch=2)
+    add_entries(lanes, "aabbc")
+    lanes.suspend("k", lambda lane: lane != "c")
+    assert lanes.take() is None
+    load(lanes, "k", lanes.buffer.to_load("k"))
+    assert (lanes.take().lane, lanes.buffer.free) == ("c", 3)
+
+
+def test_entries_behind_an_evicted_gap_wait_use_no_capacity():
+    lanes = Lanes(capacity=4, depth=4, batch=1, gap_timeout=0)
+    add_entries(lanes, "aaaa")
+    batch = lanes.take()
+    lanes.release_batch(LaneResult(batch, waiting=list(batch.entries)))
+    lanes.expire_gap_waits()
+    assert lanes.buffer.free == 4
+
+
+def test_a_lane_loads_nothing_behind_an_entry_of_another_shard():
+    lanes = Lanes(capacity=3, depth=3, batch=3)
+    add_entries(lanes, "aaabbb", shards="xxxxyx")
+    batch = lanes.take()
+    lanes.release_batch(LaneResult(batch, handled=list(batch.entries)))
+    assert lanes.buffer.to_load("x") == {"b": ["1-3"]}
+
+
+def test_concurrent_refills_load_at_most_twice_the_capacity():
+    lanes = Lanes(capacity=1, depth=1, batch=1)
+    add_entries(lanes, "abcd", shards="xxyz")
+    batch = lanes.take()
+    lanes.release_batch(LaneResult(batch, handled=list(batch.entries)))
+    requests = {shard: lanes.buffer.to_load(shard) for shard in "xyz"}
+    for shard, wanted in requests.items():
+        load(lanes, shard, wanted)
+    assert lanes.ready_count == 2

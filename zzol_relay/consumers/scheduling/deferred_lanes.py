@@ -26,6 +26,10 @@ class DeferredLanes:
         self._has_lanes = asyncio.Event()
 
     @property
+    def is_empty(self) -> bool:
+        return not self._sizes
+
+    @property
     def is_due(self) -> bool:
         is_full = self._entries >= self._max_entries or len(self._sizes) >= _MAX_LANES
         return is_full or self._is_flushed

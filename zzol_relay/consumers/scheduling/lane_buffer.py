@@ -10,6 +10,16 @@ To keep one lane from using up the capacity of the others, each lane's backlog i
 Once either of the first two tiers is half full, delayed lanes are evicted from it. A process keeps about
 ``consumer_capacity`` entries in memory, and stops reading when its handlers can't keep up, or when the number of
 waiting lanes reaches about ten times that setting.
+
+Two rules ensure that a lane that could run can always load its first entry:
+
+- A lane's loaded entries are always at its front. Behind an unloaded entry, they would hold memory that no worker can
+  free.
+- If the first tier is full although the workers have nothing to take, for example because a handler hangs, all entries
+  that aren't being handled are evicted from it. The lane then loads its entries even if the tier is still full.
+
+Reads and refills run concurrently, so they can exceed the capacity. The hard limit is twice the capacity or, if that is
+more, one lane's entries in addition to those that the workers can take at once.
 """
 
 from __future__ import annotations
@@ -28,11 +38,12 @@ _IDS_PER_ENTRY = 20
 
 
 class LaneBuffer:
-    """Keeps up to ``capacity`` entries in memory, and up to ``depth`` per lane.
+    """Keeps about ``capacity`` entries in memory, and up to ``depth`` per lane.
 
     The scheduler owns ``lanes``, ``retrying`` (the lanes whose backoff has just ended) and the ``lock`` that guards
-    them. ``on_refill`` is called with the lock held to tell the scheduler that a lane was refilled. Only ``holds`` and
-    ``lane_count_if_full`` may be used outside the event loop's thread.
+    them. ``on_refill`` is called with the lock held to tell the scheduler that a lane was refilled, and ``has_work`` to
+    ask whether any lane is queued or deferred. Only ``holds`` and ``lane_count_if_full`` may be used outside the event
+    loop's thread.
     """
 
     def __init__(
@@ -42,6 +53,7 @@ class LaneBuffer:
         lock: threading.Lock,
         *,
         on_refill: Callable[[Lane], None],
+        has_work: Callable[[], bool],
         capacity: int,
         depth: int,
     ) -> None:
@@ -49,6 +61,7 @@ class LaneBuffer:
         self._retrying = retrying
         self._lock = lock
         self._on_refill = on_refill
+        self._has_work = has_work
         self._capacity = capacity
         self._max_ids = _IDS_PER_ENTRY * capacity
         self._depth = depth
@@ -83,16 +96,22 @@ class LaneBuffer:
         with self._lock:
             names = self._to_load.get(stream_key, {})
             available = self._capacity - self._loaded
-            for name in list(itertools.islice(names, max(0, available))):
-                missing = self._missing(self._lanes[name]) if name in self._lanes else []
-                ids = [one.id for one in missing if one.key == stream_key][:available]
-                if ids:
+            if available <= 0 and self._has_work():
+                return found
+            outdated = []
+            for name in names:
+                lane = self._lanes.get(name)
+                missing = [] if lane is None else self._missing(lane)
+                ids = [one.id for one in itertools.takewhile(lambda one: one.key == stream_key, missing)]
+                if lane is None or not ids:
+                    outdated.append(name)
+                elif found and len(ids) > available:
+                    break
+                elif available > 0 or self._make_room_for(lane):
                     found[name] = ids
                     available -= len(ids)
-                    if available <= 0:
-                        break
-                else:
-                    del names[name]
+            for name in outdated:
+                del names[name]
         return found
 
     def load(self, stream_key: str, names: Iterable[str], fetched: Iterable[Received]) -> None:
@@ -100,20 +119,24 @@ class LaneBuffer:
         by_key = {key_of(one): one for one in fetched}
         with self._lock:
             for name in names:
-                self._to_load[stream_key].pop(name, None)
                 lane = self._lanes.get(name)
                 if lane is None or lane.delayed:
                     continue
+                # Other shards may have used up the capacity during the fetch. The lane then keeps its turn.
+                if self._loaded + self._depth > 2 * self._capacity and not self._make_room_for(lane):
+                    continue
+                self._to_load[stream_key].pop(name, None)
                 for item in itertools.islice(lane.items, self._depth):
                     if item.loaded:
                         continue
                     one = by_key.get(key_of(item.received))
-                    if one is not None:
-                        deliveries = max(one.deliveries, item.received.deliveries)
-                        was_tried = item.received.was_tried_here
-                        item.received = dataclasses.replace(one, deliveries=deliveries, was_tried_here=was_tried)
-                        item.loaded = True
-                        self._loaded += 1
+                    if one is None:
+                        break
+                    deliveries = max(one.deliveries, item.received.deliveries)
+                    was_tried = item.received.was_tried_here
+                    item.received = dataclasses.replace(one, deliveries=deliveries, was_tried_here=was_tried)
+                    item.loaded = True
+                    self._loaded += 1
                 self._on_refill(lane)
 
     def to_find(self, stream_key: str) -> tuple[str, str] | None:
@@ -201,10 +224,30 @@ class LaneBuffer:
                 self.release(item)
                 lane.spill(item.received)
 
+    def stop_waiting(self, lane: Lane) -> None:
+        """Put the lane's waiting entries back in front of the others, and evict whatever follows an unloaded one."""
+        lane.items.extendleft(reversed(lane.waiting))
+        if not all(item.loaded for item in lane.waiting):
+            for item in itertools.dropwhile(lambda item: item.loaded, lane.items):
+                self._unload(item)
+        lane.waiting = []
+
     def release(self, item: QueuedEntry) -> None:
         if item.loaded:
             self._loaded -= 1
         self._held.discard(key_of(item.received))
+
+    def _make_room_for(self, lane: Lane) -> bool:
+        """Evict all idle entries and return True if the lane lacks only its first entry, and no other lane can run.
+
+        The evicted lanes are taken, delayed, suspended or waiting, and request a refill when that state ends.
+        """
+        if self._has_work() or lane.taken or not lane.items or lane.items[0].loaded:
+            return False
+        for other in self._lanes.values():
+            for item in itertools.chain(other.waiting, itertools.islice(other.items, other.taken, None)):
+                self._unload(item)
+        return True
 
     def _missing(self, lane: Lane) -> list[Received]:
         """Return the entries to load if the lane has few left in memory.

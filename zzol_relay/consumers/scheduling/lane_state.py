@@ -85,11 +85,6 @@ class Lane:
         has_failed = has_raised or (was_retry and not result.handled)
         self.failed_slowly = has_failed and now - self.taken_at >= _SLOW_FAILURE_SECONDS
 
-    def stop_waiting(self) -> None:
-        """Put the waiting entries back in front of the others."""
-        self.items.extendleft(reversed(self.waiting))
-        self.waiting = []
-
     def spill(self, received: Received) -> None:
         first, last = self.spilled.get(received.key, (received.id, received.id))
         self.spilled[received.key] = min(first, received.id, key=entry_order), max(last, received.id, key=entry_order)
