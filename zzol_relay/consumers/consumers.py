@@ -104,6 +104,7 @@ class Consumers(Part):
         self._is_thread_needed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._started = False
+        self._started_at: float | None = None
         self._runs_for_test = False
         self._checked: set[str] = set()
 
@@ -215,6 +216,7 @@ class Consumers(Part):
     async def start(self) -> None:
         keep_default_executor_working()
         self._started = True
+        self._started_at = time.monotonic()
         engine = self._engine
         if isinstance(engine, str) and self.declared:
             engine = self._own_engine = self._create_handler_engine(engine)
@@ -400,6 +402,7 @@ class Consumers(Part):
             self._activity[consumer.name].observe,
             lanes,
             refunds_early_tries=not self._runs_for_test,
+            started_at=None if self._runs_for_test else self._started_at,
             supervisor=self._supervisor,
         )
         execution: BatchExecutor

@@ -27,5 +27,10 @@ class ConsumerContext:
 
     False under ``run_consumers``, where each restart is a retry requested by the test rather than a deploy.
     """
+    started_at: float | None = None
+    """The ``time.monotonic()`` value at the relay's start, where a new group with ``start="end"`` begins.
+
+    None under ``run_consumers``, which publishes nothing until the groups exist.
+    """
     ignored: IgnoredEntries = dataclasses.field(default_factory=IgnoredEntries)
     supervisor: Supervisor = dataclasses.field(default_factory=Supervisor)

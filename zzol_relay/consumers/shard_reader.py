@@ -80,6 +80,7 @@ class ShardReader:
         self._safeguards = shard.safeguards
         self.loop = f"consumer {consumer.name} {group.key}"
         self._consumer = consumer
+        self._started_at = context.started_at
         self._number = shard.number
         self._token = token
         self._lanes = context.lanes
@@ -338,6 +339,7 @@ class ShardReader:
         """Create the consumer group if it is missing.
 
         Only a brand-new group may start at the end of the stream. Recreating a lost group there would skip entries.
+        The end is taken as of the relay's start, because events may have been published since then.
         """
         name = self._consumer.name
         key = self.group.key
@@ -346,7 +348,7 @@ class ShardReader:
             if self._consumer.start == "end" and not was_lost:
                 was_lost = name in await self.group.lost_groups(await self._thread.run(self._store.known, key))
             if self._consumer.start == "end" and not was_lost:
-                self._created_after = await self.group.ensure("$")
+                self._created_after = await self.group.ensure("$", as_of=self._started_at)
             elif await self.group.ensure() and was_lost:
                 _log.warning(
                     "the consumer group was missing in Redis; reading the shard from the beginning",

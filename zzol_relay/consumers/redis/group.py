@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -29,6 +30,8 @@ from zzol_relay.recovery.losses.shard_state import ShardState
 _BLOCK_SECONDS = 1.0
 _MAX_IDS_PER_ACK = 1000
 _MAX_IDS_PER_CLAIM = 200
+_MAX_CLOCK_READINGS = 20
+_CLOCK_PRECISION_SECONDS = 0.002
 _KEEP_SKIPPED_MS = 24 * 3600 * 1000
 """How long ``status`` reports skipped events after the last one. The process that skipped them usually exits sooner."""
 _KEEP_REPLAY_MS = 24 * 3600 * 1000
@@ -164,12 +167,14 @@ class Group:
         (found,) = ask(servers, self.key, [tuple(self._lease_command(_ShardAction.LIFE))])
         return f"{found} {self._rewinds}"
 
-    async def ensure(self, start: str = "0") -> str | None:
+    async def ensure(self, start: str = "0", *, as_of: float | None = None) -> str | None:
         """Create the group, positioned after ``start`` (an entry ID, or $ for the last entry).
 
-        Return the ID of that position, or None if the group already exists.
+        With ``as_of``, a ``time.monotonic()`` value, $ means the end of the stream at that moment. Return the ID of the
+        position, or None if the group already exists.
         """
-        created = await self._lease_script(_ShardAction.CREATE, self.name, start)
+        server_ms = "" if as_of is None else await self._server_ms_at(as_of)
+        created = await self._lease_script(_ShardAction.CREATE, self.name, start, server_ms)
         return None if created is None else str(created.decode())
 
     async def exists(self) -> bool:
@@ -433,6 +438,21 @@ class Group:
         text = id_ if isinstance(id_, str) else id_.decode()
         entry = None if fields is None else Entry(text, fields)
         return Received(self.key, text, entry, max(1, counted + more), self.generation, is_counted=counted > 0)
+
+    async def _server_ms_at(self, moment: float) -> int:
+        """Convert a ``time.monotonic()`` value to Redis's clock, in milliseconds.
+
+        The result is early by the time that Redis's reply takes, so a slow reading is repeated.
+        """
+        estimates: list[float] = []
+        for _ in range(_MAX_CLOCK_READINGS):
+            asked_at = time.monotonic()
+            seconds, microseconds = await self._execute("TIME")
+            answered_at = time.monotonic()
+            estimates.append(int(seconds) + int(microseconds) / 1_000_000 - (answered_at - moment))
+            if answered_at - asked_at <= _CLOCK_PRECISION_SECONDS:
+                break
+        return int(max(estimates) * 1000)
 
     async def _positions(self) -> dict[str, str]:
         """Return the ID of the last entry read by each group."""

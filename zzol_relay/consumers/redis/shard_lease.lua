@@ -12,8 +12,9 @@
 --       6 skip only: a hash of skipped events (count; since: the oldest entry's time; the latest type and version)
 -- ARGV  1 action  2 member token  3 lease number, counted by the member  4 onward: the action's arguments
 --
--- create(group, start ID)
---   Create the group, positioned after that ID. Return the ID, or nil if the group exists.
+-- create(group, start ID, [time in ms])
+--   Create the group, positioned after that ID. Return the ID, or nil if the group exists. If a time is given, the ID $
+--   means the end of the stream just before that time.
 -- take(lease in ms, shard number)
 --   Request a new lease. Return {ours, due, generation}.
 -- keep(lease in ms, shard number, generation)
@@ -54,18 +55,32 @@ end
 local lease = token .. ':' .. ARGV[3]
 local holder = redis.call('GET', KEYS[2])
 
+local function end_before(ms)
+  local last = '0-0'
+  if redis.call('TYPE', KEYS[1]).ok ~= 'none' then
+    local info = redis.call('XINFO', 'STREAM', KEYS[1])
+    for i = 1, #info, 2 do
+      if info[i] == 'last-generated-id' then
+        last = info[i + 1]
+      end
+    end
+  end
+  local last_ms = tonumber(string.match(last, '^%d+'))
+  local now = redis.call('TIME')
+  -- IDs that are ahead of the clock don't show when their entries were added.
+  if not ms or last_ms < ms or last_ms > now[1] * 1000 + now[2] / 1000 then
+    return last
+  end
+  return string.format('%.0f-999999', ms - 1)
+end
+
 if action == 'create' then
-  local reply = redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[4], ARGV[5], 'MKSTREAM')
+  local start = ARGV[5] == '$' and end_before(tonumber(ARGV[6])) or ARGV[5]
+  local reply = redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[4], start, 'MKSTREAM')
   if reply.err then
     return not reply.err:find('BUSYGROUP') and reply
   end
-  local info = redis.call('XINFO', 'STREAM', KEYS[1])
-  for i = 1, #info, 2 do
-    if info[i] == 'last-generated-id' and ARGV[5] == '$' then
-      return info[i + 1]
-    end
-  end
-  return ARGV[5]
+  return start
 end
 
 local about, birth = redis.pcall('INFO', 'server'), redis.pcall('HGET', KEYS[4], 'birth')
