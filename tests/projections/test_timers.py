@@ -67,3 +67,49 @@ async def test_a_timer_that_redis_refuses_is_retried_before_later_ones(
         redis_client.execute_command("ACL", "SETUSER", "game", "allkeys")
         assert await fired(redis_client) == []
         assert redis_client.xlen(*stream_keys("zzol", "mail", 1)) == 1
+
+
+async def fire_live_and_loaded(relay, redis_client, timers):
+    """Fire the timers of the state 30, then those of its snapshot, which loads as 30.0. Return the events' data."""
+    for end in (Timer(PAST + 1, "end"), Timer(PAST + 2, "end")):
+        rooms = relay.projection(
+            "rooms",
+            stream="room",
+            state=float,
+            apply=lambda price, entry: (price or 30, None),
+            timers=lambda price, end=end: [*timers(price), end],
+        )
+        async with rooms:
+            if not rooms:
+                await rooms.publish("room:A", "open")
+            await until(lambda end=end: [each.type for each in entries(redis_client)].count("end") == end.at - PAST)
+    return [entry.data for entry in entries(redis_client) if entry.type == "sold"]
+
+
+@pytest.mark.parametrize(
+    ("timers", "expected"),
+    [
+        (lambda price: [Timer(PAST, "sold", {"price": price})], "[{'price': 30}]"),
+        (lambda price: [Timer(price, "sold", 1)], "[1]"),
+        (lambda price: [Timer(PAST, "sold", price), Timer(PAST, "sold", price + 1)], "[30, 31]"),
+        (lambda price: [Timer(PAST, "sold", 1), Timer(PAST, "sold", True)], "[1, True]"),
+        (lambda price: [Timer(PAST, "sold", [price] if isinstance(price, int) else (price,))], "[[30]]"),
+    ],
+    ids=["data", "time", "several", "equal", "list-to-tuple"],
+)
+async def test_a_timer_does_not_fire_again_after_its_state_is_loaded(timers, expected, relay, redis_client):
+    assert repr(await fire_live_and_loaded(relay, redis_client, timers)) == expected
+
+
+async def test_a_timer_fires_although_its_state_could_not_be_loaded(relay, redis_client):
+    rooms = relay.projection(
+        "rooms",
+        stream="room",
+        state=int,
+        apply=lambda *_: (1, None),
+        timers=lambda _: [Timer(PAST, "end")],
+        restore=lambda state: state / 0,
+    )
+    async with rooms:
+        await rooms.publish("room:A", "open")
+        assert (await fired(redis_client), rooms.errors) == ([], 0)

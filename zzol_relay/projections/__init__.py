@@ -30,7 +30,8 @@ processes adopt the copy with the highest basis, which is the most complete.
    entries. It first writes a full snapshot of the shard.
 5. A changing shard is saved at least five times per retention period, so that snapshots stay ahead of trimming.
 6. All processes give a timer's event the same ID, and Redis deduplicates it. Correctness therefore doesn't depend on
-   the lease being exclusive. Having a single owner only avoids redundant work.
+   the lease being exclusive. Having a single owner only avoids redundant work. ``timers`` explains how a process that
+   computed a state agrees on the ID with one that loaded it.
 
 **Example: a Redis failover.** The snapshot is at entry 100. Process A has read up to 120, and B up to 115. A replica
 that ends at 110 takes over, starting a new epoch. Each process keeps its states, and uses the position it had reached

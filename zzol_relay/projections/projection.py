@@ -29,7 +29,7 @@ from zzol_relay.base.telemetry import ListenerFailed
 from zzol_relay.projections.redis.store import ProjectionStore
 from zzol_relay.projections.shard import Context, ProjectionShard
 from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
-from zzol_relay.projections.state_type import StateType, ValidationErrors
+from zzol_relay.projections.state_type import InvalidState, StateType, ValidationErrors
 from zzol_relay.projections.states import Apply, Change
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription
@@ -402,9 +402,9 @@ class Projection(Mapping[str, S]):
             self._subscription.close(key)
 
     def _new_shard(self, key: str, shards: int) -> ProjectionShard[S]:
-        return ProjectionShard(
-            key, shards, self._context, Timers(self.name, self._feed.stream, self._publish, self._failed)
-        )
+        reload = functools.partial(self._reloaded_timers, key)
+        timers = Timers(self.name, self._feed.stream, self._publish, self._failed, reload)
+        return ProjectionShard(key, shards, self._context, timers)
 
     def _run_shards(self) -> None:
         for key, shard in self._shards.items():
@@ -455,6 +455,16 @@ class Projection(Mapping[str, S]):
             return timers
         except CALLBACK_ERRORS as error:
             self._failed("timers raised; the channel has no timers until it changes", error)
+            return ()
+
+    def _reloaded_timers(self, shard: str, key: str) -> tuple[Timer, ...]:
+        """Return the timers that a process would compute after loading the channel's state from a snapshot."""
+        try:
+            saved = self._type.encode(self._shards[shard].visible[key])
+            state = self._type.decode(saved)
+            return () if isinstance(state, InvalidState) or self._timers is None else tuple(self._timers(state))
+        except CALLBACK_ERRORS:
+            # Such a process would have no timers, so there is no ID to agree on.
             return ()
 
     def _changed(self, entry: Entry, change: Change[S]) -> None:

@@ -3,23 +3,29 @@
 Timers are computed from the state, so every process knows about them and they need no storage of their own. All
 processes give a timer's event the same ID, which lets Redis deduplicate it.
 
+The ID is a hash that includes the timer's JSON, which can differ between equal timers: a ``float`` field that holds 30
+comes back from a snapshot as 30.0. Every process therefore takes the ID from the *reloaded* timer, which is computed
+from the state as a snapshot would restore it. Earlier releases hash the timer that they hold, so Redis also
+deduplicates the event under that ID, its *alias*.
+
 The *owner* is the process that holds the shard's lease.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 import uuid
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple
 
 import msgspec
 
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.errors import BrokerUnavailableError, PausedError, PublishUncertainError
-from zzol_relay.base.events.data import EncodedData
+from zzol_relay.base.events.data import EncodedData, decode_data
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.pydantic_models import encode_model
@@ -73,15 +79,43 @@ class Clock:
         return int(time.monotonic() * 1000 + max(self._offsets) if self._offsets else time.time() * 1000)
 
 
+class _ReloadedTimers:
+    """A channel's reloaded timers. ``id_of`` computes a timer's event ID."""
+
+    def __init__(self, timers: Iterable[Timer], id_of: Callable[[Timer], uuid.UUID]) -> None:
+        self._id_of = id_of
+        self._by_id: dict[uuid.UUID, tuple[Timer, Timer]] = {}
+        for timer in timers:
+            # A timer that can't be encoded is reported when it is due.
+            with contextlib.suppress(Exception):
+                self._by_id[id_of(timer)] = timer, _with_json_values(timer)
+
+    def other_id(self, timer: Timer) -> uuid.UUID | None:
+        """Return the ID that ``timer`` has after a reload, or None if that is its own ID or no timer equals it."""
+        if self._id_of(timer) in self._by_id:
+            return None
+        # Also compare JSON values, because a reload can turn a list into a tuple.
+        plain = _with_json_values(timer)
+        for event_id, (reloaded, plain_reloaded) in self._by_id.items():
+            if plain_reloaded == plain or reloaded == timer:
+                return event_id
+        return None
+
+
 class Timers:
     """Schedules one shard's timers. ``failed`` is a callback that logs and counts an error.
 
     Most timers are replaced before they are due, so a channel waits with a cheap ``call_later()`` handle, and gets a
-    task only when its first timer is due.
+    task only when its first timer is due. ``reload`` takes a channel's key and returns its reloaded timers.
     """
 
     def __init__(
-        self, name: str, stream: str, publish: Callable[..., Awaitable[str]], failed: Callable[[str, Exception], None]
+        self,
+        name: str,
+        stream: str,
+        publish: Callable[..., Awaitable[str]],
+        failed: Callable[[str, Exception], None],
+        reload: Callable[[str], Iterable[Timer]] = lambda key: (),
     ) -> None:
         self.clock = Clock()
         self.owner = False
@@ -89,6 +123,7 @@ class Timers:
         self._stream = stream
         self._publish = publish
         self._failed = failed
+        self._reload = reload
         self._running: dict[str, tuple[tuple[Timer, ...], asyncio.TimerHandle | asyncio.Task[None]]] = {}
 
     def set(self, key: str, timers: tuple[Timer, ...]) -> None:
@@ -123,6 +158,7 @@ class Timers:
 
     async def _run(self, key: str, timers: list[Timer]) -> None:
         due = [timer.at for timer in timers]
+        reloaded = None
         while True:
             first = due.index(min(due))
             remaining_ms = due[first] - self.clock.now()
@@ -131,9 +167,12 @@ class Timers:
             if remaining_ms > 0:
                 await asyncio.sleep(min(remaining_ms, _MAX_SLEEP_MS) / 1000)
                 continue
+            if reloaded is None:
+                # This encodes and decodes the whole state, so wait until a timer really fires.
+                reloaded = _ReloadedTimers(self._reload(key), lambda timer: self._event_id(key, timer))
             delay = _REPEAT_MS
             try:
-                await self._fire(key, timers[first])
+                await self._fire(key, timers[first], reloaded.other_id(timers[first]))
             except (BrokerUnavailableError, PublishUncertainError, PausedError):
                 # The relay already reports outages and pauses. Retry this timer before later ones to keep their order.
                 await asyncio.sleep(_RETRY_MS / 1000)
@@ -143,17 +182,38 @@ class Timers:
                 delay = _MAX_SLEEP_MS
             due[first] = self.clock.now() + delay
 
-    async def _fire(self, key: str, timer: Timer) -> None:
-        channel = f"{timer.stream or self._stream}:{key}"
-        data = msgspec.json.encode(timer.data, enc_hook=encode_model, order="deterministic")
-        event_id = uuid.uuid5(_NAMESPACE, repr((self._name, channel, timer.at, timer.type, data)))
+    def _channel(self, key: str, timer: Timer) -> str:
+        return f"{timer.stream or self._stream}:{key}"
+
+    def _event_id(self, key: str, timer: Timer) -> uuid.UUID:
+        """Hash the timer. Never change the result, or timers would fire twice during an upgrade."""
+        fields = (self._name, self._channel(key, timer), timer.at, timer.type, _encode(timer.data))
+        return uuid.uuid5(_NAMESPACE, repr(fields))
+
+    async def _fire(self, key: str, timer: Timer, reloaded_id: uuid.UUID | None = None) -> None:
+        channel = self._channel(key, timer)
+        data = _encode(timer.data)
+        own_id = self._event_id(key, timer)
+        event_id = reloaded_id or own_id
         while True:
             event = Event(channel, timer.type, EncodedData(data, timer.data), event_id=event_id)
-            entry = await self._publish(event, once=True)
+            if event_id == own_id:
+                entry = await self._publish(event, once=True)
+            else:
+                entry = await self._publish(event, once=True, alias=str(own_id))
             early_ms = timer.at - entry_order(entry)[0]
             if early_ms <= 0 or timer.stream not in (None, self._stream):
                 return
             # The event was added too early, because Redis's clock was set back. The projection may ignore it, so
             # publish it again at the right time, with a new ID to get past deduplication.
             event_id = uuid.uuid5(event_id, entry)
+            own_id = uuid.uuid5(own_id, entry)
             await asyncio.sleep(max(early_ms, _RETRY_MS) / 1000)
+
+
+def _encode(data: Any) -> bytes:
+    return msgspec.json.encode(data, enc_hook=encode_model, order="deterministic")
+
+
+def _with_json_values(timer: Timer) -> Timer:
+    return Timer(timer.at, timer.type, decode_data(_encode(timer.data)), timer.stream)

@@ -55,6 +55,7 @@ class PreparedEvent:
     - ``fields``: the entry's field names and values, alternating.
     - ``size``: the size of the data and any large extra fields, in bytes.
     - ``dedup_id``: the event ID if Redis must deduplicate the event, otherwise ''.
+    - ``alias``: a second ID under which Redis deduplicates the event, or ''.
     - ``queued_at``: the ``time.monotonic()`` value at which the event was queued in a pipeline.
     """
 
@@ -64,6 +65,7 @@ class PreparedEvent:
     fields: list[str | bytes]
     size: int
     dedup_id: str = ""
+    alias: str = ""
     answer: Completion | None = None
     queued_at: float = 0.0
     trim: tuple[Any, ...] | None = None
@@ -261,10 +263,11 @@ class DirectCommands:
         # number.
         keys = ShardKeys(prepared.key)
         seen = keys.seen(prepared.dedup_id)
+        alias_seen = keys.seen(prepared.alias) if prepared.alias else seen
         script = ("EVAL", PUBLISH) if with_script else ("EVALSHA", PUBLISH_SHA)
         return (
             *script,
-            "5", prepared.key, keys.shard, seen, keys.last_sequence(""), seen,
+            "5", prepared.key, keys.shard, seen, keys.last_sequence(""), alias_seen,
             Mode.ONCE.value, "", "0", "0", self._dedup_ms, self._dedup_ms, *prepared.fields,
         )  # fmt: skip
 

@@ -67,9 +67,13 @@ class DirectPublisher:
         """The number of ``publish_soon`` events that Redis didn't acknowledge."""
         return self._budget.dropped
 
-    async def publish(self, event: Event, *, once: bool = False) -> str:
-        """Publish one event and return its entry ID. See ``Relay.publish``."""
+    async def publish(self, event: Event, *, once: bool = False, alias: str = "") -> str:
+        """Publish one event and return its entry ID. See ``Relay.publish``.
+
+        With ``once``, an event whose ID is ``alias`` counts as the same event.
+        """
         _, prepared = self._commands.prepare(event, once)
+        prepared.alias = alias
         answer = asyncio.get_running_loop().create_future()
         prepared.answer = answer
         self._pipeline(prepared).put(prepared)

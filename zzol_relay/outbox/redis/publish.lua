@@ -5,7 +5,8 @@
 --       and for each event:
 --       1 the event's deduplication key
 --       2 the channel's last sequence number (only used in next and head modes)
---       3 the replay's deduplication key (replay mode), or the channel's failover state, "back" (next and head modes)
+--       3 the replay's deduplication key (replay mode), or the channel's failover state, "back" (next and head modes).
+--         In once mode, the deduplication key of the event's alias (a second ID), or key 1 again if it has none.
 -- ARGV  for a single event:
 --       1 mode: next, head, replay, restore, once or unordered (see Mode in outbox/ordering.py)
 --       2 the epoch in which the sender checked the order and chose the shard (unused in restore and once modes)
@@ -104,6 +105,10 @@ local function publish(k, event)
   -- A replay is an intentional duplicate, so check the replay's own deduplication key instead of the event's. This
   -- way, each replay is still added only once.
   local seen = call('GET', KEYS[replay and k + 3 or k + 1])
+  local has_alias = mode == 'once' and KEYS[k + 3] ~= KEYS[k + 1]
+  if has_alias and not seen then
+    seen = call('GET', KEYS[k + 3])
+  end
   if seen and not is_new_again(seen, event, ordered) then
     return 'DUPLICATE ' .. seen
   end
@@ -130,7 +135,7 @@ local function publish(k, event)
   end
 
   call('SET', KEYS[k + 1], id, 'PX', event[5])
-  if replay then
+  if replay or has_alias then
     call('SET', KEYS[k + 3], id, 'PX', event[5])
   elseif ordered then
     call('SET', KEYS[k + 2], event[3], 'PX', event[6])
