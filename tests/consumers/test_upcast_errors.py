@@ -1,0 +1,44 @@
+"""An event whose upcast fails waits for its turn, like an event whose handler would fail."""
+
+import pytest
+
+from tests.support.consumers import add_numbers, group_is_done, inbox
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.waiting import wait_until
+from zzol_relay import DeadLetterFilter, InboundEvent, RejectedError
+
+pytestmark = ON_ONE_DATABASE
+
+
+@pytest.mark.parametrize("error", [KeyError, RejectedError])
+def test_it_waits_behind_a_blocking_dead_letter(error, engine, start_consumer, redis_client, effects):
+    errors = {2: KeyError, 3: error}
+    upcasts = []
+
+    def upcast(event: InboundEvent) -> InboundEvent:
+        upcasts.append(event.data)
+        if failure := errors.get(event.data):
+            raise failure("amount")
+        return event
+
+    add_numbers(redis_client, "A", [1, 2, 3])
+    relay = start_consumer(declare={"upcast": upcast, "on_dead_letter": "block"}, max_attempts=1)
+    wait_until(lambda: upcasts.count(3) > 3 or group_is_done(redis_client))
+    assert inbox(engine) == {"applied": 1, "dead": 1}
+    errors.clear()
+    relay.consumer_dead_letters.replay(DeadLetterFilter())
+    effects.wait_for(3)
+    assert effects.of("A") == [1, 2, 3]
+
+
+def test_it_waits_for_a_missing_predecessor(engine, start_consumer, redis_client, effects):
+    def upcast(event: InboundEvent) -> InboundEvent:
+        if event.data == 3:
+            raise KeyError("amount")
+        return event
+
+    add_numbers(redis_client, "A", [1, 3, 2, 4])
+    start_consumer(declare={"upcast": upcast, "on_gap": "wait"}, max_attempts=1, consumer_gap_wait=60.0)
+    wait_until(lambda: group_is_done(redis_client))
+    assert effects.of("A") == [1, 2, 4]
+    assert inbox(engine) == {"applied": 3, "dead": 1}
