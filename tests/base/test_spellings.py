@@ -4,6 +4,7 @@ import contextlib
 import logging
 import random
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pytest
 from hypothesis import given, settings
@@ -223,3 +224,18 @@ def test_no_url_ends_in_another_error():
             Connector(f"{chance.choice(['redis', 'rediss', 'unix', 'sentinel', 'cluster'])}://{rest}", timeout=1)
             accepted += 1
     assert 100 < accepted < 1100
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "stored"),
+    [
+        ("groups", 1, True),
+        ("groups", 0, False),
+        ("durable", 1, True),
+        ("shards", 4.0, 4),
+        ("retention", Decimal(60), 60.0),
+        ("retention", 60, 60),
+    ],
+)
+def test_a_stream_converts_a_value_that_is_equal_but_of_the_wrong_type(name, written, stored):
+    assert repr(getattr(Stream(name="room", **{name: written}), name)) == repr(stored)

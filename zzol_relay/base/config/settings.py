@@ -142,7 +142,9 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
             given = getattr(self, name)
             # Don't warn about a missing unit for floats: copying a stream declared with "30s" passes in 30.0.
             value = read(f"stream {self.name!r}: {name}", given, kind, warn=type(given) is not float)
-            if value != given:
+            # Leave a number of seconds as it is, because the default retention is recognized by identity.
+            is_seconds = isinstance(value, float) and isinstance(given, int | float)
+            if not is_seconds:
                 msgspec.structs.force_setattr(self, name, value)
 
     def __reduce__(self) -> tuple[Any, ...]:
