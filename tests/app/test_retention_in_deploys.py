@@ -172,3 +172,44 @@ def test_a_program_without_tables_logs_how_to_lower_its_retention(
     redis_client.execute_command(*fix.split("'")[1].split())
     publish_for_a_while(program)
     assert redis_client.xrange(KEY, max=f"{OLD_ENTRIES}-0") == []
+
+
+@pytest.fixture
+def left_by(redis_client):
+    """Adds old entries and another program's group, which has handled 200. Counts the entries that a relay leaves."""
+    add_old_entries(redis_client)
+    redis_client.xgroup_create(KEY, "node", "200-0")
+
+    def left_by(relay):
+        process_of(relay)._trim()
+        return redis_client.xlen(KEY)
+
+    return left_by
+
+
+def test_a_stream_with_groups_is_trimmed_only_behind_a_group(start, left_by, engine, redis_client):
+    app = start(GROUPS)
+    bookmark = "INSERT INTO zzol_inbox_checkpoint VALUES ('node', :channel, 150000000, UTC_TIMESTAMP())"
+    execute(engine, bookmark, channel=f"bookmark/{KEY}")
+    assert left_by(app) == 200
+    execute(engine, "DELETE FROM zzol_inbox_checkpoint")
+    assert left_by(start()) == 100
+    redis_client.xgroup_destroy(KEY, "node")
+    assert left_by(app) == 100
+
+
+def test_a_script_does_not_shorten_the_retention_of_a_stream_with_groups(start, wait, left_by):
+    app = start(Stream(name="room", groups=True, retention=0))
+    wait(600)
+    heartbeat(app)
+    assert left_by(app) == OLD_ENTRIES
+    stop(app)
+    assert left_by(start(Stream(name="room", groups=True, retention=60))) == OLD_ENTRIES
+
+
+def test_entries_stay_for_a_declared_consumer_that_has_no_group_yet(start, left_by, engine, make_relay):
+    app = make_relay(engine, [GROUPS], start=False)
+    app.consumer("billing", stream="room")(lambda session, event: None)
+    heartbeat(app)
+    assert left_by(app) == OLD_ENTRIES
+    assert left_by(start(GROUPS)) == OLD_ENTRIES

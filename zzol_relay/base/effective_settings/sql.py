@@ -40,7 +40,8 @@ class SettingsReading(NamedTuple):
     """The result of reading the settings from the database.
 
     ``version`` and ``pending_version`` are optimistic locking tokens for the rows of stored and pending values, or None
-    if the row doesn't exist. ``processes`` holds the IDs of the running processes.
+    if the row doesn't exist. ``processes`` holds the IDs of the running processes. ``consumed_streams`` holds the
+    streams for which another running or recently departed process declares a consumer.
     """
 
     effective_settings: EffectiveSettings
@@ -48,6 +49,7 @@ class SettingsReading(NamedTuple):
     layouts: Mapping[str, StreamLayout]
     processes: frozenset[bytes]
     pending_version: bytes | None
+    consumed_streams: frozenset[str]
 
 
 class _CachedProcess(NamedTuple):
@@ -61,6 +63,7 @@ class _CachedProcess(NamedTuple):
 
     Inferred values may have come from a different process, so they are never stored.
     """
+    consumed_streams: frozenset[str] = frozenset()
 
     def reported(self, age: float, seconds: float) -> ProcessSettings:
         return ProcessSettings(self.name, self.values, 0.0 if self.is_inferred else seconds, age, self.is_inferred)
@@ -106,8 +109,10 @@ class SettingsStore:
             stored=_decoded(progress),
             pending=() if pending is None else _decoded_pending(pending.progress, float(pending.age or 0)),
         )
+        recent = [*running.values(), *(each for each, _ in self._departed.values())]
+        consumed = frozenset(stream for each in recent for stream in each.consumed_streams)
         return SettingsReading(
-            effective_settings, version, layouts, frozenset(running), None if pending is None else pending.id
+            effective_settings, version, layouts, frozenset(running), None if pending is None else pending.id, consumed
         )
 
     def clear_cache(self) -> None:
@@ -175,8 +180,9 @@ class SettingsStore:
         ):
             heartbeat = Heartbeat.read(orjson.loads(counters))
             values = _inferred_values(heartbeat, layouts) if heartbeat.named is None else heartbeat.named
+            consumed = frozenset(each.stream for each in heartbeat.declared.consumers.values())
             self._known[bytes(id_)] = _CachedProcess(
-                name, values, heartbeat.interval or self._interval, heartbeat.named is None
+                name, values, heartbeat.interval or self._interval, heartbeat.named is None, consumed
             )
 
     def _record_departed(self, running: dict[bytes, _CachedProcess]) -> None:

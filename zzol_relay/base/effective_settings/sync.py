@@ -90,7 +90,7 @@ class SettingsSync(Part):
         self._replaced: dict[str, tuple[int, float]] = {}
         """For each stream, the last ``trim_ms`` value that this process overwrote in the database, and when."""
         self.undeclared_groups: Mapping[str, float] = {}
-        """Retention periods of the shards that have a consumer group even though no running process sets ``groups``."""
+        """Retention periods of the shards that have a consumer group, but no relay consumer in another process."""
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
         per_user: dict[str, list[str]] = {}
@@ -209,12 +209,17 @@ class SettingsSync(Part):
             for name, trimming in trimmings.items()
             for key in stream_keys(prefix, name, reading.layouts[name].shards)
         }
+        unconsumed = _retentions_without_consumers(reading, trimmings)
         # Also rewrite when a process starts or stops, because it may have written its own value to Redis.
-        state = (changes, reading.processes)
+        state = (changes, unconsumed, reading.processes)
         if state == self._written_state and time.monotonic() < self._next_write_at:
             return
         shards = set_trimming(self._redis, changes)
-        self.undeclared_groups = {each.key: each.trim_ms / 1000 for each in shards if each.has_groups and each.trim_ms}
+        self.undeclared_groups = {
+            each.key: retention
+            for each in shards
+            if each.has_groups and (retention := unconsumed.get(logical_stream(each.key), each.trim_ms / 1000))
+        }
         self._adopt_retentions([each for each in shards if each.trim_ms != changes[each.key].trim_ms])
         self._written_state = state
         self._next_write_at = time.monotonic() + _HEARTBEATS_PER_REDIS_WRITE * self._settings.heartbeat_interval
@@ -250,6 +255,18 @@ class SettingsSync(Part):
                     "Redis has a longer retention than the database; it holds for ten more minutes",
                     extra={"stream": stream, "seconds": seconds, "fix": "to keep it, start the program that sets it"},
                 )
+
+
+def _retentions_without_consumers(reading: SettingsReading, trimmings: Mapping[str, Trimming]) -> dict[str, float]:
+    """Return the retention periods of the streams that have ``groups``, but no relay consumer in another process.
+
+    A shorter period applies only once it's stored, so that a one-off script can't delete a stream's history.
+    """
+    return {
+        name: reading.effective_settings.value(key_of(name, "retention"), trimming.retention, cautious=True)
+        for name, trimming in trimmings.items()
+        if trimming.groups and name not in reading.consumed_streams
+    }
 
 
 def _is_outdated(written: Sequence[Pending], renewed: Sequence[Pending]) -> bool:

@@ -26,13 +26,15 @@ def trim_consumed(
 ) -> None:
     """Delete entries older than ``retention`` that every group has handled, unless Redis has lost a known group.
 
+    A shard without a group keeps its entries for the first group to be created.
+
     This is the synchronous counterpart of ``Group.trim``. It ignores Redis errors, because the circuit breaker reports
     outages.
     """
     with suppress(RedisError):
         groups: Any = servers.of(key).xinfo_groups(key)
         has_lost_a_group = not {group["name"] for group in groups}.issuperset(known_groups)
-        has_more = not has_lost_a_group
+        has_more = bool(groups) and not has_lost_a_group
         while has_more:
             (reply,) = servers.ask([(key, trim_command(key, retention, bookmarks))])
             has_more = not isinstance(reply, Exception) and reply[0] > 0
