@@ -213,6 +213,20 @@ def test_the_inbox_remembers_what_can_still_be_republished(engine, make_worker):
 
 
 @pytest.mark.usefixtures("relay_tables")
+def test_the_inbox_remembers_an_event_while_its_dead_letter_can_be_replayed(engine, make_worker):
+    relay = make_worker()
+    letters = [("c", "DEAD_LETTER"), ("c", "PENDING"), ("c", "DONE"), ("c", "DISCARDED"), ("other", "DEAD_LETTER")]
+    for number, (consumer, status) in enumerate(letters, 1):
+        event_id = bytes([number]) * 16
+        execute(engine, INBOX_EVENT, id=event_id, days=8)
+        add_consumer_dead_letter(engine, number, consumer=consumer, channel="s", event_id=event_id, status=status)
+    relay.cleanup()
+    assert column(engine, "SELECT event_id FROM zzol_inbox_event ORDER BY 1") == [b"\x01" * 16, b"\x02" * 16]
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DONE'")
+    assert relay.cleanup() == 2
+
+
+@pytest.mark.usefixtures("relay_tables")
 def test_cleanup_deletes_old_inbox_rows(engine, facts, make_worker):
     """Inbox rows, checkpoints and settled dead letters are deleted in batches, each after its own time."""
     relay = make_worker(cleanup_batch=2, retention=DAY, inbox_retention=7 * DAY, checkpoint_retention=90 * DAY)

@@ -75,7 +75,7 @@ class CleanupStore:
         self._has_swept_outbox = True
 
     def sweep_inbox(self) -> Iterator[int]:
-        """Delete expired inbox rows whose events are no longer in the outbox."""
+        """Delete expired inbox rows whose events can no longer be resent from the outbox or replayed."""
         return Sweep(
             database=self._db,
             name="inbox_event",
@@ -84,8 +84,29 @@ class CleanupStore:
             parts=[true()],
             read_cutoffs=self._inbox_cutoffs,
             batch=self._settings.cleanup_batch,
-            still_needed=self._still_in_outbox,
+            still_needed=self._still_deliverable,
         ).batches()
+
+    def _still_deliverable(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
+        return self._still_in_outbox(connection, rows) + self._still_replayable(connection, rows)
+
+    def _still_replayable(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
+        """Return the inbox rows whose events are open or pending dead letters of the same consumer.
+
+        The consumer may have applied a republished copy, and only the inbox row stops a replay from applying it again.
+        """
+        c = self._db.tables.inbox_dead_letter.c
+        found: set[tuple[str, bytes]] = set()
+        for some in batched(rows, MAX_KEYS):
+            # Event IDs have no index in this table, so narrow the search by consumer and channel.
+            letters = select(c.consumer, c.event_id).where(
+                c.consumer.in_({row.consumer for row in some}),
+                c.channel.in_({row.channel for row in some}),
+                c.status.in_(("DEAD_LETTER", "PENDING")),
+                c.event_id.in_({row.event_id for row in some}),
+            )
+            found.update((letter.consumer, letter.event_id) for letter in connection.execute(letters))
+        return [row for row in rows if (row.consumer, row.event_id) in found]
 
     def _still_in_outbox(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
         """Return the inbox rows whose events are still in the outbox, from which a repair could resend them.
