@@ -268,6 +268,32 @@ async def test_shards_are_held_where_they_are_used_and_always_somewhere(process,
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("call", ["load", "publish"])
+async def test_a_shard_is_held_while_a_call_waits_for_it(call, process, monkeypatch):
+    owner = await process()
+    idle = await process(in_use=lambda key: False)
+    may_publish = asyncio.Event()
+
+    async def publish_late(event):
+        await may_publish.wait()
+        return await idle.relay.publish(event)
+
+    monkeypatch.setattr(idle, "_publish", publish_late)
+    waiting = asyncio.create_task(
+        idle.load("A", until=bool, timeout=30) if call == "load" else idle.publish("room:A", "a", timeout=30)
+    )
+    await until(lambda: idle.position("A"))
+    monkeypatch.setattr(shard, "_LINGER_SECONDS", 0.0)
+    for _ in range(3):
+        await idle._shard("A").next_round()
+    assert idle.position("A")
+    may_publish.set()
+    await owner.publish("room:A", "a")
+    assert await waiting
+    await until(lambda: not idle.position("A"))
+
+
+@pytest.mark.extended
 async def test_a_projection_starts_without_redis(process, own_redis):
     own_redis.kill()
     one = await process(own_redis.url)

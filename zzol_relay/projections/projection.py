@@ -119,6 +119,7 @@ class Projection(Mapping[str, S]):
             type=self._type,
             timers=self._timers_of,
             in_use=definition.in_use,
+            awaited_keys=self._awaited_keys,
             changed=self._changed,
             loaded=self._loaded,
             observe=feed.observe,
@@ -127,6 +128,7 @@ class Projection(Mapping[str, S]):
         self._shards: dict[str, ProjectionShard[S]] = {}
         self._shard = functools.lru_cache(maxsize=4096)(self._find_shard)
         self._own_events: dict[str, asyncio.Future[Change[S] | None]] = {}
+        self._own_event_keys: dict[str, str] = {}
         self._watchers: dict[str, set[asyncio.Event]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._retiring = TaskSet()
@@ -307,6 +309,8 @@ class Projection(Mapping[str, S]):
             watchers.discard(changed)
             if not watchers:
                 del self._watchers[key]
+        # However long the wait was, give the caller the usual time to start using the channel.
+        self._shard(key).use(key)
         return self.get(key)
 
     # Writing
@@ -347,6 +351,7 @@ class Projection(Mapping[str, S]):
             raise BrokerUnavailableError("too many events have not come back yet (request_limit); nothing was written")
         loop = asyncio.get_running_loop()
         applied = self._own_events[event_id] = loop.create_future()
+        self._own_event_keys[event_id] = key
         timer = loop.call_later(timeout, lambda: None if applied.done() else applied.set_result(None))
         cause = None
         try:
@@ -359,6 +364,7 @@ class Projection(Mapping[str, S]):
         finally:
             timer.cancel()
             del self._own_events[event_id]
+            del self._own_event_keys[event_id]
         if change is None:
             raise PublishUncertainError(f"the event {event_id} did not come back within {timeout:g} s") from cause
         return change
@@ -367,6 +373,9 @@ class Projection(Mapping[str, S]):
 
     def _find_shard(self, key: str) -> ProjectionShard[S]:
         return self._shards[key_among(self._keys, f"{self._feed.stream}:{key}")]
+
+    def _awaited_keys(self) -> set[str]:
+        return {*self._watchers, *self._own_event_keys.values()}
 
     def _apply_reshard(self) -> None:
         """Switch to the stream's current shards. Each serves the previous states until it has loaded its snapshot."""

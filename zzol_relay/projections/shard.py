@@ -15,7 +15,7 @@ import dataclasses
 import functools
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Generic, TypeVar
 
 import msgspec
@@ -62,7 +62,10 @@ _LOAD_TIMEOUT_SECONDS = 30.0
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Context(Generic[S]):
-    """Dependencies shared by a projection's shards. ``keep()`` returns how many changes each shard remembers."""
+    """Dependencies shared by a projection's shards. ``keep()`` returns how many changes each shard remembers.
+
+    ``awaited_keys()`` returns the keys of the channels for which a call is waiting.
+    """
 
     name: str
     store: ProjectionStore
@@ -75,6 +78,7 @@ class Context(Generic[S]):
     type: StateType[S]
     timers: Callable[[S | None], tuple[Timer, ...]]
     in_use: Callable[[str], bool] | None
+    awaited_keys: Callable[[], Collection[str]]
     changed: Callable[[Entry, Change[S]], None]
     loaded: Callable[[], None]
     observe: Observer
@@ -275,8 +279,10 @@ class ProjectionShard(Generic[S]):
         if in_use is None:
             return True
         now = time.monotonic()
-        for key in [key for key, at in self.last_used.items() if now - at > _LINGER_SECONDS]:
-            if call_contained(functools.partial(in_use, key)):
+        expired = [key for key, at in self.last_used.items() if now - at > _LINGER_SECONDS]
+        awaited = self._context.awaited_keys() if expired else ()
+        for key in expired:
+            if key in awaited or call_contained(functools.partial(in_use, key)):
                 self.last_used[key] = now
             else:
                 del self.last_used[key]
