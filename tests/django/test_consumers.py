@@ -298,12 +298,16 @@ def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_ur
 
     async def awaited(event): ...
 
+    class Awaited:
+        async def __call__(self, event): ...
+
     class Yielding:
         def __call__(self, event):
             yield
 
     for handler, advice in [
         (awaited, "plain def"),
+        (functools.partial(Awaited()), "plain def"),
         (transaction.atomic(awaited), "plain def"),
         (lambda event: (yield), "yield"),
         (Yielding(), "yield"),

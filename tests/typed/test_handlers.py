@@ -90,6 +90,35 @@ async def test_an_async_handler(engine, relay_tables, make_relay):
     assert got == [4]
 
 
+@ON_ONE_DATABASE
+async def test_partials_of_async_handlers(engine, relay_tables, make_relay):
+    async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
+    relay = make_relay(async_engine, [Stream(name="room", groups=True)], start=False, **FAST)
+    relay.declare("room", rolled=Rolled)
+    got = {}
+
+    async def bare(name, session, event):
+        got[name] = event.data
+
+    class Typed:
+        async def __call__(self, name, session, event: InboundEvent[Rolled]):
+            got[name] = event.data
+
+    @functools.wraps(bare)
+    async def forgetful(*arguments):
+        return bare(*arguments)
+
+    for name, handler in {"bare": bare, "instance": Typed(), "method": Typed().__call__}.items():
+        relay.consumer(name, stream="room")(functools.partial(handler, name))
+    relay.publish_sync("room:A", "rolled", ANN)
+    await run_consumers(relay, timeout=60)
+    relay.consumer("forgetful", stream="room")(functools.partial(forgetful, "forgetful"))
+    with pytest.raises(AssertionError, match="does not await the handler"):
+        await run_consumers(relay, timeout=60)
+    await async_engine.dispose()
+    assert got == {"bare": ANN, "instance": Rolled(**ANN), "method": Rolled(**ANN)}
+
+
 @pytest.mark.extended
 async def test_the_model_hides_no_mistake(relay, send):
     @relay.consumer("ranking", stream="room")

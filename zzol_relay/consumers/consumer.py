@@ -22,6 +22,7 @@ from msgspec import Meta
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
+from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
@@ -155,8 +156,7 @@ class Consumer:
 
     @property
     def is_async(self) -> bool:
-        call: Any = self.handler if inspect.isroutine(self.handler) else type(self.handler).__call__
-        return inspect.iscoroutinefunction(call)
+        return is_async_callable(self.handler)
 
     @property
     def kind_of_handler(self) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Literal, TypeVar
 
 from asgiref.sync import iscoroutinefunction
 
+from zzol_relay.base.background.callables import without_partials
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer, UnknownPolicy, known_types
@@ -122,8 +123,9 @@ def _check_handler(name: str, handler: Callable[..., Any]) -> None:
         inspect.signature(handler).bind(None)
     except TypeError:
         raise ConfigurationError(f"consumer {name!r}: its handler must take the event: 'def handle(event)'") from None
+    inner = without_partials(handler)
     # Also check the unwrapped handler, because a decorator such as transaction.atomic makes it look synchronous.
-    if any(map(iscoroutinefunction, (handler, inspect.unwrap(handler), type(handler).__call__))):
+    if any(map(iscoroutinefunction, (handler, inspect.unwrap(handler), type(inner).__call__))):
         raise ConfigurationError(f"consumer {name!r}: write a plain def, because Django has no async transactions")
     functions = (inspect.unwrap(handler), type(handler).__call__)
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in functions):

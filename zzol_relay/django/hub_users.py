@@ -13,6 +13,7 @@ from django import db
 from django.db import connections, transaction
 
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.background.callables import without_partials
 from zzol_relay.base.background.executors import ResilientExecutor
 from zzol_relay.base.background.user_code import call_contained
 from zzol_relay.base.batches import batched
@@ -117,7 +118,7 @@ class Login:
 
 def with_user(callback: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
     """Wrap a hub callback so that it receives the Django user first. Synchronous callbacks run on a thread."""
-    is_async = iscoroutinefunction(callback) or iscoroutinefunction(type(callback).__call__)
+    is_async = iscoroutinefunction(callback) or iscoroutinefunction(type(without_partials(callback)).__call__)
 
     async def call(who: Member | Client, *arguments: Any) -> Any:
         login = _login(who.client if isinstance(who, Member) else who)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import NoneType, SimpleNamespace
 from typing import Any, NamedTuple
 
+from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -101,7 +102,7 @@ def _handling(
         raise ConfigurationError(
             f"{where} asks for {requested.name}, but {mismatches[0]!r} is declared as {declared[mismatches[0]].name}"
         )
-    wrapper = _AsyncWithModel if _is_async(handler) else _WithModel
+    wrapper = _AsyncWithModel if is_async_callable(handler) else _WithModel
     return Handling(wrapper(handler, readers, requested, upcasts), types)
 
 
@@ -130,10 +131,6 @@ class _WithModel:
 class _AsyncWithModel(_WithModel):
     async def __call__(self, *arguments: Any) -> Any:
         return await super().__call__(*arguments)
-
-
-def _is_async(handler: Handler) -> bool:
-    return inspect.iscoroutinefunction(handler if inspect.isroutine(handler) else type(handler).__call__)
 
 
 def _members_among(declared: DataType, requested: DataType) -> tuple[Any, ...]:

@@ -12,6 +12,7 @@
 9. ``loop_timer``: timeouts that don't count the time during which the event loop was blocked.
 10. ``user_code``: keeps errors in the application's callbacks from ending our tasks.
 11. ``supervisor``: fails the liveness probe if a long-lived task or thread ends unexpectedly.
+12. ``callables``: tells whether an application's handler is async.
 
 The tables below list the background loops and their default intervals, under the names used in logs, metrics and
 ``health()``.

@@ -57,7 +57,7 @@ class ResultCheck:
             )
         if inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
             return
-        is_own = coroutine.cr_code is getattr(inspect.unwrap(self._consumer.handler), "__code__", None)
+        is_own = coroutine.cr_code is _code_of(self._consumer.handler)
         if is_own:
             coroutine.close()
             raise RelayError("a decorator does not await the handler, so its code never runs; write 'return await'")
@@ -170,6 +170,13 @@ def _is_unstarted_generator(result: object) -> TypeGuard[GeneratorType[Any, Any,
         return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
     # Python 3.11 doesn't expose the state of an async generator, so assume that it hasn't started.
     return inspect.isasyncgen(result)
+
+
+def _code_of(handler: Callable[..., object]) -> object:
+    inner = inspect.unwrap(handler)
+    if isinstance(inner, functools.partial):
+        return _code_of(inner.func)
+    return getattr(inner, "__code__", None)
 
 
 def _yields(handler: Callable[..., object]) -> bool:

@@ -1,0 +1,23 @@
+"""Tell whether an application's handler is async, be it a function, a callable object or a partial of either."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from typing import Any
+
+
+def without_partials(function: Any) -> Any:
+    """Return the callable inside any ``functools.partial``. A subclass with its own ``__call__`` isn't unwrapped."""
+    while type(function).__call__ is functools.partial.__call__:
+        function = function.func
+    return function
+
+
+def is_async_callable(function: object) -> bool:
+    """Return whether calling ``function`` starts an ``async def``.
+
+    This doesn't follow ``__wrapped__``, because a synchronous decorator may run the coroutine itself.
+    """
+    inner = without_partials(function)
+    return inspect.iscoroutinefunction(inner if inspect.isroutine(inner) else type(inner).__call__)
