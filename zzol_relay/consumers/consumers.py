@@ -403,6 +403,7 @@ class Consumers(Part):
             lanes,
             refunds_early_tries=not self._runs_for_test,
             started_at=None if self._runs_for_test else self._started_at,
+            outage_tracker=self._database.outage_tracker,
             supervisor=self._supervisor,
         )
         execution: BatchExecutor

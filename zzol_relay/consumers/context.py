@@ -6,6 +6,7 @@ import dataclasses
 
 from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.connections.outage_tracker import OutageTracker
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.monitoring.ignored_entries import IgnoredEntries
@@ -32,5 +33,7 @@ class ConsumerContext:
 
     None under ``run_consumers``, which publishes nothing until the groups exist.
     """
+    outage_tracker: OutageTracker = dataclasses.field(default_factory=OutageTracker)
+    """Tracks the relay's own database connections, which handlers don't use."""
     ignored: IgnoredEntries = dataclasses.field(default_factory=IgnoredEntries)
     supervisor: Supervisor = dataclasses.field(default_factory=Supervisor)

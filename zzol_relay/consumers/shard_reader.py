@@ -5,6 +5,9 @@ which keeps each channel's entries in one process and in order. After acquiring 
 pending entries before it reads new ones. The previous holder may still be running a handler, but the checkpoint lock
 and the inbox ensure that no event is applied twice.
 
+A process hands a shard over even while it can't read, because it is full, paused or cut off from the database.
+``shard_lease.lua`` decides which process each shard is assigned to.
+
 The lease ends whenever Redis may have lost data, which shows as a change in the shard's *generation*. The process then
 discards the entries it has read, and starts over as a new lease holder would. The same happens when the database may
 have lost the consumer's commits (see ``data_loss``).
@@ -21,6 +24,7 @@ from collections.abc import Collection
 from typing import Protocol
 
 from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.formats import UnknownFormatError
@@ -81,6 +85,7 @@ class ShardReader:
         self.loop = f"consumer {consumer.name} {group.key}"
         self._consumer = consumer
         self._started_at = context.started_at
+        self._connectivity = context.outage_tracker.connectivity
         self._number = shard.number
         self._token = token
         self._lanes = context.lanes
@@ -145,6 +150,12 @@ class ShardReader:
             self._lanes.drop_shard(self.group.key)
             await self.group.leave(self._token, self._lease_number)
             raise
+        except Exception as error:
+            # Without the database, ``_read`` fails before it reaches the handover, while ``maintain`` renews the lease.
+            if self._has_lease and not self._is_assigned and outage_text(error) is not None:
+                await self._finish_entries()
+                await self._release_lease()
+            raise
         finally:
             self._drain.reset()
 
@@ -172,13 +183,20 @@ class ShardReader:
             await self._take_over(0.0)
             self._dropped_deliveries = {}
             await self._read_new_entries()
-            if self._is_handing_over or not self._is_assigned:
-                # Refund running batches too, because a transaction may end before finishing its batch. Exclude each
-                # batch's first entry, or two processes could pass a crashing event back and forth forever.
-                await self.refund(self._lanes.idle_entries(self.group.key, running=1))
-            if self._consumer.webhook:
-                await self._finish_requests()
-            await self.acks.flush()
+            await self._finish_entries()
+        await self._release_lease()
+
+    async def _finish_entries(self) -> None:
+        """Prepare the shard's pending entries for the next lease holder."""
+        if self._is_handing_over or not self._is_assigned:
+            # Refund running batches too, because a transaction may end before finishing its batch. Exclude each
+            # batch's first entry, or two processes could pass a crashing event back and forth forever.
+            await self.refund(self._lanes.idle_entries(self.group.key, running=1))
+        if self._consumer.webhook:
+            await self._finish_requests()
+        await self.acks.flush()
+
+    async def _release_lease(self) -> None:
         self._has_lease = False
         self._dropped_deliveries |= self._lanes.drop_shard(self.group.key)
         self._loop_monitor.stop()
@@ -379,7 +397,7 @@ class ShardReader:
 
     async def _take_lease(self) -> bool:
         requested_at = time.monotonic()
-        lease = await self.group.take_lease(self._token, self._lease_number, self._number)
+        lease = await self.group.take_lease(self._token, self._lease_number, self._number, self._connectivity())
         self._has_lease = lease.ours
         self._is_assigned = lease.due
         if lease.ours:
@@ -389,7 +407,7 @@ class ShardReader:
     async def _keep_lease(self) -> None:
         lease_number = self._lease_number
         requested_at = time.monotonic()
-        lease = await self.group.keep_lease(self._token, lease_number, self._number)
+        lease = await self.group.keep_lease(self._token, lease_number, self._number, self._connectivity())
         if lease_number != self._lease_number or not self._has_lease:
             return
         self._has_lease = lease.ours

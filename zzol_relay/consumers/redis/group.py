@@ -15,6 +15,7 @@ from redis.exceptions import ResponseError
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.connections.outage_tracker import Connectivity
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.entry import Entry
@@ -197,20 +198,27 @@ class Group:
         if await self._execute("XPENDING", self.key, self.name, entry_id, entry_id, 1):
             await self._execute(*format_command(self.key, entry_id))
 
-    async def take_lease(self, token: str, lease: int, number: int) -> ShardLease:
+    async def take_lease(
+        self, token: str, lease: int, number: int, database: Connectivity = Connectivity.UP
+    ) -> ShardLease:
         """Request a new exclusive lease on the shard, and renew this process's group membership.
 
         ``lease`` is a counter that distinguishes this member's successive leases. ``number`` is the shard number.
+        While its ``database`` is down, this process leaves the shard to members that reach theirs.
         """
-        reply = await self._lease_script(_ShardAction.TAKE, self._lease_ms, number, token=token, lease=lease)
+        reply = await self._lease_script(
+            _ShardAction.TAKE, self._lease_ms, number, database.value, token=token, lease=lease
+        )
         ours, due, generation = reply
         self._shard_generation = generation.decode()
         return ShardLease(bool(ours), bool(due))
 
-    async def keep_lease(self, token: str, lease: int, number: int) -> ShardLease:
+    async def keep_lease(
+        self, token: str, lease: int, number: int, database: Connectivity = Connectivity.UP
+    ) -> ShardLease:
         """Extend a lease that has not ended."""
         ours, due, _ = await self._lease_script(
-            _ShardAction.KEEP, self._lease_ms, number, self._shard_generation, token=token, lease=lease
+            _ShardAction.KEEP, self._lease_ms, number, database.value, self._shard_generation, token=token, lease=lease
         )
         return ShardLease(bool(ours), bool(due))
 
@@ -481,6 +489,8 @@ class Group:
         keys = [self.key, f"{group}:turn", f"{group}:members", ShardKeys(self.key).shard, self._watermark_key]
         if action is _ShardAction.SKIP:
             keys.append(ShardKeys(self.key).skipped(self.name))
+        elif action in (_ShardAction.TAKE, _ShardAction.KEEP):
+            keys.append(f"{group}:offline")
         return ("EVAL", _SHARD_LEASE, len(keys), *keys, action.value, token, lease, *arguments)
 
     async def _names(self, name: str, action: _NameAction, *arguments: str | int) -> Any:

@@ -9,15 +9,16 @@
 --       3 the live members (sorted set of tokens, scored by expiry time in milliseconds)
 --       4 the shard's metadata hash (birth, format)
 --       5 the group's commit watermark (see consumers/data_loss/bookmark.py)
---       6 skip only: a hash of skipped events (count; since: the oldest entry's time; the latest type and version)
+--       6 skip: a hash of skipped events (count; since: the oldest entry's time; the latest type and version)
+--         take, keep: the members whose database wasn't up within the last lease period (scored like 3)
 -- ARGV  1 action  2 member token  3 lease number, counted by the member  4 onward: the action's arguments
 --
 -- create(group, start ID, [time in ms])
 --   Create the group, positioned after that ID. Return the ID, or nil if the group exists. If a time is given, the ID $
 --   means the end of the stream just before that time.
--- take(lease in ms, shard number)
+-- take(lease in ms, shard number, database connectivity)
 --   Request a new lease. Return {ours, due, generation}.
--- keep(lease in ms, shard number, generation)
+-- keep(lease in ms, shard number, database connectivity, generation)
 --   Renew this lease. Return {ours, due, generation}.
 -- read(group, member name, count, generation)
 --   Return {1, new entries}, or {0} if the lease has ended.
@@ -38,6 +39,9 @@
 --
 -- "ours" is 1 if the member may read now. "due" is 1 if the shard is assigned to the member. Shards are assigned to the
 -- live members round-robin, in token order.
+--
+-- A member whose database is down leaves the live members if another one's database is up, and returns once it recovers
+-- or nobody else is left. An outage that affects every member moves no shards, since a handover would gain nothing.
 --
 -- An expired lease can't be renewed even if the shard is free, because another member may have read entries and died in
 -- the meantime. The member must take a new lease, and start by claiming those pending entries.
@@ -172,7 +176,7 @@ end
 
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-redis.call('ZADD', KEYS[3], now + ARGV[4], token)
+local is_joining = redis.call('ZADD', KEYS[3], now + ARGV[4], token) == 1
 redis.call('PEXPIRE', KEYS[3], ARGV[4] * 2)
 redis.call('ZREMRANGEBYSCORE', KEYS[3], '-inf', now)
 -- If the Redis clock was set back, dead members' leases would last that much longer, so shorten any lease that expires
@@ -184,9 +188,33 @@ for _, member in ipairs(redis.call('ZRANGE', KEYS[3], now + ARGV[4] + 60000, '+i
   end
 end
 local living = redis.call('ZRANGE', KEYS[3], 0, -1)
+
+local function has_online_member()
+  local offline = {}
+  for _, member in ipairs(redis.call('ZRANGE', KEYS[6], 0, -1)) do
+    offline[member] = true
+  end
+  for _, member in ipairs(living) do
+    if not offline[member] then
+      return true
+    end
+  end
+  return false
+end
+
+if ARGV[6] ~= 'up' then
+  -- The mark outlasts the outage, so that the first member to recover doesn't get all the shards.
+  redis.call('ZADD', KEYS[6], now + ARGV[4], token)
+  redis.call('PEXPIRE', KEYS[6], ARGV[4] * 2)
+  redis.call('ZREMRANGEBYSCORE', KEYS[6], '-inf', now)
+end
+local withdraws = ARGV[6] == 'down' and #living > 1 and (is_joining or has_online_member())
+if withdraws then
+  redis.call('ZREM', KEYS[3], token)
+end
 table.sort(living)
-local due = living[ARGV[5] % #living + 1] == token
-local ours = holder == lease and ARGV[6] == generation
+local due = not withdraws and living[ARGV[5] % #living + 1] == token
+local ours = holder == lease and ARGV[7] == generation
 if action == 'take' then
   -- This member may still hold its previous lease if the release never reached Redis.
   ours = ours or (holder and holder:sub(1, #token + 1) == token .. ':') or (not holder and due)
