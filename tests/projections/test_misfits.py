@@ -3,7 +3,9 @@
 import contextlib
 import dataclasses
 import json
+from typing import Annotated
 
+import msgspec
 import pytest
 
 from tests.support.waiting import until
@@ -106,6 +108,21 @@ async def test_of_a_large_state_only_the_new_items_are_checked(process):
     assert (await one.publish("auction:A", "bids", [2])).outcome == "accepted"
     assert set(made) == {2}
     assert (await one.publish("auction:A", "bids", [2.5])).outcome is None
+
+
+Bids = Annotated[list[int], msgspec.Meta(max_length=100)]
+History = msgspec.defstruct("History", [("bids", Bids), ("name", str, "")])
+MaybeHistory = dataclasses.make_dataclass("MaybeHistory", [("bids", Annotated[Bids, msgspec.Meta(title="a")] | None)])
+
+
+@pytest.mark.parametrize(("state", "make"), [(Bids, list), (History, History), (MaybeHistory | None, MaybeHistory)])
+async def test_a_large_collection_that_outgrows_its_limit_is_accepted_and_logged_once(state, make, process, caplog):
+    one = await process(state, lambda _, entry: (make([1] * entry.json()), "accepted"))
+    for length, logged in [(99, 0), (100, 0), (101, 1), (102, 1)]:
+        assert (await one.publish("auction:vase", "bids", length)).state == make([1] * length)
+        assert caplog.text.count("exceeds a max_length") == logged
+    assert "auction:vase" in caplog.text
+    assert "length <= 100" in caplog.text
 
 
 @pytest.mark.extended

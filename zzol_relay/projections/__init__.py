@@ -53,6 +53,7 @@ While Redis is out of memory, processes can still load states and save snapshots
 3. ``states``: applies entries to the states, and remembers recent changes.
 4. ``basis``: ranks copies of the states after data loss. ``gaps`` recovers trimmed entries.
 5. ``state_type``: serializes states as JSON and validates their type. ``new_parts`` selects the parts to validate.
+   ``length_limits`` notices when a large container outgrows its ``max_length``, which is logged but not rejected.
 6. ``timers``: publishes the events that the states schedule.
 7. ``redis``: stores the snapshot and the lease, using ``save.lua`` and ``lease.lua``. ``sql`` reads trimmed events from
    the outbox.

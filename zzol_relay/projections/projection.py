@@ -453,6 +453,13 @@ class Projection(Mapping[str, S]):
             self._refused_at = time.monotonic()
             self._failed(f"the new state does not fit its type; the entry {entry.id} changes nothing", TypeError(fault))
             return state, None
+        if self._type.length_limits and (violation := self._type.outgrown_limit(state, after)):
+            # Don't reject the state: earlier releases accept it, and all processes must agree.
+            _log.error(
+                "a state exceeds a max_length, so a process that loads it from a snapshot will ignore its channel or"
+                " fail to start; raise the limit before the next restart, and enforce it in apply",
+                extra={"projection": self.name, "channel": entry.channel, "error": violation},
+            )
         return after, outcome
 
     def _timers_of(self, state: S | None) -> tuple[Timer, ...]:

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
+from zzol_relay.projections.length_limits import length_limits_of
 from zzol_relay.projections.new_parts import ChangedFields, new_part
 
 S = TypeVar("S")
@@ -46,6 +47,7 @@ class StateType(Generic[S]):
         self._decoder = msgspec.json.Decoder(state)
         self._restore = restore
         self._fields = ChangedFields.of(state)
+        self.length_limits = length_limits_of(state)
 
     def encode(self, state: S | InvalidState | None) -> bytes:
         """Return the state as JSON, or b'' for None."""
@@ -78,6 +80,14 @@ class StateType(Generic[S]):
                 self._decoder.decode(_ENCODER.encode(after))
             except Exception as error:
                 return _describe(error)
+        return None
+
+    def outgrown_limit(self, before: S | None, after: S | None) -> str | None:
+        """Describe the violation if ``after`` exceeds a ``max_length`` that ``before`` didn't, or else return None."""
+        for limit in self.length_limits:
+            if limit.is_exceeded_by(after) and not limit.is_exceeded_by(before):
+                # Validate the whole state, because the limit may belong to another member of a union.
+                return self.validation_error(None, after)
         return None
 
 
