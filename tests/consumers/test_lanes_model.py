@@ -4,7 +4,7 @@ import itertools
 import random
 from types import SimpleNamespace
 
-from hypothesis import settings
+from hypothesis import seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
@@ -149,10 +149,10 @@ class LanesMachine(RuleBasedStateMachine):
         for one in self.pending_in(shard):
             del self.pending[one.id]
 
-    @rule(seed=st.integers(0, 1000))
-    def work_on_a_backlog(self, seed):
+    @rule(number=st.integers(0, 1000))
+    def work_on_a_backlog(self, number):
         """Keep the buffer full for many steps, which single rules rarely achieve."""
-        chance = random.Random(seed)
+        chance = random.Random(number)
         for _ in range(15):
             self.read([(chance.choice(SHARDS), chance.choice(NAMES), False) for _ in range(12)])
             self.finish(chance.randrange(WORKERS), chance.choice(OUTCOMES))
@@ -162,6 +162,8 @@ class LanesMachine(RuleBasedStateMachine):
             if chance.random() < 0.3:
                 self.pass_time()
             self.take(chance.randint(1, 3), joining=False)
+            if chance.random() < 0.2:
+                self.drain_while_a_handler_hangs()
 
     @rule()
     def drain_while_a_handler_hangs(self):
@@ -210,4 +212,4 @@ def test_every_entry_is_handed_out_in_order_with_bounded_memory(monkeypatch):
     clock = SimpleNamespace(now=1.0, monotonic=lambda: clock.now)
     monkeypatch.setattr("zzol_relay.consumers.scheduling.lanes.time", clock)
     monkeypatch.setattr("zzol_relay.consumers.scheduling.lane_state.time", clock)
-    run_state_machine_as_test(lambda: LanesMachine(clock), settings=settings(max_examples=25))
+    run_state_machine_as_test(seed(1)(lambda: LanesMachine(clock)), settings=settings(max_examples=25))
