@@ -11,6 +11,7 @@ import pytest
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError
 from zzol_relay.hub import Limits
+from zzol_relay.hub.control.server_subscriptions import _buffering
 from zzol_relay.hub.lag_probes import ProbedClient
 from zzol_relay.hub.wire.codecs import codec_of
 from zzol_relay.hub.wire.connection import Frames
@@ -140,6 +141,24 @@ async def test_ordinary_events_arrive_in_order_and_before_the_pong_that_confirms
     link.wait(10)
     assert events() == list(range(100))
     assert link.client.pongs == link.client.pings
+
+
+@pytest.mark.parametrize("holds_ping", [False, True])
+async def test_a_probe_overtakes_neither_the_connect_reply_nor_a_ping_held_for_it(link, holds_ping):
+    client = link.client
+    client.connected = False
+    with _buffering(client) as held:
+        link.send("frame", latest=True)
+        if holds_ping:
+            client.ping()
+    client.connected = True
+    reply = {"id": 1, "connect": {"pong": True}}
+    client.reply(reply)
+    for frames in held:
+        client.write(frames)
+    client.flush()
+    expected = [reply, ["frame", 0], {}] if holds_ping else [reply, {}, ["frame", 0]]
+    assert [message for _, message in link._in_flight] == expected
 
 
 @pytest.mark.parametrize("adapter", ["websockets", "listener", "asgi"])

@@ -21,7 +21,7 @@ from zzol_relay.hub.client import Client
 from zzol_relay.hub.limits import MIN_PROBE_INTERVAL_SECONDS, Limits
 from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.wire.connection import Connection, Frames
-from zzol_relay.hub.wire.protocol import Codec
+from zzol_relay.hub.wire.protocol import Codec, Reply
 
 _INITIAL_BASELINE_SECONDS = 1.0
 _MAX_BASELINE_SECONDS = 2.0
@@ -53,6 +53,13 @@ class ProbedClient(Client):
         self._is_draining = False
         self._holding_since = 0.0
         self._written_pings = 0
+        self._real_connection = connection
+
+    def reply(self, reply: Reply) -> None:
+        super().reply(reply)
+        if "connect" in reply:
+            # Clients ignore pings until they have this reply, and a probe would overtake it in the queue.
+            self.flush()
 
     def note_pong(self) -> None:
         super().note_pong()
@@ -91,11 +98,14 @@ class ProbedClient(Client):
 
     def _send(self, frames: Frames) -> None:
         super()._send(frames)
-        self._written_pings += frames.messages.count(self._ping_message)
+        # During ``connect``, a stand-in connection collects the frames, which pass through here again afterwards.
+        if self.connection is self._real_connection:
+            self._written_pings += frames.messages.count(self._ping_message)
 
     def _add_to_backlog(self, frames: Frames) -> None:
         # These pings pass through _send() a second time, when the backlog is written.
-        self._written_pings -= frames.messages.count(self._ping_message)
+        if self.connection is self._real_connection:
+            self._written_pings -= frames.messages.count(self._ping_message)
         super()._add_to_backlog(frames)
 
     def _may_probe(self) -> bool:

@@ -9,6 +9,7 @@ import sys
 
 from websockets.asyncio.server import serve
 
+from tests.support.waiting import until
 from zzol_relay import Relay, Settings, Stream, TelemetryEvent
 from zzol_relay.core.telemetry import HubClosed
 from zzol_relay.hub import Limits, RefusedError, Snapshot, Tokens
@@ -31,6 +32,8 @@ def rpc(client, method, data):
             return sorted(client.members)
         case "unanswered pings":
             return {"count": client.pings - client.pongs}
+        case "pings":
+            return {"sent": client.pings, "answered": client.pongs}
         case "whisper":
             return client.members[data].send("psst")
         case "expel":
@@ -50,11 +53,21 @@ async def main(
     async def publish(member, data):
         await relay.publish(member.channel, "said", data)
 
+    async def send_frame_while_connecting(client):
+        await until(lambda: "room:A" in client.members)
+        hub.send("room:A", "frame", latest="frame")
+        await until(lambda: client.unsent)
+        return Snapshot({})
+
+    def snapshot(member):
+        if member.channel == "chat:after-frame":
+            return send_frame_while_connecting(member.client)
+        return Snapshot({"of": member.channel, "asked": member.data})
+
     hub = relay.hub(
         "room", "chat", tokens=TOKENS, origins=[origin], presence=presence, limits=Limits(**limits),
         subscribe=lambda member: member.granted and member.key != "closed",
-        snapshot=lambda member: Snapshot({"of": member.channel, "asked": member.data}),
-        publish=publish, rpc=rpc,
+        snapshot=snapshot, publish=publish, rpc=rpc,
     )  # fmt: skip
     async with relay, hub:
         listener = socket.create_server(("127.0.0.1", port), reuse_port=True)

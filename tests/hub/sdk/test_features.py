@@ -231,3 +231,13 @@ def test_clients_answer_lag_probes_and_skip_only_stale_frames(asgi, clients, sta
         assert set(range(10, 61, 10)) < set(numbers) < set(range(1, 62))
         assert client.recovered("chat:A") == [False]
     clients.wait(lambda client: Clients([client]).do("rpc", "unanswered pings", {}), [{"count": 0}])
+
+
+def test_clients_answer_the_lag_probe_of_a_frame_sent_while_they_connect(clients, start, port):
+    start(lag_seconds=0.25, presence=False)
+    clients = clients.without("python")
+    clients.connect(port, token=lambda client: TOKENS.issue(client.name, channels=["room:A", "chat:after-frame"]))
+    clients.wait(lambda client: len(client.seen("connected")), 1)
+    clients.do("rpc", "echo", {})  # The reply follows the probes, so the next command follows their pongs.
+    for pings in clients.do("rpc", "pings", {}):
+        assert pings["answered"] == pings["sent"] > 0
