@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import msgspec
 import pytest
@@ -380,6 +380,25 @@ async def test_an_oversized_state_is_logged_with_the_limit(start, caplog):
     await until(lambda: "a step of room A failed" in caplog.text)
     assert "over the limit of 262144" in caplog.text
     assert "raise max_payload_bytes" in caplog.text
+
+
+@pytest.mark.parametrize(("leases", "saved"), [(0.6, ["won"]), (1.1, [])])
+async def test_a_failing_step_closes_its_room_only_if_it_outlasts_the_lease(start, monkeypatch, leases, saved):
+    durations = []
+    outcomes = []
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: time.monotonic() + sum(durations))
+    monkeypatch.setattr(game_loop, "time", clock)
+
+    def step(count, inputs):
+        if len(durations) > game_loop.MAX_SLOW_ATTEMPTS:
+            return "won"
+        durations.append(leases * game_loop.LEASE_MS / 1000)
+        raise TimeoutError
+
+    loop, _ = await start(step=step, save=lambda session, key, result: outcomes.append(result), idle_timeout=3600)
+    await loop.open("A", Count())
+    await until(lambda: not loop.rooms)
+    assert outcomes == saved
 
 
 @pytest.mark.release

@@ -450,6 +450,8 @@ class GameLoop(Generic[State, Input]):
             self._log.failure("a step", key, error, error if isinstance(error, PayloadTooLargeError) else "")
             own.state = None  # Discard any changes that the failed step made.
             self._publish(key, "loop.renewed", own.claim, own.tick)
+            if 1000 * (time.monotonic() - started_at) < LEASE_MS:
+                return  # The step runs again because it failed, not because it was slow.
         if 1000 * (time.monotonic() - started_at) > LEASE_MS / 2:
             # If the lease has expired, the frame is rejected and the same step runs again.
             self._slow_attempts[step] = slow_attempts + 1
