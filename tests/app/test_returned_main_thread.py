@@ -102,3 +102,30 @@ def test_calls_keep_their_order_and_do_not_keep_a_finished_program_alive(run_chi
         executor.submit(work, 0)
     """
     assert run_child(script).output(30) == ["True True"]
+
+
+@NEEDS_THREADS
+@pytest.mark.parametrize("daemon", [True, False])
+def test_calls_inherit_daemon_share_thread_locals_and_finish_before_exit(run_child, daemon):
+    script = f"""
+        import threading, time
+        from zzol_relay.base.background.executors import ResilientExecutor
+
+        executor, local, submitted = ResilientExecutor("test"), threading.local(), threading.Event()
+
+        def first():
+            application.join()
+            time.sleep(0.1)  # Slow work, which an exit would interrupt.
+            local.value = "kept"
+
+        def submit():
+            threading.main_thread().join()
+            executor.submit(first)
+            executor.submit(lambda: print(threading.Timer(1, print).daemon, local.value))
+            submitted.set()
+
+        application = threading.Thread(target=submitted.wait)
+        application.start()
+        threading.Thread(target=submit, daemon={daemon}).start()
+    """
+    assert run_child(script).output(30) == [f"{daemon} kept"]

@@ -37,12 +37,15 @@ _has_main_returned = False
 class ResilientExecutor(ThreadPoolExecutor):
     """An executor that falls back to a ``ThreadPool`` if Python shuts it down while the application is running.
 
-    In both modes, the process waits for accepted calls to finish before it exits.
+    In both modes, the process waits for accepted calls to finish before it exits. The threads inherit ``daemon`` from
+    the caller, and pass it on to any thread that a call starts, such as a handler's ``threading.Timer``.
     """
 
     def __init__(self, name: str, max_threads: int = 1) -> None:
         super().__init__(max_threads, THREAD_PREFIX + name)
-        self._fallback = ThreadPool(name, max_threads, daemon=False)
+        self._fallback = ThreadPool(name, max_threads, daemon=None)
+        # Python doesn't wait for daemon threads, so a non-daemon thread waits for each fallback call.
+        self._exit_guards = ThreadPool(f"{name}-exit-guard", max_threads, daemon=False)
         self._fallback_calls: set[Future[Any]] = set()
         self._is_closed = False
 
@@ -56,6 +59,7 @@ class ResilientExecutor(ThreadPoolExecutor):
         future = self._fallback.submit(functools.partial(self._call_after_earlier_calls, call))
         self._fallback_calls.add(future)
         future.add_done_callback(self._fallback_calls.discard)
+        self._exit_guards.submit(functools.partial(concurrent.futures.wait, [future]))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:

@@ -27,10 +27,11 @@ class ThreadPool:
     """A pool of up to ``max_threads`` threads that start on demand and exit when idle, so it needs no closing.
 
     Calls are queued while all threads are busy. Canceling ``run`` dequeues its call, so the number of waiting tasks
-    bounds the queue. The pool can be used from any event loop, and after a fork.
+    bounds the queue. The pool can be used from any event loop, and after a fork. With ``daemon=None``, a thread
+    inherits the flag from the caller that starts it.
     """
 
-    def __init__(self, name: str, max_threads: int = 1, *, daemon: bool = True) -> None:
+    def __init__(self, name: str, max_threads: int = 1, *, daemon: bool | None = True) -> None:
         self._name = THREAD_PREFIX + name
         self._daemon = daemon
         self._max_threads = max_threads
