@@ -5,10 +5,12 @@ import sys
 import threading
 
 import pytest
+import uvloop
 
 from tests.support.consumers import FAST, ORDERS
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.telemetry import LoopSucceeded
 
 MESSAGE = "a background loop has ended unexpectedly"
@@ -104,3 +106,44 @@ def test_stop_returns_if_a_background_listener_has_ended_its_thread(sqlite_engin
         relay.publish_sync("orders:A", "placed")
         wait_until(lambda: "loop consumers has ended unexpectedly" in relay.health().reasons)
     assert "zzol-relay-consumers" not in {thread.name for thread in threading.enumerate()}
+
+
+async def start_endless_task(supervisor):
+    return supervisor.start_task(asyncio.Event().wait(), name="endless", is_needed=lambda task: True)
+
+
+async def cancel_a_needed_task(supervisor):
+    task = await start_endless_task(supervisor)
+    task.cancel()
+    await until(supervisor.ended)
+
+
+@pytest.mark.parametrize("library", [asyncio, uvloop])
+def test_the_shutdown_of_an_event_loop_is_no_failure(caplog, library):
+    supervisor = Supervisor()
+    # Without a grace period, every shutdown is a slow one.
+    with asyncio.Runner(loop_factory=library.new_event_loop) as runner:
+        task = runner.run(start_endless_task(supervisor))
+    assert task.cancelled()
+    assert supervisor.ended() == []
+    assert MESSAGE not in caplog.text
+
+
+def test_a_canceled_task_is_forgotten_when_its_event_loop_closes():
+    supervisor = Supervisor()
+    asyncio.run(cancel_a_needed_task(supervisor))
+    assert supervisor.ended() == []
+
+
+def test_stop_clears_the_alarm_unless_the_event_loop_still_runs(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, [ORDERS], **FAST)
+
+    async def job():
+        await cancel_a_needed_task(process_of(relay).supervisor)
+        relay.stop()
+        assert not relay.start().health().live
+
+    with asyncio.Runner() as runner:
+        runner.run(job())
+        relay.stop()
+        assert relay.start().health().live
