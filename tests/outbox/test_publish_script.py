@@ -220,6 +220,13 @@ def test_the_stream_is_trimmed_by_time(redis_client, make_publisher):
     assert redis_client.xlen(KEY) <= 101
 
 
+def test_a_retention_that_reaches_back_before_1970_trims_nothing(redis_client, make_publisher):
+    send = Sender(make_publisher(Stream(name="room", retention="36500d")))
+    redis_client.xadd(KEY, {"old": 1}, id="1-0")
+    assert send(1, Mode.NEXT).kind is OutcomeKind.PUBLISHED
+    assert redis_client.xlen(KEY) == 2
+
+
 def test_a_flushed_script_is_sent_again(send, redis_client):
     send(1, Mode.NEXT)
     redis_client.script_flush()

@@ -127,7 +127,7 @@ local function publish(k, event)
   local id
   if must_trim then
     local now = call('TIME')
-    local horizon = string.format('%.0f', now[1] * 1000 + math.floor(now[2] / 1000) - retention)
+    local horizon = string.format('%.0f', math.max(0, now[1] * 1000 + math.floor(now[2] / 1000) - retention))
     id = call('XADD', KEYS[1], 'MINID', '~', horizon, '*', unpack(event, 7))
     must_trim = false
   else
