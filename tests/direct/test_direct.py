@@ -109,6 +109,24 @@ async def test_the_stream_is_trimmed_by_redis_clock(either, redis_client):
         assert redis_client.xlen("zzol:{room:0}") in expected
 
 
+async def test_once_trims_behind_a_group_and_still_recognizes_duplicates(either, redis_client):
+    for n in range(1, 301):
+        redis_client.xadd("zzol:{room:0}", {"f": "v"}, id=f"{n}-0")
+    redis_client.xgroup_create("zzol:{room:0}", "mail", "150-0")
+    sender = either(Stream(name="room"))
+    event = tap(event_id=uuid.uuid4())
+    assert await sender.publish(event, once=True) == await sender.publish(event, once=True)
+    assert redis_client.xlen("zzol:{room:0}") == 201
+
+
+async def test_once_works_for_a_user_who_may_not_trim(either, redis_server, redis_client):
+    redis_client.execute_command("ACL", "SETUSER", "player", "reset", "on", ">p", "~zzol:*", "+@all", "-xtrim")
+    sender = either(Stream(name="room"), url=redis_server.url.replace("redis://", "redis://player:p@"))
+    for n in range(3):
+        await sender.publish(tap(n, event_id=uuid.uuid4()), once=True)
+    assert numbers(redis_client) == [0, 1, 2]
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("once", [False, True])
 @pytest.mark.parametrize("outage", ["nobody listens", "nobody answers"])

@@ -202,7 +202,7 @@ class DirectCommands:
         Trimming uses a script because only Redis knows for sure whether the deployment still needs the old entries.
         """
         retention = prepared.stream.trim_ms
-        if prepared.dedup_id or not retention or not self._is_time_to_trim(prepared.key, retention):
+        if not retention or not self._is_time_to_trim(prepared.key, retention):
             return None
         return ("EVAL", _TRIM, "2", prepared.key, ShardKeys(prepared.key).shard, str(retention))
 

@@ -251,7 +251,8 @@ class SyncDirectPublisher:
             trim = self._commands.trim_if_due(prepared)
             reply, *of_trim = exchange(self._servers.of(prepared.key), [command, trim] if trim else [command])
             if of_trim and isinstance(reply, str):
-                self._commands.on_trim_reply(prepared, of_trim[0], reply)
+                entry, is_new = DirectCommands.entry_of(prepared, reply)
+                self._commands.on_trim_reply(prepared, of_trim[0], entry if is_new else "")
         except RedisError as error:
             reply = NotConnectedError(describe(error))
         if isinstance(reply, Exception):
