@@ -14,7 +14,7 @@ from tests.support.consumers import FAST, ORDERS, WRITE, add_entry, add_numbers,
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
-from zzol_relay import ConfigurationError, InboundEvent, StateMachine, Stream
+from zzol_relay import ConfigurationError, DeadLetterFilter, InboundEvent, RejectedError, StateMachine, Stream
 from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
 
 PAYMENT = StateMachine(
@@ -56,6 +56,44 @@ def test_compensated_before_authorized_and_both_again(engine, start_consumer, re
     reasons = column(engine, "SELECT reason FROM zzol_inbox_event WHERE outcome = 'rejected'")
     assert reasons == ["payment: captured is not allowed in state COMPENSATED"]
     assert relay.facts.of(ConsumerFailed) == [], "a rejection is not a failure"
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("on_gap", ["apply", "wait"])
+@pytest.mark.usefixtures("relay_tables")
+def test_a_transition_forbidden_behind_a_dead_letter_can_be_replayed(on_gap, engine, start_consumer, redis_client):
+    states: dict[str | None, str] = {}
+    broken = {"authorized"}
+
+    def book(session: Session, event: InboundEvent) -> None:
+        if event.type in broken:
+            raise ValueError("a bug")
+        if event.type == "fraud":
+            raise RejectedError("fraud")
+        states[event.key] = PAYMENT.advance(states.get(event.key), event.type)
+
+    def send(key: str | None, type: str, sequence: int | None = None) -> None:
+        add_entry(redis_client, key, 1, type=type, sequence=sequence)
+        wait_until(lambda: group_is_done(redis_client))
+
+    letters = start_consumer(book, declare={"on_gap": on_gap}, max_attempts=1).consumer_dead_letters
+    send("discarded", "authorized", 1)
+    letters.discard([letter.id for letter in letters.list()])
+    send("recorded", "authorized", 1)
+    send("recorded", "captured", 2)
+    send("direct", "authorized")
+    send("direct", "captured")
+    send(None, "authorized")
+    assert "rejected" not in inbox(engine)
+
+    send("discarded", "captured", 2)
+    send("recorded", "fraud", 3)
+    send(None, "captured")
+    assert inbox(engine)["rejected"] == 3
+
+    broken.clear()
+    letters.replay(DeadLetterFilter())
+    wait_until(lambda: states == {"recorded": "CAPTURED", "direct": "CAPTURED", None: "AUTHORIZED"})
 
 
 @ON_ONE_DATABASE

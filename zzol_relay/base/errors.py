@@ -168,8 +168,8 @@ class RejectedError(RelayError):
 class ForbiddenTransitionError(RejectedError):
     """The state machine doesn't allow this event in the current state.
 
-    A consumer normally rejects the event. If earlier events were missing or the event was replayed, it becomes a dead
-    letter instead.
+    A consumer normally rejects the event. If earlier events are missing or are unresolved dead letters, or if the event
+    was replayed, it becomes a dead letter instead.
     """
 
     def __init__(self, machine: str, state: str, event_type: str) -> None:

@@ -56,7 +56,8 @@ class StateMachine(Generic[S]):
         """Return the state that the event leads to. ``state=None`` means the initial state.
 
         Raises ``ForbiddenTransitionError`` if the transition isn't allowed. In a consumer's handler, this error rejects
-        the event. If the event follows a gap or is being replayed, it becomes a dead letter instead.
+        the event. If the event follows a gap or an unresolved dead letter, or is being replayed, it becomes a dead
+        letter instead.
         """
         present = self.initial if state is None else state
         target = self.transitions.get(event_type, {}).get(present)
