@@ -12,7 +12,7 @@ from redis.exceptions import RedisError
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.redis.connections.errors import describe, error_code, is_outage
+from zzol_relay.base.redis.connections.errors import describe, error_code, is_missing_key, is_outage
 from zzol_relay.base.redis.connections.sync_client import exchange
 from zzol_relay.base.redis.epochs import epoch_command
 from zzol_relay.base.redis.keys import ShardKeys
@@ -75,6 +75,6 @@ def broker_errors(servers: Servers) -> Iterator[None]:
         servers.refresh()
         code = error_code(error)
         is_passing_outage = is_outage(error) and code not in ("OOM", "NOPERM")
-        if not code or is_passing_outage or "no such key" in str(error):
+        if not code or is_passing_outage or is_missing_key(error):
             raise BrokerUnavailableError(f"Redis is unavailable: {describe(error)}") from error
         raise BrokerError(f"Redis refuses a command: {describe(error)}") from error

@@ -18,6 +18,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.outage_tracker import Connectivity
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command
 from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.connections.errors import error_code
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.epochs import epoch_command
 from zzol_relay.base.redis.formats import format_command
@@ -504,6 +505,6 @@ class Group:
         try:
             return await self._client.execute(*commands)
         except ResponseError as error:
-            if "NOGROUP" in str(error):
+            if error_code(error) == "NOGROUP":
                 raise GroupGone(str(error)) from error
             raise

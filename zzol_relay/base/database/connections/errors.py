@@ -71,11 +71,16 @@ def _wraps_driver_error(error: BaseException) -> bool:
     return isinstance(error, DBAPIError) or type(error).__module__ == "django.db.utils"
 
 
+def _sqlite_says(error: BaseException, prefix: str) -> bool:
+    """Match an error without a MySQL error number by the start of its message. The rest may quote a player's value."""
+    return error_code(error) is None and str(getattr(error, "orig", error)).startswith(prefix)
+
+
 def is_retryable(error: BaseException) -> bool:
     """Return whether the transaction may succeed if retried, as it may after a conflict with another transaction."""
     if not _wraps_driver_error(error):
         return isinstance(error, RolledBackError)
-    return error_code(error) in _CONFLICT or "database is locked" in str(getattr(error, "orig", error))
+    return error_code(error) in _CONFLICT or _sqlite_says(error, "database is locked")
 
 
 def is_lock_timeout(error: BaseException) -> bool:
@@ -126,19 +131,17 @@ def outage_text(error: BaseException) -> str | None:
 
 def is_missing_table(error: BaseException) -> bool:
     """Return whether the statement referred to a table that doesn't exist."""
-    return _wraps_driver_error(error) and (
-        error_code(error) == _NO_TABLE or "no such table" in str(getattr(error, "orig", error))
-    )
+    return _wraps_driver_error(error) and (error_code(error) == _NO_TABLE or _sqlite_says(error, "no such table:"))
 
 
 def is_missing_column(error: BaseException) -> bool:
     """Return whether the statement referred to a missing column, meaning that the schema predates this release."""
-    return isinstance(error, DBAPIError) and (error_code(error) == _NO_COLUMN or "no such column" in str(error.orig))
+    return isinstance(error, DBAPIError) and (error_code(error) == _NO_COLUMN or _sqlite_says(error, "no such column:"))
 
 
 def is_missing_savepoint(error: DBAPIError) -> bool:
     """Return whether the statement referred to a savepoint that no longer exists because its transaction ended."""
-    return error_code(error) == _NO_SAVEPOINT or "no such savepoint" in str(error.orig)
+    return error_code(error) == _NO_SAVEPOINT or _sqlite_says(error, "no such savepoint:")
 
 
 def log_failure(log: logging.LoggerAdapter[logging.Logger], message: str, error: Exception, **extra: object) -> None:

@@ -26,7 +26,14 @@ from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.connections.cluster import ClusterNodes
-from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved, is_outage
+from zzol_relay.base.redis.connections.errors import (
+    describe,
+    error_code,
+    is_generic,
+    is_missing_key,
+    is_moved,
+    is_outage,
+)
 from zzol_relay.base.redis.connections.failovers import FailoverWatch
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import Primary, primary_of
@@ -358,7 +365,7 @@ def _raise_at_client_limit(replies: list[Any]) -> None:
 
     The rejection may arrive before we send our first command, or appear to be that command's reply.
     """
-    if replies and isinstance(replies[0], ResponseError) and is_client_limit(replies[0]):
+    if replies and isinstance(replies[0], ResponseError) and is_generic(replies[0]) and is_client_limit(replies[0]):
         raise RedisConnectionError(describe(replies[0]))
 
 
@@ -383,7 +390,7 @@ def checked(replies: list[Any]) -> list[Any]:
     """Return the replies with "no such key" errors replaced by None. Raise any other error reply."""
     for index, reply in enumerate(replies):
         if isinstance(reply, ResponseError):
-            if "no such key" not in str(reply):
+            if not is_missing_key(reply):
                 raise reply
             replies[index] = None
     return replies

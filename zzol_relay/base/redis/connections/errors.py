@@ -37,6 +37,17 @@ def error_code(error: object) -> str:
     return str(error).partition(" ")[0] if isinstance(error, ResponseError) else ""
 
 
+def is_generic(error: object) -> bool:
+    """Return whether an error has no code other than ERR, so that only its text can identify it."""
+    code = error_code(error)
+    # If redis-py has dropped the ERR prefix, ``code`` is just the first word of the message.
+    return code == "ERR" or not code.isupper()
+
+
+def is_missing_key(error: object) -> bool:
+    return is_generic(error) and "no such key" in str(error)
+
+
 def is_moved(error: object) -> bool:
     """Return whether the key may now be on another server, because of a failover or a slot migration.
 

@@ -18,7 +18,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
 from zzol_relay.base.redis.client_limit import is_client_limit
-from zzol_relay.base.redis.connections.errors import describe, error_code, is_moved
+from zzol_relay.base.redis.connections.errors import describe, error_code, is_generic, is_moved
 from zzol_relay.base.redis.connections.redis_py_versions import socket_of
 
 
@@ -110,7 +110,7 @@ def _following(base: Any) -> type:
                 self._watch.record_error(error)
                 if is_moved(error) or not error_code(error):
                     self._on_lost()
-                if isinstance(error, ResponseError) and is_client_limit(error):
+                if isinstance(error, ResponseError) and is_generic(error) and is_client_limit(error):
                     # Raise a connection error, or redis-py would ignore a cluster node's rejection during the handshake
                     # and report a broken pipe instead.
                     raise RedisConnectionError(describe(error)) from error
