@@ -1,5 +1,7 @@
 """Which events the timers of a state publish, and where."""
 
+import dataclasses
+
 import pytest
 
 from tests.support.streams import entries
@@ -94,8 +96,9 @@ async def fire_live_and_loaded(relay, redis_client, timers):
         (lambda price: [Timer(PAST, "sold", price), Timer(PAST, "sold", price + 1)], "[30, 31]"),
         (lambda price: [Timer(PAST, "sold", 1), Timer(PAST, "sold", True)], "[1, True]"),
         (lambda price: [Timer(PAST, "sold", [price] if isinstance(price, int) else (price,))], "[[30]]"),
+        (lambda price: [Timer(PAST, "sold", True), Timer(PAST, "sold", price - 29)], "[True, 1]"),
     ],
-    ids=["data", "time", "several", "equal", "list-to-tuple"],
+    ids=["data", "time", "several", "equal", "list-to-tuple", "equal-after-load"],
 )
 async def test_a_timer_does_not_fire_again_after_its_state_is_loaded(timers, expected, relay, redis_client):
     assert repr(await fire_live_and_loaded(relay, redis_client, timers)) == expected
@@ -113,3 +116,18 @@ async def test_a_timer_fires_although_its_state_could_not_be_loaded(relay, redis
     async with rooms:
         await rooms.publish("room:A", "open")
         assert (await fired(redis_client), rooms.errors) == ([], 0)
+
+
+async def test_firing_a_timer_does_not_encode_the_others(relay, redis_client):
+    reads = []
+
+    @dataclasses.dataclass
+    class Watched:
+        player: str
+
+        def __getattribute__(self, name):
+            reads.append(name)
+            return super().__getattribute__(name)
+
+    await start_with(relay, Timer(PAST, "end"), Timer(FAR_FUTURE, "later", Watched("ann")))
+    assert (await fired(redis_client), reads) == ([], [])

@@ -18,7 +18,7 @@ import contextlib
 import time
 import uuid
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -79,29 +79,6 @@ class Clock:
         return int(time.monotonic() * 1000 + max(self._offsets) if self._offsets else time.time() * 1000)
 
 
-class _ReloadedTimers:
-    """A channel's reloaded timers. ``id_of`` computes a timer's event ID."""
-
-    def __init__(self, timers: Iterable[Timer], id_of: Callable[[Timer], uuid.UUID]) -> None:
-        self._id_of = id_of
-        self._by_id: dict[uuid.UUID, tuple[Timer, Timer]] = {}
-        for timer in timers:
-            # A timer that can't be encoded is reported when it is due.
-            with contextlib.suppress(Exception):
-                self._by_id[id_of(timer)] = timer, _with_json_values(timer)
-
-    def other_id(self, timer: Timer) -> uuid.UUID | None:
-        """Return the ID that ``timer`` has after a reload, or None if that is its own ID or no timer equals it."""
-        if self._id_of(timer) in self._by_id:
-            return None
-        # Also compare JSON values, because a reload can turn a list into a tuple.
-        plain = _with_json_values(timer)
-        for event_id, (reloaded, plain_reloaded) in self._by_id.items():
-            if plain_reloaded == plain or reloaded == timer:
-                return event_id
-        return None
-
-
 class Timers:
     """Schedules one shard's timers. ``failed`` is a callback that logs and counts an error.
 
@@ -115,7 +92,7 @@ class Timers:
         stream: str,
         publish: Callable[..., Awaitable[str]],
         failed: Callable[[str, Exception], None],
-        reload: Callable[[str], Iterable[Timer]] = lambda key: (),
+        reload: Callable[[str], Sequence[Timer]] = lambda key: (),
     ) -> None:
         self.clock = Clock()
         self.owner = False
@@ -169,10 +146,10 @@ class Timers:
                 continue
             if reloaded is None:
                 # This encodes and decodes the whole state, so wait until a timer really fires.
-                reloaded = _ReloadedTimers(self._reload(key), lambda timer: self._event_id(key, timer))
+                reloaded = self._reload(key)
             delay = _REPEAT_MS
             try:
-                await self._fire(key, timers[first], reloaded.other_id(timers[first]))
+                await self._fire(key, timers[first], self._reloaded_id(key, timers, first, reloaded))
             except (BrokerUnavailableError, PublishUncertainError, PausedError):
                 # The relay already reports outages and pauses. Retry this timer before later ones to keep their order.
                 await asyncio.sleep(_RETRY_MS / 1000)
@@ -189,6 +166,20 @@ class Timers:
         """Hash the timer. Never change the result, or timers would fire twice during an upgrade."""
         fields = (self._name, self._channel(key, timer), timer.at, timer.type, _encode(timer.data))
         return uuid.uuid5(_NAMESPACE, repr(fields))
+
+    def _reloaded_id(self, key: str, timers: list[Timer], index: int, reloaded: Sequence[Timer]) -> uuid.UUID | None:
+        """Return the ID of ``timers[index]`` after a reload, or None if that is its own ID or no timer equals it."""
+        timer = timers[index]
+        ids = []
+        for each in _equal_timers(timer, reloaded):
+            # A timer that can't be encoded never fires, so there is no ID to agree on.
+            with contextlib.suppress(Exception):
+                ids.append(self._event_id(key, each))
+        if not ids or self._event_id(key, timer) in ids:
+            return None
+        # Equal timers can be different events, such as those with the data 0 and False. Pair them in order.
+        earlier = timers[:index].count(timer)
+        return ids[min(earlier, len(ids) - 1)]
 
     async def _fire(self, key: str, timer: Timer, reloaded_id: uuid.UUID | None = None) -> None:
         channel = self._channel(key, timer)
@@ -213,6 +204,20 @@ class Timers:
 
 def _encode(data: Any) -> bytes:
     return msgspec.json.encode(data, enc_hook=encode_model, order="deterministic")
+
+
+def _equal_timers(timer: Timer, candidates: Sequence[Timer]) -> list[Timer]:
+    """Return the candidates that equal ``timer``. This avoids encoding them, because a state can have many timers."""
+    equal = [each for each in candidates if each == timer]
+    if equal:
+        return equal
+    # Compare JSON values instead, because a reload can turn a list into a tuple.
+    plain = _with_json_values(timer)
+    for each in candidates:
+        with contextlib.suppress(Exception):
+            if each.at == timer.at and _with_json_values(each) == plain:
+                equal.append(each)
+    return equal
 
 
 def _with_json_values(timer: Timer) -> Timer:
