@@ -78,3 +78,12 @@ def test_prevsequence_does_not_apply_to_an_event_that_an_upcast_renumbered():
     sent = arrival(sequence=3, prevsequence=2)
     renumbered = sent._replace(event=dataclasses.replace(sent.event, sequence=103))
     assert steps(renumbered, checkpoint=101)[0].event.gap
+
+
+@pytest.mark.parametrize("previous", [0, 1])
+def test_prevsequence_does_not_apply_after_an_event_that_bypassed_the_outbox(previous):
+    # Events 2 and 3 are direct, and 3 is late.
+    recorded = arrival(sequence=4, prevsequence=previous)
+    assert steps(recorded, checkpoint=2, on_gap="wait")[0].decision == "wait"
+    assert steps(recorded, checkpoint=2)[0].event.gap
+    assert steps(recorded, checkpoint=2, types=frozenset({"other"}))[0].checkpoint == 2

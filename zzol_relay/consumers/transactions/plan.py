@@ -113,7 +113,8 @@ def _previous_of(received: Received, event: InboundEvent, checkpoint: int) -> in
         # An upcast has renumbered the event, so the field can't be compared with the checkpoint.
         return None
     previous = previous_sequence(entry)
-    return previous if previous is not None and previous >= 0 else None
+    # A checkpoint above the predecessor comes from an event that the outbox doesn't know, and more of those may follow.
+    return previous if previous is not None and previous >= checkpoint else None
 
 
 def _step_of_known(
