@@ -104,14 +104,13 @@ async def test_a_timer_does_not_fire_again_after_its_state_is_loaded(timers, exp
     assert repr(await fire_live_and_loaded(relay, redis_client, timers)) == expected
 
 
-async def test_a_timer_fires_although_its_state_could_not_be_loaded(relay, redis_client):
+async def test_a_timer_fires_although_its_reloaded_state_makes_timers_raise(relay, redis_client):
     rooms = relay.projection(
         "rooms",
         stream="room",
-        state=int,
+        state=float,
         apply=lambda *_: (1, None),
-        timers=lambda _: [Timer(PAST, "end")],
-        restore=lambda state: state / 0,
+        timers=lambda count: [Timer(PAST, "end")] * count,
     )
     async with rooms:
         await rooms.publish("room:A", "open")
@@ -131,3 +130,24 @@ async def test_firing_a_timer_does_not_encode_the_others(relay, redis_client):
 
     await start_with(relay, Timer(PAST, "end"), Timer(FAR_FUTURE, "later", Watched("ann")))
     assert (await fired(redis_client), reads) == ([], [])
+
+
+@pytest.mark.parametrize(("price", "copies"), [(30.5, []), (30, [30.0])])
+async def test_firing_copies_only_a_state_that_loading_changes_and_never_restores_it(
+    price, copies, relay, redis_client
+):
+    states = []
+    restored = []
+
+    def timers(state):
+        states.append(state)
+        return [Timer(PAST, "end")]
+
+    rooms = relay.projection(
+        "rooms", stream="room", state=float, apply=lambda *_: (price, None), timers=timers, restore=restored.append
+    )
+    async with rooms:
+        await rooms.publish("room:A", "open")
+        await fired(redis_client)
+    assert [state for state in states if state is not price] == copies
+    assert restored == []

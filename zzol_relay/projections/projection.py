@@ -29,7 +29,7 @@ from zzol_relay.base.telemetry import ListenerFailed
 from zzol_relay.projections.redis.store import ProjectionStore
 from zzol_relay.projections.shard import Context, ProjectionShard
 from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
-from zzol_relay.projections.state_type import InvalidState, StateType, ValidationErrors
+from zzol_relay.projections.state_type import StateType, ValidationErrors
 from zzol_relay.projections.states import Apply, Change
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription
@@ -474,11 +474,10 @@ class Projection(Mapping[str, S]):
             return ()
 
     def _reloaded_timers(self, shard: str, key: str) -> tuple[Timer, ...]:
-        """Return the timers that a process would compute after loading the channel's state from a snapshot."""
+        """Return the timers of the channel's state as loaded from a snapshot, or none if they can't differ."""
         try:
-            saved = self._type.encode(self._shards[shard].visible[key])
-            state = self._type.decode(saved)
-            return () if isinstance(state, InvalidState) or self._timers is None else tuple(self._timers(state))
+            state = self._type.reloaded(self._shards[shard].visible[key])
+            return () if state is None or self._timers is None else tuple(self._timers(state))
         except CALLBACK_ERRORS:
             # Such a process would have no timers, so there is no ID to agree on.
             return ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -48,6 +48,8 @@ class StateType(Generic[S]):
         self._restore = restore
         self._fields = ChangedFields.of(state)
         self.length_limits = length_limits_of(state)
+        self._changes_on_load = False
+        """Whether loading has changed the JSON of any state, as it does with 30 in a ``float`` field."""
 
     def encode(self, state: S | InvalidState | None) -> bytes:
         """Return the state as JSON, or b'' for None."""
@@ -58,9 +60,20 @@ class StateType(Generic[S]):
     def decode(self, saved: bytes) -> S | InvalidState:
         try:
             state = self._decoder.decode(saved)
-            return state if self._restore is None else self._restore(state)
+            self._compare(saved, state)
+            if self._restore is not None:
+                state = self._restore(state)
+                self._compare(saved, state)
+            return state
         except CALLBACK_ERRORS as error:
             return InvalidState(saved, _describe(error))
+
+    def reloaded(self, state: S) -> S | None:
+        """Return the state as it would be decoded from a snapshot, or None if that wouldn't change its JSON.
+
+        This doesn't call ``restore``, which may have side effects.
+        """
+        return self._decoder.decode(_ENCODER.encode(state)) if self._changes_on_load else None
 
     def validation_error(self, before: S | None, after: S | None) -> str | None:
         """Return the reason why ``after`` couldn't be loaded from a snapshot, or None if it is valid.
@@ -71,13 +84,13 @@ class StateType(Generic[S]):
             return None
         try:
             if self._fields is not None and type(before) is type(after) is self._fields.owner:
-                self._fields.decoder.decode(_ENCODER.encode(self._fields.between(before, after)))
+                self._validate(self._fields.decoder, self._fields.between(before, after))
             else:
-                self._decoder.decode(_ENCODER.encode(new_part(before, after)))
+                self._validate(self._decoder, new_part(before, after))
         except Exception:
             # Validate the whole state before rejecting it: a part alone may fail, for example by having too few items.
             try:
-                self._decoder.decode(_ENCODER.encode(after))
+                self._validate(self._decoder, after)
             except Exception as error:
                 return _describe(error)
         return None
@@ -89,6 +102,19 @@ class StateType(Generic[S]):
                 # Validate the whole state, because the limit may belong to another member of a union.
                 return self.validation_error(None, after)
         return None
+
+    def _validate(self, decoder: msgspec.json.Decoder[Any], value: object) -> None:
+        saved = _ENCODER.encode(value)
+        self._compare(saved, decoder.decode(saved))
+
+    def _compare(self, saved: bytes, loaded: object) -> None:
+        if self._changes_on_load:
+            return
+        try:
+            self._changes_on_load = _ENCODER.encode(loaded) != saved
+        except Exception:
+            # Only timers depend on the comparison, so it must not make a state invalid.
+            self._changes_on_load = True
 
 
 def is_other_type(invalid_states: Mapping[str, InvalidState], valid_count: int) -> bool:

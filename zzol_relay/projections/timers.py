@@ -145,7 +145,7 @@ class Timers:
                 await asyncio.sleep(min(remaining_ms, _MAX_SLEEP_MS) / 1000)
                 continue
             if reloaded is None:
-                # This encodes and decodes the whole state, so wait until a timer really fires.
+                # This may encode and decode the whole state, so wait until a timer really fires.
                 reloaded = self._reload(key)
             delay = _REPEAT_MS
             try:
