@@ -1,0 +1,107 @@
+"""Draw a consumer's configuration and its events from a seed, for ``test_at_random.py``."""
+
+import dataclasses
+import random
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+KINDS = ("keyless", "recorded", "self-numbered", "direct", "numbered-direct", "mixed")
+"""The kinds of channel. Keyless and mixed channels get both recorded and direct events."""
+FAULTS = ("fails once", "asks to wait", "rejects", "has a bug")
+"""What a handler can do after writing its row."""
+LIVE_EVENTS = 30
+
+
+@dataclasses.dataclass(frozen=True)
+class Sent:
+    """An event. Its data is ``number``, which is also its position among the scenario's events."""
+
+    number: int
+    key: str | None
+    type: str
+    is_direct: bool
+    sequence: int | None
+    is_self_numbered: bool
+    fault: str | None
+    is_missing: bool
+    """The entry is deleted from the stream before the consumer starts."""
+    is_sent_twice: bool
+
+
+@dataclasses.dataclass(frozen=True)
+class Scenario:
+    shards: int
+    processes: int
+    options: dict[str, Any]
+    """Arguments of ``Relay.consumer``."""
+    settings: dict[str, Any]
+    action: str
+    """What the operator does with the dead letters, after fixing the handler's bug."""
+    backlog: int
+    """How many events are sent before the consumer starts."""
+    events: list[Sent] = dataclasses.field(repr=False)
+
+
+def draw(seed: int) -> Scenario:
+    rng = random.Random(seed)
+    capacity = rng.choice([4, 8, 16, 40])
+    # Only keyless lanes get entries from several shards, and it takes many events to fill all 64 of them.
+    kinds = ["keyless"] if rng.random() < 0.1 else rng.sample(KINDS, rng.randint(1, 4))
+    backlog = 700 if kinds == ["keyless"] else rng.randint(100, 200)
+    on_gap = rng.choice(["apply", "wait"])
+    on_dead_letter = rng.choice(["skip", "block"])
+    # If direct events overtake an event that waits at a gap, timing decides which of them a dead letter blocks.
+    may_have_gaps = not ("mixed" in kinds and on_gap == "wait" and on_dead_letter == "block")
+    return Scenario(
+        shards=rng.choice([1, 2, 3, 4, 5, 10]),
+        processes=rng.choice([1, 2]),
+        options={
+            "on_gap": on_gap,
+            "on_dead_letter": on_dead_letter,
+            "types": rng.choice([None, ["paid"]]),
+            "own_transaction": rng.random() < 0.2,
+            # An event that fails once has attempts to spare, because a handover can cost it one.
+            "max_attempts": 4,
+        },
+        settings={
+            "consumer_capacity": capacity,
+            "consumer_channel_capacity": rng.choice([1, 2, capacity // 2, capacity]),
+            "consumer_batch": rng.choice([1, 3, 10, 50]),
+            "consumer_concurrency": rng.choice([1, 2, 4, 8]),
+            "consumer_idle": rng.choice([0.2, 60]),
+        },
+        action=rng.choice(["replay", "discard"]),
+        backlog=backlog,
+        events=list(_draw_events(rng, kinds, backlog, may_have_gaps)),
+    )
+
+
+def _draw_events(rng: random.Random, kinds: list[str], backlog: int, may_have_gaps: bool) -> Iterator[Sent]:
+    direct_rate = 0.02 if kinds == ["keyless"] else 0.3
+    channels_per_kind = rng.choice([1, 3, 12])
+    fault_rate = rng.choice([0, 0.03, 0.12])
+    missing_rate = rng.choice([0, 0, 0.04]) if may_have_gaps else 0
+    trimmed = rng.choice([0, 0, 20]) if may_have_gaps else 0
+    sequences: Counter[str] = Counter()
+    for number in range(backlog + LIVE_EVENTS):
+        kind = rng.choice(kinds)
+        key = None if kind == "keyless" else f"{kind}-{rng.randrange(channels_per_kind)}"
+        is_direct = rng.random() < direct_rate if kind in ("keyless", "mixed") else kind.endswith("direct")
+        sequence = None
+        if key and (not is_direct or kind == "numbered-direct"):
+            sequences[key] += rng.choice([1, 2, 10]) if kind == "self-numbered" else 1
+            sequence = sequences[key]
+        fault = rng.choice(FAULTS) if rng.random() < fault_rate else None
+        yield Sent(
+            number=number,
+            key=key,
+            type="paid" if rng.random() < 0.75 else "viewed",
+            is_direct=is_direct,
+            sequence=sequence,
+            is_self_numbered="numbered" in kind,
+            fault=fault,
+            is_missing=number < trimmed or (number < backlog and rng.random() < missing_rate),
+            # Each copy of an event that keeps failing would become a dead letter.
+            is_sent_twice=is_direct and fault != "has a bug" and rng.random() < 0.05,
+        )
