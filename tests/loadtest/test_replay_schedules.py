@@ -17,6 +17,7 @@ from loadtest.schedules.steps import (
     RedisFault,
     Replay,
     Round,
+    Run,
     Schedule,
     Start,
     Wait,
@@ -94,6 +95,13 @@ def test_an_event_that_an_old_reader_has_ignored_may_be_declined_after_a_loss(se
     outcome = play(servers, Schedule(steps, readers=True, policies=Policies(on_replay="decline")))
     assert outcome.findings == [], outcome.state
     assert servers.database.declined() == {1}
+
+
+def test_a_dead_letter_is_not_declined_because_an_old_reader_ignored_its_copy(servers):
+    dead = (Handler("breaks"), Record("A", "room:D", kind="new version"), Wait(1), Run("A", "send"), Run("R", "read"))
+    steps = (*dead, RedisFault(0, "comes back as its copy"), Round(), Start("R", "old reader"))
+    outcome = play(servers, Schedule(steps, readers=True, policies=Policies(on_replay="decline")))
+    assert outcome.findings == [], outcome.state
 
 
 @pytest.mark.release
