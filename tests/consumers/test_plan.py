@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from tests.support.consumers import KEY, ORDERS, write
+from zzol_relay import Settings
 from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.redis.group import Group, Received
 from zzol_relay.consumers.sql.inbox import LaneProgress
 from zzol_relay.consumers.transactions.plan import Arrival, Step, plan
 
@@ -87,3 +88,18 @@ def test_prevsequence_does_not_apply_after_an_event_that_bypassed_the_outbox(pre
     assert steps(recorded, checkpoint=2, on_gap="wait")[0].decision == "wait"
     assert steps(recorded, checkpoint=2)[0].event.gap
     assert steps(recorded, checkpoint=2, types=frozenset({"other"}))[0].checkpoint == 2
+
+
+@pytest.mark.parametrize("types", [None, frozenset({"other"})])
+def test_skipped_numbers_are_awaited_once_the_shard_has_had_a_numbered_direct_event(types):
+    group = Group(Settings(), KEY, "billing")
+
+    def waits(**fields):
+        sent = arrival(**fields)
+        raw = [part for name, value in sent.received.entry.fields.items() for part in (name.encode(), value)]
+        read = sent._replace(received=group._received("1-0", raw))
+        return steps(read, checkpoint=1, on_gap="wait", types=types)[0].decision == "wait"
+
+    assert not waits(sequence=3, prevsequence=1)
+    assert not waits(sequence=2, subject="orders:B")
+    assert waits(sequence=3, prevsequence=1)

@@ -198,6 +198,12 @@ def previous_sequence(entry: Entry) -> int | None:
     return entry._number(b"prevsequence")
 
 
+def is_numbered_direct(entry: Entry) -> bool:
+    """Return whether this is a direct event with a sequence number."""
+    fields = entry._by_name
+    return b"sequence" in fields and b"prevsequence" not in fields
+
+
 def origin_of(entry: Entry) -> str:
     """Return the origin, which identifies the database that recorded the event, or '' for a direct event."""
     return entry._text(b"zzolorigin")
