@@ -22,7 +22,7 @@ from tests.support.selection import first_few
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RetryLater, Stream
 
-USUAL_SEEDS = (16, 7, 32, 35, 8349)
+USUAL_SEEDS = (16, 7, 32, 35, 8894)
 """Between them, these draw every kind of channel and policy. The last fills the buffer from ten shards at once."""
 PAUSES = (
     "runner._POLL_SECONDS",
