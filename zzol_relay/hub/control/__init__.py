@@ -10,4 +10,17 @@ other releases and operators rely on it.
 4. ``unconfirmed`` records directives sent to a dead connection, so that they apply to the user's next connection.
 
 ``hub/redis/announcements.py`` transports directives. ``hub/redis/user_table.py`` stores persistent ones like blocks.
+
+These rules hold for any combination of calls and reconnects, on any hub. "Later" refers to the order in Redis.
+
+- **The later of a subscribe and an unsubscribe wins,** even if the earlier one is still waiting or retrying.
+- **A block holds until it ends:** it expires, is lifted, or is replaced by another block. No token, subscribe or
+  reconnect gets around it, and the stored subscriptions that it ended don't come back afterwards.
+- **A removal holds across reconnects,** within the limits that the manual documents. After a user is unsubscribed, a
+  reconnect neither restores their stored subscription nor resumes one whose end the client missed. A removal isn't a
+  block: the client may subscribe again on purpose, and a new connection gets its personal and token channels.
+- **An expiry ends on time.** The latest ``Hub.subscribe`` sets the expiry of a subscription that this method created.
+  It never puts an expiry on a client's own subscription or on one from a token.
+- **Earlier events arrive before a directive removes a client,** for up to ``kick_wait``. Later events may arrive too,
+  because the caller waits only for its own hub, and only briefly.
 """
