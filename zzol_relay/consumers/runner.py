@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from zzol_relay.base.background.loops import LoopHealth, restart
-from zzol_relay.base.background.tasks import end_tasks, wait_for_event
+from zzol_relay.base.background.tasks import end_tasks, start_task, wait_for_event
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.background.user_code import raise_if_cancelled, run_owned, was_uncancelled
 from zzol_relay.base.context import DeploymentCache
@@ -218,7 +218,7 @@ class ConsumerRunner:
         """
         self._stopping = True
         self._lanes.close()
-        self._others.append(asyncio.create_task(self._finish_deferred(), name=f"zzol-relay-consumer {self.name} stop"))
+        self._others.append(start_task(self._finish_deferred(), name=f"zzol-relay-consumer {self.name} stop"))
         await end_tasks(self._readers)
         while self._busy and time.monotonic() < deadline:
             self._batch_done.clear()

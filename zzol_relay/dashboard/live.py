@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
 
-from zzol_relay.base.background.tasks import LoopLocal
+from zzol_relay.base.background.tasks import LoopLocal, start_task
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.log import get_logger
 from zzol_relay.operations.sample import Sample
@@ -59,7 +59,7 @@ class Live:
             outdated = time.monotonic() - self._taken > self.sample_interval() + 1.0
             seen = self._latest if outdated else None
             if self._task is None or self._task.done():
-                self._task = asyncio.create_task(self._run(), name="zzol-relay-dashboard")
+                self._task = start_task(self._run(), name="zzol-relay-dashboard")
             while True:
                 async with self._changed.get():
                     while self._latest is None or self._latest is seen:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import backoff
@@ -97,7 +97,7 @@ class DirectCircuitBreaker:
     def keep_testing(self) -> None:
         """Restart the test writes if the circuit is open and they have stopped, as they do when their loop ends."""
         if self.is_open and not self._is_testing():
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="zzol-relay-direct-circuit")
+            self._task = start_task(self._run(), name="zzol-relay-direct-circuit")
 
     async def close(self) -> None:
         """Stop the test writes without changing the circuit's state."""

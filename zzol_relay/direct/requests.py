@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
-from zzol_relay.base.background.tasks import wait_for_event
+from zzol_relay.base.background.tasks import start_task, wait_for_event
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import (
     BrokerUnavailableError,
@@ -137,7 +137,7 @@ class Requests:
             if subscription is None:
                 subscription = self._new_subscription(stream, [self._on_entries], self._on_loss)
                 self._subscriptions[stream] = subscription
-            start = asyncio.create_task(subscription.start(), name=f"zzol-relay-requests-{stream}")
+            start = start_task(subscription.start(), name=f"zzol-relay-requests-{stream}")
             self._starts[stream] = start
         if not start.done():
             try:

@@ -19,7 +19,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.executors import run_to_completion
 from zzol_relay.base.background.loops import LoopHealth, repeat
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.errors import ConfigurationError
@@ -196,7 +196,7 @@ class HubApplication:
         task = self._starting
         if task is None or (task.done() and (task.cancelled() or task.exception())):
             # The hub's tasks must not inherit a request's context, such as its language and sync_to_async() thread.
-            task = self._starting = asyncio.create_task(self._start(), name="zzol-relay-hub-start", context=Context())
+            task = self._starting = start_task(self._start(), name="zzol-relay-hub-start", context=Context())
         # Keep starting even if the client that triggered startup disconnects.
         return await asyncio.shield(task)
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.client import Client
 from zzol_relay.hub.wire.codes import CloseCode
@@ -72,7 +73,7 @@ class DrainSignal:
 
     def _start(self, number: int, frame: FrameType | None) -> None:
         if self._task is None:
-            self._task = asyncio.create_task(self._run(number, frame), name="zzol-relay-hub-drain")
+            self._task = start_task(self._run(number, frame), name="zzol-relay-hub-drain")
 
     async def _run(self, number: int, frame: FrameType | None) -> None:
         try:

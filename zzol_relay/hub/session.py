@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS, owned
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
@@ -220,7 +221,7 @@ class Session:
         if continuation is not None:
             client.handshake_timeout_closing = None
             self._deferred_commands = []
-            task = asyncio.create_task(self._finish_connect(id_, continuation), name="zzol-relay-hub-command")
+            task = start_task(self._finish_connect(id_, continuation), name="zzol-relay-hub-command")
             self._running[task] = "connect", ""
             task.add_done_callback(self._running.pop)
 
@@ -313,7 +314,7 @@ class Session:
     def _start(self, command: Command, name: str, request: Request) -> None:
         """Start a task that runs the ``Commands`` method called ``name``."""
         previous = self._last_command(request.channel) if request.channel else None
-        task = asyncio.create_task(self._execute(command.id, name, request, previous), name="zzol-relay-hub-command")
+        task = start_task(self._execute(command.id, name, request, previous), name="zzol-relay-hub-command")
         self._running[task] = name, request.channel
         task.add_done_callback(self._running.pop)
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from typing import Any, Generic, Self, TypeVar
 
-from zzol_relay.base.background.tasks import TaskSet, end_tasks
+from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
@@ -150,7 +150,7 @@ class Projection(Mapping[str, S]):
         await self._subscription.start()
         self._apply_reshard()
         shards = tuple(self._shards.values())
-        rounds = [asyncio.create_task(shard.next_round()) for shard in shards]
+        rounds = [start_task(shard.next_round()) for shard in shards]
         self._run_shards()
         tasks = tuple(self._tasks.values())
         try:

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.errors import BrokerUnavailableError, PausedError, PublishUncertainError
 from zzol_relay.base.events.data import EncodedData, decode_data
 from zzol_relay.base.events.entry_ids import entry_order
@@ -131,7 +131,7 @@ class Timers:
 
     def _start(self, key: str, timers: tuple[Timer, ...]) -> None:
         ordered = sorted(timers, key=lambda timer: timer.at)
-        self._running[key] = timers, asyncio.create_task(self._run(key, ordered), name="zzol-relay-timer")
+        self._running[key] = timers, start_task(self._run(key, ordered), name="zzol-relay-timer")
 
     async def _run(self, key: str, timers: list[Timer]) -> None:
         due = [timer.at for timer in timers]

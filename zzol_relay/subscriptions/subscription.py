@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Self
 
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
@@ -409,7 +409,7 @@ class Subscription:
                 self._checks.pop(key).cancel()
             if key in self._open:
                 check = self._check_after_change(self._open[key], len(former))
-                self._checks[key] = asyncio.create_task(check, name=f"zzol-relay-subscription-retire-{key}")
+                self._checks[key] = start_task(check, name=f"zzol-relay-subscription-retire-{key}")
 
     async def _check_after_change(self, shard: LiveShard, former_count: int) -> None:
         """Check a shard that was open when the shard count changed.

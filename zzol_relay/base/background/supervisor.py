@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay.health")
@@ -40,7 +41,7 @@ class Supervisor:
         self, work: Coroutine[Any, Any, None], *, name: str, is_needed: Callable[[asyncio.Task[None]], bool]
     ) -> asyncio.Task[None]:
         """Run ``work`` in a new task. The caller must keep a reference to the task."""
-        task = asyncio.create_task(work, name=name)
+        task = start_task(work, name=name)
         self.watch(task, is_needed=is_needed)
         return task
 

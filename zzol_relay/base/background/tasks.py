@@ -1,15 +1,48 @@
-"""Helpers to track asyncio tasks, wait with a timeout, and cancel reliably."""
+"""Helpers to start and track asyncio tasks, wait with a timeout, and cancel reliably."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import suppress
+from contextvars import Context
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
 
 _CANCEL_INTERVAL_SECONDS = 0.5
+
+
+def start_task(
+    work: Coroutine[Any, Any, T],
+    *,
+    name: str | None = None,
+    context: Context | None = None,
+    group: asyncio.TaskGroup | None = None,
+) -> asyncio.Task[T]:
+    """Run ``work`` in a new task that doesn't begin until the caller yields to the event loop.
+
+    Use this instead of ``asyncio.create_task()``. If the application has installed an eager task factory, that function
+    runs the coroutine at once, before the caller has stored the task or finished updating its own state.
+    """
+    create_task = asyncio.create_task if group is None else group.create_task
+    if asyncio.get_running_loop().get_task_factory() is None:
+        return create_task(work, name=name, context=context)
+
+    # Don't bypass the factory: tracing libraries use one to see every task, and name it after its coroutine.
+    is_created = False
+
+    async def run() -> T:
+        if not is_created:
+            await asyncio.sleep(0)
+        return await work
+
+    run.__qualname__ = getattr(work, "__qualname__", run.__qualname__)
+    task = create_task(run(), name=name, context=context)
+    is_created = True
+    # Avoid a "never awaited" warning if the task is canceled before the work begins.
+    task.add_done_callback(lambda _: work.close())
+    return task
 
 
 class TaskSet:
@@ -30,7 +63,7 @@ class TaskSet:
 
     def start(self, work: Coroutine[Any, Any, T], *, name: str) -> asyncio.Task[T]:
         """Run ``work`` in a new task and track it."""
-        task = asyncio.create_task(work, name=name)
+        task = start_task(work, name=name)
         self.add(task)
         return task
 

@@ -19,6 +19,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from zzol_relay.base.background.tasks import start_task
+
 T = TypeVar("T")
 
 CALLBACK_ERRORS = (Exception, asyncio.CancelledError)
@@ -60,7 +62,7 @@ async def run_owned(work: Callable[[], Awaitable[T]]) -> T:
         with owned(should_end):
             return await work()
 
-    child = asyncio.create_task(run(), name=owner.get_name())
+    child = start_task(run(), name=owner.get_name())
     try:
         return await child
     except (KeyboardInterrupt, SystemExit) as error:

@@ -12,6 +12,7 @@ from sqlalchemy import Connection, select
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.background.executors import ResilientExecutor
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.untraced import untraced
 
@@ -47,7 +48,7 @@ class ReplayConnection:
         if self._database.is_sqlite:
             # On SQLite, no transaction is open at this point, and a ping would start one.
             return await request()
-        pings = asyncio.create_task(self._keep_alive(), name="zzol-relay-webhook-replay")
+        pings = start_task(self._keep_alive(), name="zzol-relay-webhook-replay")
         try:
             return await request()
         finally:

@@ -20,7 +20,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from redis.exceptions import RedisError
 
 from zzol_relay.base.background.loop_timer import loop_timeout
-from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.background.tasks import TaskSet, start_task
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError, GuardBusyError, InvalidEventError
@@ -112,7 +112,7 @@ class Guards:
             self._observe(GuardFinished(name, "done"))
             yield False
             return
-        renewing = asyncio.create_task(self._renew(base_key, token), name=f"zzol-relay-guard-{name}")
+        renewing = start_task(self._renew(base_key, token), name=f"zzol-relay-guard-{name}")
         try:
             try:
                 yield True

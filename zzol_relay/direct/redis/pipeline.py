@@ -27,6 +27,7 @@ from redis.exceptions import InvalidResponse, RedisError
 
 from zzol_relay.base.background.loop_calls import no_loop_error
 from zzol_relay.base.background.loop_timer import LoopTimer, loop_timeout
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError, PublishUncertainError
 from zzol_relay.base.log import get_logger
@@ -203,7 +204,7 @@ class DirectPipeline:
             self._wake = asyncio.Event()
             self._flush_is_due = False
             self._gathering = None
-            self._sender = loop.create_task(self._run(), name="zzol-relay-direct")
+            self._sender = start_task(self._run(), name="zzol-relay-direct")
             self._sender.add_done_callback(self._sender_ended)
         elif loop is not self._loop:
             raise ConfigurationError("this relay already publishes from another event loop; make one relay per loop")

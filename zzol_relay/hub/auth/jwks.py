@@ -11,7 +11,7 @@ from typing import Any
 import jwt
 import msgspec
 
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.http_client import Endpoint, NoAnswerError
 from zzol_relay.base.log import get_logger
@@ -84,7 +84,7 @@ class KeySet:
         fetch = self._fetch
         if fetch is None or fetch.done():
             self._began = time.monotonic()
-            fetch = asyncio.create_task(self._read(), name="zzol-relay-hub-keys")
+            fetch = start_task(self._read(), name="zzol-relay-hub-keys")
             self._fetch = fetch
         # Unlike a plain await, asyncio.wait() keeps the fetch running for other callers if this one is canceled.
         await asyncio.wait((fetch,))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.client import Client, Member, send_backlog
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -23,7 +24,7 @@ async def send_last_events(rooms: Rooms, client: Client, members: Collection[Mem
         async with asyncio.timeout(timeout):
             async with asyncio.TaskGroup() as tasks:
                 for member in members:
-                    tasks.create_task(_reach_end(rooms, member), name="zzol-relay-hub-order")
+                    start_task(_reach_end(rooms, member), name="zzol-relay-hub-order", group=tasks)
             client.flush()
             send_backlog(client)
             # Wait until a lagging client's backlog has been written, because closing the connection would discard it.

@@ -22,6 +22,7 @@ import msgspec
 from msgspec import Raw
 
 import zzol_relay.hub.per_user as per_user
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.background.user_code import run_owned
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
@@ -268,7 +269,7 @@ class ServerSubscriptions:
         try:
             async with asyncio.TaskGroup() as tasks:
                 for name in wanted:
-                    tasks.create_task(enter(name), name="zzol-relay-hub-command")
+                    start_task(enter(name), name="zzol-relay-hub-command", group=tasks)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from errors.exceptions[0].__cause__
         return results, overflow

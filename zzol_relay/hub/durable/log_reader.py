@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.errors import BrokerUnavailableError
@@ -76,7 +76,7 @@ class LogReader:
         if request not in pending:
             pending[request] = asyncio.get_running_loop().create_future()
         if len(self._workers) < self._connections:
-            self._workers.add(asyncio.create_task(self._work(), name="zzol-relay-hub-outbox"))
+            self._workers.add(start_task(self._work(), name="zzol-relay-hub-outbox"))
         return pending[request]
 
     async def _work(self) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 
@@ -95,8 +95,8 @@ class AsgiResponse:
         self._wake_sender = asyncio.Event()
         self._ended = asyncio.Event()
         self._tasks = (
-            asyncio.create_task(self._keep_sending(), name="zzol-relay-hub-http"),
-            asyncio.create_task(self._wait_for_disconnect(receive), name="zzol-relay-hub-http-receive"),
+            start_task(self._keep_sending(), name="zzol-relay-hub-http"),
+            start_task(self._wait_for_disconnect(receive), name="zzol-relay-hub-http-receive"),
         )
 
     @property

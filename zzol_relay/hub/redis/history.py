@@ -12,6 +12,7 @@ import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, Literal, TypeVar
 
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
@@ -120,7 +121,7 @@ class HistoryReader(Generic[T]):
         )
         self._waiting.append(request)
         if self._task is None:
-            self._task = asyncio.create_task(self._run(), name=f"zzol-relay-history-{self.key}")
+            self._task = start_task(self._run(), name=f"zzol-relay-history-{self.key}")
         try:
             history = await request.future
             return dataclasses.replace(history, since=after) if history.verdict == "complete" else history

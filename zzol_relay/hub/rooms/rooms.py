@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
-from zzol_relay.base.background.tasks import TaskSet, end_tasks
+from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
 from zzol_relay.base.errors import BrokerError, InvalidEventError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import validate_channel
@@ -239,7 +239,7 @@ class Rooms:
                 await asyncio.sleep(_SHARD_OPEN_TIMEOUT_SECONDS / 4)
 
         if shard not in self._opening or self._opening[shard].done():
-            self._opening[shard] = asyncio.create_task(keep_trying(), name="zzol-relay-hub-read")
+            self._opening[shard] = start_task(keep_trying(), name="zzol-relay-hub-read")
         return self._opening[shard]
 
     def _mark_if_empty(self, room: Room) -> None:

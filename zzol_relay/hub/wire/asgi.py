@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, Protocol
 
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.wire.asgi_server import ConnectionHandle, find_transport
 from zzol_relay.hub.wire.codes import CloseCode
@@ -50,7 +51,7 @@ class AsgiConnection:
         # Use a future, because waiting for an asyncio.Event costs a system call before Python 3.12.
         self._has_work: asyncio.Future[None] = self._loop.create_future()
         self._ended: asyncio.Future[None] = self._loop.create_future()
-        self._sender = asyncio.create_task(self._send(), name="zzol-relay-hub-asgi")
+        self._sender = start_task(self._send(), name="zzol-relay-hub-asgi")
 
     @property
     def buffered(self) -> int:
@@ -90,7 +91,7 @@ class AsgiConnection:
             self._sender.cancel()
 
     async def read(self, on_message: Callable[[bytes], None]) -> None:
-        receiver = asyncio.create_task(self._receive(on_message), name="zzol-relay-hub-asgi-receive")
+        receiver = start_task(self._receive(on_message), name="zzol-relay-hub-asgi-receive")
         try:
             await asyncio.wait((receiver, self._ended), return_when=asyncio.FIRST_COMPLETED)
             if receiver.done():

@@ -23,7 +23,7 @@ from redis.exceptions import RedisError
 
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.supervisor import Supervisor
-from zzol_relay.base.background.tasks import TaskSet, end_tasks
+from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import Command, Connection, Connector, checked
@@ -174,7 +174,7 @@ class _Reader:
             self._reads.until = 0.0
             is_waking = self._waking is not None and not self._waking.done()
             if not self._key and not is_waking:
-                self._waking = asyncio.create_task(self._wake(), name="zzol-relay-subscription-wake")
+                self._waking = start_task(self._wake(), name="zzol-relay-subscription-wake")
 
     def remove(self, shard: LiveShard) -> None:
         del self.shards[shard]

@@ -8,7 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from redis.exceptions import RedisError
 
-from zzol_relay.base.background.tasks import LoopLocal, end_tasks
+from zzol_relay.base.background.tasks import LoopLocal, end_tasks, start_task
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
@@ -104,7 +104,7 @@ class NodeTasks(Generic[T]):
         """Start ``work`` for each server that has no running or uncollected task. Return the new tasks."""
         idle = [node for node in keys if node not in self._tasks]
         for node in idle:
-            self._tasks[node] = asyncio.create_task(work(node, keys[node]), name=self._name)
+            self._tasks[node] = start_task(work(node, keys[node]), name=self._name)
         return [self._tasks[node] for node in idle]
 
     async def wait_for_any(self, timeout: float) -> None:
