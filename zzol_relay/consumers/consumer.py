@@ -22,7 +22,7 @@ from msgspec import Meta
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from zzol_relay.base.background.callables import is_async_callable
+from zzol_relay.base.background.callables import is_async_callable, warn_if_async
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
@@ -89,6 +89,7 @@ class Consumer:
     """If set, opens each transaction in place of a SQLAlchemy session, for handlers that use another ORM."""
 
     def __post_init__(self) -> None:
+        warn_if_async(upcast=self.upcast)
         try:
             validate_name("name", self.name)
         except InvalidEventError as error:

@@ -16,6 +16,7 @@ from zzol_relay import migrations
 from zzol_relay.app import Relay
 from zzol_relay.app.adapters import log_loss
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.event import Event
@@ -246,6 +247,7 @@ def _settings_of(app: Flask) -> Settings:
 def _refuse_async(function: object, role: str) -> None:
     if inspect.iscoroutinefunction(function):
         raise ConfigurationError(f"with Flask, {role} must be a plain def, not async def")
+    warn_if_async(**{role.removeprefix("a "): function})
 
 
 def _check_listener(listener: Listener) -> None:

@@ -8,6 +8,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.user_code import raise_if_stray
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.hub.client import Client, Member
@@ -41,6 +42,7 @@ class Callbacks:
         for name in ("unsubscribe", "send"):
             if inspect.iscoroutinefunction(getattr(self, name)):
                 raise ConfigurationError(f"{name} must be a plain def, not async def: it can use relay.publish_soon()")
+        warn_if_async(unsubscribe=self.unsubscribe, send=self.send, render=self.render)
 
 
 async def result_of(callback: Callable[..., T | Awaitable[T]], *arguments: Any) -> T:

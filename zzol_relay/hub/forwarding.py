@@ -8,6 +8,7 @@ import inspect
 import time
 from collections.abc import Callable
 
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError
 from zzol_relay.base.events.direct_fields import Fields, sender_fields
 from zzol_relay.base.events.event import MAX_TYPE, validate_name
@@ -52,6 +53,7 @@ class Forward:
             raise ConfigurationError(f"Forward needs the type of its events: {error}") from None
         if inspect.iscoroutinefunction(self.allow) or not (self.allow is None or callable(self.allow)):
             raise ConfigurationError("allow must be a plain def, not async def; to wait, write a callback for publish")
+        warn_if_async(allow=self.allow)
 
 
 class Forwarded:

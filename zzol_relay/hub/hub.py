@@ -17,6 +17,7 @@ from typing import Any, Self
 
 from websockets.asyncio.server import ServerConnection
 
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.tasks import end_tasks
@@ -620,6 +621,7 @@ class Hub:
         """
         if not self._presence.public:
             raise ConfigurationError("joins and leaves are not announced: create the hub with presence=True")
+        warn_if_async(presence_listener=listener)
         self._presence.listeners.append(listener)
 
     async def history(

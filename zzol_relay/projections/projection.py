@@ -11,8 +11,10 @@ import functools
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
+from types import CoroutineType
 from typing import Any, Generic, Self, TypeVar
 
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Stream
@@ -84,6 +86,13 @@ class Projection(Mapping[str, S]):
         publish: Callable[..., Awaitable[str]],
         database: Database | None = None,
     ) -> None:
+        warn_if_async(
+            apply=definition.apply,
+            timers=definition.timers,
+            on_change=definition.on_change,
+            in_use=definition.in_use,
+            restore=definition.restore,
+        )
         self.name = definition.name
         self.errors = 0
         self._feed = feed
@@ -288,7 +297,13 @@ class Projection(Mapping[str, S]):
 
         def is_ready() -> bool:
             loaded = self._shard(key).states is not None
-            return loaded and (until is None or (key in self and bool(until(self[key]))))
+            if not loaded or until is None:
+                return loaded
+            answer = key in self and until(self[key])
+            # Look at the answer first, because inspecting the function on every load would be slow.
+            if type(answer) is CoroutineType:
+                warn_if_async(until=until)
+            return bool(answer)
 
         if is_ready():
             return self.get(key)

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Self
 
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Settings, Stream
@@ -183,6 +184,7 @@ class Subscription:
         self.stream = feed.stream
         self.listener_errors = 0
         self._listeners = tuple(_checked(listener) for listener in listeners)
+        warn_if_async(on_loss=on_loss)
         self._on_loss = on_loss
         self._by_shard = by_shard
         self._feed = feed
@@ -457,4 +459,5 @@ def _checked(listener: Listener) -> Listener:
             f"a listener is called, not awaited: make {getattr(listener, '__name__', 'it')} a plain def. It can pass"
             " the entries to a task of yours, for example through a queue"
         )
+    warn_if_async(listener=listener)
     return listener

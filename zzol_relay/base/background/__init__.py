@@ -2,7 +2,7 @@
 
 1. ``loops``: the backoff, logging and telemetry that all background loops share.
 2. ``jobs``: runs functions on threads, at intervals or once a day.
-3. ``tasks``: tracks and cancels asyncio tasks.
+3. ``tasks``: starts, tracks and cancels asyncio tasks. On an application's event loop, always use its ``start_task``.
 4. ``threads``: runs a call that may hang on a dedicated thread.
 5. ``thread_pool``: runs blocking calls for asyncio code without using the application's executor. ``executors``
    provides long-lived threads, and keeps working after the main thread has returned.
@@ -12,7 +12,7 @@
 9. ``loop_timer``: timeouts that don't count the time during which the event loop was blocked.
 10. ``user_code``: keeps errors in the application's callbacks from ending our tasks.
 11. ``supervisor``: fails the liveness probe if a long-lived task or thread ends unexpectedly.
-12. ``callables``: tells whether an application's handler is async.
+12. ``callables``: tells whether an application's handler is async, and warns about callbacks that mustn't be.
 
 The tables below list the background loops and their default intervals, under the names used in logs, metrics and
 ``health()``.

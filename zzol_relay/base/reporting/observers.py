@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from zzol_relay.base import telemetry
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.base.log import get_logger
 
@@ -28,8 +29,11 @@ class Observers:
     def __init__(self, observers: Iterable[telemetry.Observer] = ()) -> None:
         self._observers = tuple(observers)
         self.errors = 0
+        for observer in self._observers:
+            warn_if_async(observer=observer)
 
     def add(self, observer: telemetry.Observer) -> None:
+        warn_if_async(observer=observer)
         self._observers = (*self._observers, observer)
 
     def remove(self, observer: telemetry.Observer) -> None:
