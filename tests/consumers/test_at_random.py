@@ -10,7 +10,6 @@ Each "process" is a relay with its own engine and threads, which starts much fas
 
 import contextlib
 import itertools
-import os
 import uuid
 
 import pytest
@@ -18,7 +17,7 @@ import pytest
 from tests.consumers.model import predict
 from tests.consumers.scenarios import draw
 from tests.support.consumers import group_is_done, order, record, write
-from tests.support.selection import first_few
+from tests.support.selection import seeds
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RetryLater, Stream
 
@@ -32,11 +31,6 @@ PAUSES = (
     "scheduling.deferred_lanes.DEFER_SECONDS",
     "failures.failure_policy._BLOCKED_RETRY_SECONDS",
 )
-
-
-def seeds():
-    first, _, last = os.environ.get("TEST_SEEDS", "").partition("-")
-    return range(int(first), int(last or first) + 1) if first else first_few(USUAL_SEEDS, 1)
 
 
 class Handler:
@@ -107,7 +101,7 @@ def assert_effects(effects, model, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds())
+@pytest.mark.parametrize("seed", seeds(USUAL_SEEDS))
 def test_the_effects_match_the_model(seed, engine, effects, redis_client, make_shop, make_engine, monkeypatch):
     for name in PAUSES:
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.1)

@@ -50,6 +50,12 @@ def first_few(values: Sequence[Any], count: int) -> list[Any]:
     return [*values[:count], *(pytest.param(value, marks=pytest.mark.extended) for value in values[count:])]
 
 
+def seeds(usual: Sequence[int]) -> Sequence[Any]:
+    """The number or inclusive range in ``TEST_SEEDS``, or else the usual seeds, of which the first is in ``core``."""
+    first, _, last = os.environ.get("TEST_SEEDS", "").partition("-")
+    return range(int(first), int(last or first) + 1) if first else first_few(usual, 1)
+
+
 @functools.cache
 def file_tier(path: Path) -> str | None:
     """The tier with which the file's ``pytestmark`` begins, if any. It does not import the file."""
