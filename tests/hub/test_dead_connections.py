@@ -181,6 +181,27 @@ async def test_a_client_that_has_missed_its_unsubscribe_does_not_go_on(backend, 
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("repeated", [False, True])
+async def test_a_client_that_resumes_while_its_kick_waits_is_removed(backend, repeated):
+    here, there = await backend.serve(kick_wait=600), await backend.serve()
+    phone = await player(here, allow=["room"])
+    await phone.ask("subscribe", channel="room:A")
+    lose_network(phone)
+    backend.record("room:A", "stuck", send=False)
+    await there.hub.unsubscribe("room:A", "ann")
+    if repeated:
+        await here.hub.unblock("nobody")
+        await there.hub.unsubscribe("room:A", "ann")
+    # Directives arrive in order, so this hub has received the kick when the call returns.
+    await here.hub.unblock("nobody")
+    again = await player(there, allow=["room"])
+    assert (await again.ask("subscribe", channel="room:A", **phone.positions["room:A"]))["recovered"]
+    await phone.cut()
+    await until(lambda: again.pushes)
+    assert (await again.push())["unsubscribe"]["code"] == 2000
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["without a position", "with getState", "on a connection that was told"])
 async def test_a_user_that_means_to_come_back_may_do_so(backend, redis_client, how):
     served = await backend.serve()

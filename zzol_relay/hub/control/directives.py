@@ -61,6 +61,8 @@ class _DirectiveQueue:
 
     waiting: list[Directive]
     task: asyncio.Task[None]
+    removed_at: float = 0.0
+    """The Unix time at which the latest unsubscribe or block arrived."""
 
 
 class Directives:
@@ -295,7 +297,7 @@ class Directives:
             elif directive.action in ("unsubscribe", "block"):
                 if not directive.user:
                     self._end_stored_subscription(client, directive.channel)
-                tasks.append(self._enqueue(client, directive))
+                tasks.append(self._enqueue_removal(client, directive))
             elif directive.action == "refresh":
                 client.grant = dataclasses.replace(client.grant, expires=directive.expires or math.inf)
         return [task for task in tasks if task is not None]
@@ -356,6 +358,12 @@ class Directives:
             self._unconfirmed.expect(client, UnconfirmedRecord(recorded, time.time(), subscription.id))
         return task
 
+    def _enqueue_removal(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
+        task = self._enqueue(client, directive)
+        if task is not None:
+            self._queues[client][directive.channel].removed_at = time.time()
+        return task
+
     def _enqueue(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
         """Queue a directive for this client. Return the task that executes it, or None if there is nothing to do."""
         is_subscribe = directive.action == "subscribe"
@@ -414,6 +422,8 @@ class Directives:
             self._unconfirmed.confirm_without_push(client, directive)
 
     async def _unsubscribe(self, client: Client, directive: Directive) -> None:
+        # Date the removal from before the wait, because the client may resume on a new connection in the meantime.
+        removed_at = self._queues[client][directive.channel].removed_at
         room = self._rooms.get(directive.channel)
         member: Member | None = client.members.get(directive.channel)
         try:
@@ -427,7 +437,7 @@ class Directives:
         was_own_subscription = member is not None and not member.by_server
         if is_for_user and was_own_subscription and room is not None:
             recorded = msgspec.structs.replace(directive, offset=room.offset(), change=None)
-            self._unconfirmed.expect(client, UnconfirmedRecord(recorded, time.time()))
+            self._unconfirmed.expect(client, UnconfirmedRecord(recorded, removed_at))
             self._unconfirmed.pushed(client, directive)
         else:
             self._unconfirmed.confirm_without_push(client, directive)

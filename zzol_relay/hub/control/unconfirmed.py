@@ -42,7 +42,7 @@ _MAX_CONCURRENT_WRITES = 500
 
 
 class UnconfirmedRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A ``directive`` that a hub executed at Unix time ``at``.
+    """A ``directive`` that a hub received at Unix time ``at``.
 
     For a subscribe, the directive's offset is the client's starting position, and ``subscription`` is ``Options.id``.
     For an unsubscribe, the offset is the channel's position when the client was removed.
@@ -105,9 +105,9 @@ class Unconfirmed:
             awaited.ping = client.ping()
 
     def confirm_without_push(self, client: Client, directive: Directive) -> None:
-        """Count the directive as confirmed, because the client was refused or is in the channel already."""
+        """Count a pending subscribe as confirmed, because the client was refused or is in the channel already."""
         awaited = self._awaited.get(_record_key(client, directive))
-        if awaited is not None and awaited.ping == math.inf:
+        if awaited is not None and awaited.ping == math.inf and awaited.record.directive.action == "subscribe":
             awaited.ping = 0
 
     async def write(self, *, stopping: bool = False) -> None:
