@@ -106,6 +106,26 @@ async def test_a_redis_that_has_gone_back_repeats_no_command_and_learns_the_sess
     assert await inbox.read() == [("eve", b"2")]
 
 
+@pytest.mark.parametrize("restored", [[], [b"1"]])
+@pytest.mark.parametrize("new_id", ["6-0", "7-0"])
+async def test_a_new_command_with_a_lower_or_reused_id_is_read(inbox_and_sender, redis_client, restored, new_id):
+    inbox, sender = inbox_and_sender
+    key = "zzol:inbox:{hub}:commands"
+    for entry_id, data in (("5-0", b"1"), ("7-0", b"2")):
+        redis_client.xadd(key, {"session": "ann", "data": data}, id=entry_id)
+        assert await inbox.read() == [("ann", data)]
+
+    # A failover to a server whose data and clock are both behind.
+    redis_client.delete(key)
+    for data in restored:
+        redis_client.xadd(key, {"session": "ann", "data": data}, id="5-0")
+    redis_client.xadd(key, {"session": "ann", "data": b"3"}, id=new_id)
+    assert await inbox.read() == [("ann", b"3")]
+    await sender.send("hub", "ann", b"3")
+    assert await inbox.read() == [("ann", b"3")]
+    assert redis_client.xlen(key) == 1
+
+
 @pytest.mark.extended
 async def test_commands_wait_while_an_emptied_redis_learns_the_sessions(serve_http, http, redis_client):
     here = await serve_http(rpc=echo)

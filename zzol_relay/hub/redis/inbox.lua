@@ -34,9 +34,14 @@ if action == 'write' then
 end
 
 -- 'remove' (called by the owning hub): delete the commands that the hub has read, and release their quota.
--- The argument is the ID of the last command read.
+-- The arguments are the ID, session and data of the last command read.
 if action == 'remove' then
     local read = redis.call('XRANGE', commands, '-', ARGV[2])
+    local last = read[#read]
+    -- After a failover, Redis may assign the same or lower IDs to new commands, which the hub hasn't read.
+    if not last or last[1] ~= ARGV[2] or last[2][2] ~= ARGV[3] or last[2][4] ~= ARGV[4] then
+        return 0
+    end
     for _, entry in ipairs(read) do
         local session, data = entry[2][2], entry[2][4]
         local waiting = redis.call('HGET', sessions, session)
@@ -44,10 +49,8 @@ if action == 'remove' then
             redis.call('HSET', sessions, session, math.max(0, waiting - #data - ENTRY_COST))
         end
     end
-    if #read > 0 then
-        local milliseconds, number = string.match(read[#read][1], '(%d+)-(%d+)')
-        redis.call('XTRIM', commands, 'MINID', milliseconds .. '-' .. (number + 1))
-    end
+    local milliseconds, number = string.match(last[1], '(%d+)-(%d+)')
+    redis.call('XTRIM', commands, 'MINID', milliseconds .. '-' .. (number + 1))
     return #read
 end
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import itertools
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -32,6 +32,8 @@ _MAX_UNCHECKED_BYTES = 1024
 _MAX_COMMANDS_PER_READ = 500
 """About as many commands as one session can queue, so a flooding session delays the others by at most one read."""
 _MAX_COMMANDS_PER_SEND = 200
+_MAX_REMEMBERED_COMMANDS = 100_000
+"""How many of the latest commands a hub recognizes if a failover restores them."""
 _BLOCK_SECONDS = 1.0
 _INBOX = read_script(__package__, "inbox.lua")
 
@@ -55,6 +57,14 @@ class _Keys(NamedTuple):
         return ("EVAL", _INBOX, 2, *self, action, *arguments)
 
 
+class _Entry(NamedTuple):
+    """A stored command. Its ID alone doesn't identify it, because Redis may reuse IDs after data loss."""
+
+    id: bytes
+    session: bytes
+    data: bytes
+
+
 class HubInbox:
     """Receives the commands for this hub's sessions. Async methods may raise ``BrokerError``."""
 
@@ -66,7 +76,10 @@ class HubInbox:
         self._versions = itertools.count(1)
         self._written: int | None = None
         """The session list version that Redis should have, or None if unknown."""
-        self._last_read = b"0-0"
+        self._last_read: _Entry | None = None
+        self._seen: set[int] = set()
+        """The hashes of the latest entries. A failover may bring back commands that have already run."""
+        self._seen_in_order: deque[int] = deque()
 
     async def write(self, sessions: Collection[str], changed: Collection[str]) -> None:
         """Register ``sessions`` in Redis. Call this every second.
@@ -89,21 +102,29 @@ class HubInbox:
     async def read(self) -> list[tuple[str, bytes]]:
         """Wait briefly for new commands, and return them as (session, data) pairs."""
         key = self._keys.commands
-        # Repeat the removal on every read, because a failover may bring back commands that were already removed.
-        remove = self._keys.script("remove", self._last_read)
+        remove = [self._keys.script("remove", *self._last_read)] if self._last_read else []
         # Read from the start rather than from the last ID, because Redis may assign lower IDs after data loss.
         read = ("XREAD", "COUNT", _MAX_COMMANDS_PER_READ, "BLOCK", round(_BLOCK_SECONDS * 1000), "STREAMS", key, 0)
         (node,) = await self._reader.split([key])
-        _, found = await self._reader.run(node, remove, read, wait=_BLOCK_SECONDS)
-        entries = found[0][1] if found else []
-        if entries:
-            self._last_read = entries[-1][0]
-        return [(fields[1].decode(), fields[3]) for _, fields in entries]
+        *_, found = await self._reader.run(node, *remove, read, wait=_BLOCK_SECONDS)
+        stored = found[0][1] if found else []
+        entries = [_Entry(entry_id, fields[1], fields[3]) for entry_id, fields in stored]
+        self._last_read = entries[-1] if entries else None
+        new = [entry for entry in entries if hash(entry) not in self._seen]
+        self._remember(new)
+        return [(entry.session.decode(), entry.data) for entry in new]
 
     def close(self) -> None:
         """Close the connections. The keys expire by themselves."""
         self._reader.close()
         self._writer.close()
+
+    def _remember(self, entries: list[_Entry]) -> None:
+        hashes = list(map(hash, entries))
+        self._seen.update(hashes)
+        self._seen_in_order.extend(hashes)
+        while len(self._seen_in_order) > _MAX_REMEMBERED_COMMANDS:
+            self._seen.discard(self._seen_in_order.popleft())
 
     async def _write(self, *arguments: str | int) -> bool:
         (reply,) = await self._writer.run_at(self._keys.sessions, self._keys.script("write", *arguments))
