@@ -230,3 +230,20 @@ async def test_an_operator_sees_rooms_and_slow_clients_and_acts_on_them(serve, r
     server.relay.pauses.pause("all", reason="a test")
     with pytest.raises(PausedError):
         clients.publish_test("room:B", 1)
+
+
+@pytest.mark.parametrize("bad", [object(), "\ud800"], ids=["object", "surrogate"])
+async def test_info_that_is_not_json_is_left_out(serve, caplog, bad):
+    def subscribe(member):
+        member.client.info["name"] = bad
+        return True
+
+    server = await serve(presence=True, subscribe=subscribe)
+    bob = await server.open()
+    bob.id = (await bob.ask("connect", token=TOKENS.issue("bob", info={"name": "Bob"})))["client"]
+    await bob.subscribe(token=TOKENS.issue("bob", channel="room:A", info=7))
+    listed = await bob.ask("presence", channel="room:A")
+    assert listed == {"presence": {bob.id: {"client": bob.id, "user": "bob", "chan_info": 7}}}
+    await sees(server, "bob")
+    assert [(each.conn_info, each.chan_info) for each in server.relay.clients.members("room:A")] == [(None, 7)]
+    assert "info is not JSON" in caplog.text

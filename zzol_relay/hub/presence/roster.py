@@ -62,5 +62,12 @@ class Roster:
 
 def info_as_reply(info: ClientInfo) -> Reply:
     extras = {"conn_info": info.conn_info, "chan_info": info.chan_info}
-    given = {name: Raw(as_json(value)) for name, value in extras.items() if value is not None}
+    given = {}
+    for name, value in extras.items():
+        if value is not None:
+            try:
+                given[name] = Raw(as_json(value))
+            except Exception:  # noqa: S112
+                # One member's info must not fail the whole list. The member table logs info that it can't encode.
+                continue
     return {"client": info.client, "user": info.user, **given}

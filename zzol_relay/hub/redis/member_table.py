@@ -22,9 +22,12 @@ import msgspec
 
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.events.pydantic_models import encode_model
+from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.keys import shard_of, stream_key
 from zzol_relay.base.redis.scripts import read_script
+
+_log = get_logger("zzol_relay.hub")
 
 MemberKey = tuple[str, str]
 """A (client ID, channel) pair."""
@@ -180,7 +183,7 @@ class MemberTable:
                 self._sent.discard(member_key)
             else:
                 self._sent.add(member_key)
-            encoded = msgspec.json.encode(info, enc_hook=encode_model) if info else b""
+            encoded = msgspec.json.encode(_fields_of(info)) if info else b""
             changes += " ".join(member_key), encoded, int(self._changed.pop(member_key))
         return changes
 
@@ -266,10 +269,25 @@ def pairs(flat: Sequence[Any]) -> list[tuple[str, Any]]:
     return list(zip(names, flat[1::2], strict=True))
 
 
+def _fields_of(info: ClientInfo) -> dict[str, Any]:
+    """Return the fields to store. Leave out info that can't be encoded, which would fail the hub's whole write."""
+    fields = msgspec.structs.asdict(info)
+    for name in ("conn_info", "chan_info"):
+        try:
+            fields[name] = msgspec.Raw(msgspec.json.encode(fields[name], enc_hook=encode_model))
+        except Exception as error:  # A model's serializer may raise anything.
+            fields[name] = None
+            _log.warning(
+                "a client's info is not JSON, so presence leaves it out; use plain JSON values in the grant",
+                extra={"client": info.client, "field": name, "error": type(error).__name__},
+            )
+    return fields
+
+
 def _encode_transient(info: ClientInfo, left_at: float) -> bytes:
     """Encode a transient client's info, with the delay of its announcements. Earlier releases ignore that field."""
     late = {"late_ms": int((time.monotonic() - left_at) * 1000)}
-    return msgspec.json.encode(msgspec.structs.asdict(info) | late, enc_hook=encode_model)
+    return msgspec.json.encode(_fields_of(info) | late)
 
 
 def _script(
