@@ -348,3 +348,30 @@ async def test_a_user_who_cannot_read_heartbeats_skips_nothing(scorer, engine, r
     limited = create_engine(url, poolclass=NullPool)
     relay = make_relay(limited, [Stream(name="room", groups=True)], start=False)
     assert (await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence == 0
+
+
+@pytest.mark.parametrize(("source", "expected"), [("relay", ["live", "missed", "later"]), ("application", [])])
+async def test_only_the_applications_own_number_hides_direct_events(
+    source, expected, serve, sqlite_engine, make_relay, redis_client
+):
+    async def snapshot(member):
+        taken = await relay.snapshot(member.channel, lambda session: "state")
+        return taken if source == "relay" else Snapshot("state", sequence=taken.sequence)
+
+    def publish(data, sequence):
+        add(redis_client, "A", "in the snapshot", sequence=sequence, prevsequence=sequence - 1)
+        add(redis_client, "A", data, sequence=sequence)
+
+    relay = make_relay(sqlite_engine, start=False)
+    execute(sqlite_engine, "INSERT INTO zzol_outbox_channel (channel, last_sequence) VALUES ('room:A', 5)")
+    peer = await (await serve(snapshot=snapshot)).peer()
+    epoch = (await peer.subscribe())["epoch"]
+    assert int(epoch.partition("~")[2]) == 5, "earlier releases must be able to read it"
+    publish("live", 1)
+    await peer.has(*expected[:1])
+    await peer.leave()
+    publish("missed", 2)
+    assert (await peer.subscribe())["recovered"]
+    publish("later", 3)
+    add(redis_client, "A", "end")
+    await peer.has(*expected, "end")

@@ -27,6 +27,7 @@ from zzol_relay.django.replicas import warn_of_replica_reads
 from zzol_relay.django.sessions import SessionStoreError, user_of
 from zzol_relay.django.threads import end_manual_transactions, like_a_request
 from zzol_relay.hub import Client, CloseCode, Grant, Member, Snapshot, TokenError
+from zzol_relay.hub.rooms.snapshot import RecordedSnapshot
 from zzol_relay.hub.sql.snapshots import last_recorded
 from zzol_relay.hub.wire.codes import try_again
 
@@ -149,7 +150,7 @@ def with_consistent_sequence(
             return (
                 state
                 if state is None or isinstance(state, Snapshot)
-                else Snapshot(to_json_values(state), sequence=sequence)
+                else RecordedSnapshot(to_json_values(state), sequence=sequence)
             )
 
     return snapshot

@@ -33,6 +33,7 @@ from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
 from zzol_relay.hub.redis.consumer_progress import read_entries, read_members, read_progress
 from zzol_relay.hub.redis.history import id_before
+from zzol_relay.hub.rooms.snapshot import RecordedSnapshot
 from zzol_relay.hub.sql.consumer_types import ConsumerTypes, HandledTypes
 from zzol_relay.hub.sql.snapshots import Reading, read_at_one_moment
 
@@ -62,7 +63,7 @@ class Snapshots:
 
         if consumer is None:
             reading = await self._with_connection(read_all)
-            return hubs.Snapshot(reading.state, sequence=reading.recorded)
+            return RecordedSnapshot(reading.state, sequence=reading.recorded)
 
         key = key_among(keys, channel)
         # Read Redis before the database. A consumer commits before it acknowledges, so the tables will then reflect
@@ -96,8 +97,10 @@ class Snapshots:
                     needed, handled = await _skip_ignored(entries, channel, types, reading.handled)
             reading = reading._replace(handled=handled)
             entry_id = max(entry_id, id_before(needed) if needed else progress.until, key=entry_order)
+        # A consumer that is ahead of the outbox got its number from a direct event, so the number covers those too.
+        snapshot_type = hubs.Snapshot if reading.handled > reading.recorded else RecordedSnapshot
         # Include the sequence number too, because repairing Redis data loss gives already handled events new entry IDs.
-        return hubs.Snapshot(state.data, None if _is_up_to_date(reading) else entry_id, reading.handled)
+        return snapshot_type(state.data, None if _is_up_to_date(reading) else entry_id, reading.handled)
 
     def _redis(self, key: str) -> closing[AsyncClient]:
         return closing(AsyncClient(self._settings.redis_url, timeout=self._settings.redis_timeout, key=key))

@@ -18,6 +18,12 @@ _INEXACT = _PER_MS - 1
 _WITH_SEQUENCE = re.compile(r"(.*)~([0-9]{1,16})")
 
 
+class RecordedSequence(int):
+    """A snapshot's sequence number that covers only recorded events. A plain ``int`` covers direct events too."""
+
+    __slots__ = ()
+
+
 class Moment(NamedTuple):
     """A room's position at the time the hub requested its application state.
 
@@ -50,12 +56,23 @@ def epoch_for_client(epoch: str, sequence: int | None) -> str:
     """Return the shard's epoch, suffixed with the last sequence number in the client's snapshot if that is known.
 
     A snapshot can include an event that hasn't reached the stream yet. Clients send their epoch back when they recover,
-    so the suffix tells whichever hub they reach to skip that event.
+    so the suffix tells whichever hub they reach to skip that event. A leading zero marks a ``RecordedSequence``,
+    which earlier releases read as a plain number.
     """
+    if isinstance(sequence, RecordedSequence):
+        marked = f"{epoch}~0{sequence}"
+        if _WITH_SEQUENCE.fullmatch(marked):
+            return marked
     return epoch if sequence is None else f"{epoch}~{sequence}"
 
 
 def parse_epoch(text: str) -> tuple[str, int | None]:
     """Split a result of ``epoch_for_client`` into the shard's epoch and the sequence number."""
     match = _WITH_SEQUENCE.fullmatch(text)
-    return (match[1], int(match[2])) if match else (text, None)
+    if match is None:
+        return text, None
+    epoch, digits = match.groups()
+    sequence = int(digits)
+    if sequence and digits.startswith("0"):
+        return epoch, RecordedSequence(sequence)
+    return epoch, sequence

@@ -13,12 +13,20 @@ from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.errors import ConfigurationError, RelayError
 from zzol_relay.base.events.direct_fields import stored_form
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.redis.entry import Entry, former_ids, has_tags_or_bytes, is_repeat, with_data
+from zzol_relay.base.redis.entry import (
+    Entry,
+    former_ids,
+    has_tags_or_bytes,
+    is_numbered_direct,
+    is_repeat,
+    origin_of,
+    with_data,
+)
 from zzol_relay.base.reporting.tracebacks import redacting_exc_info
 from zzol_relay.base.telemetry import HubRenderFailed, Observer
 from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.presence.roster import info_as_reply
-from zzol_relay.hub.rooms.positions import offset_of
+from zzol_relay.hub.rooms.positions import RecordedSequence, offset_of
 from zzol_relay.hub.rules import Rulebook, Rules
 from zzol_relay.hub.wire.connection import Frames
 from zzol_relay.hub.wire.protocol import Codec, Reply, as_json
@@ -70,6 +78,8 @@ class Publication(msgspec.Struct, gc=False):
     """Each user's private data (see ``Rules.per_user``). If set, ``data`` holds only the public part."""
     shares_size: int = 0
     """The total size of ``shares`` in bytes. This is included in ``overhead``."""
+    numbered_direct: bool = False
+    """Whether this is a direct event with a sequence number."""
 
     @property
     def offset(self) -> int:
@@ -139,7 +149,9 @@ def pushes(codec: Codec, channel: str, publications: Sequence[Publication], user
 
 
 def after_sequence(publications: Sequence[Publication], sequence: int) -> list[Publication]:
-    """Filter out recorded events up to and including ``sequence``, which the client's snapshot already covers."""
+    """Filter out events up to and including ``sequence``, which the client's snapshot already covers."""
+    if type(sequence) is RecordedSequence:
+        return [each for each in publications if not each.sequence or each.sequence > sequence or each.numbered_direct]
     return [each for each in publications if not each.sequence or each.sequence > sequence]
 
 
@@ -237,6 +249,9 @@ class Renderer:
             repeat=repeat,
             exact=exact,
         )
+        if sequence and is_numbered_direct(entry):
+            # An outbox row may lack a predecessor too, so check for the outbox's other fields.
+            publication.numbered_direct = not former and not origin_of(entry)
         if exact is not None or self._shows_senders or has_tags_or_bytes(entry):
             self._add_extras(publication, entry, data is entry.data)
         return publication

@@ -22,12 +22,12 @@ import msgspec
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.backend.state import BackendState
-from zzol_relay.hub.rooms.positions import entry_id_of, epoch_for_client, offset_of, parse_epoch
+from zzol_relay.hub.rooms.positions import RecordedSequence, entry_id_of, epoch_for_client, offset_of, parse_epoch
 from zzol_relay.hub.rooms.publication import Publication, latest_only
 from zzol_relay.hub.rooms.repairs import StateOrigin, filter_unseen
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
 from zzol_relay.hub.rooms.shard import HubShard
-from zzol_relay.hub.rooms.snapshot import Snapshot, has_sequence
+from zzol_relay.hub.rooms.snapshot import RecordedSnapshot, Snapshot, has_sequence
 from zzol_relay.hub.rooms.start import How
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.hub.wire.protocol import Reply
@@ -160,6 +160,8 @@ async def after_snapshot(room: RoomWithPast, snapshot: Snapshot, position: str, 
     """
     after = snapshot.id or position
     sequence = int(snapshot.sequence or 0)
+    if sequence and isinstance(snapshot, RecordedSnapshot):
+        sequence = RecordedSequence(sequence)
     state = StateOrigin.SEQUENCED
     if not has_sequence(snapshot):
         is_behind = entry_order(after) < entry_order(position)
@@ -301,6 +303,8 @@ def _is_too_far(room: RoomWithPast, after: str, sequence: int) -> bool:
     if room.too_far is None:
         return False
     far_entry, far_sequence = room.too_far
+    if sequence and isinstance(far_sequence, RecordedSequence) and not isinstance(sequence, RecordedSequence):
+        return False
     return entry_order(after) <= far_entry and sequence <= far_sequence
 
 

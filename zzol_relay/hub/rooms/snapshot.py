@@ -50,6 +50,25 @@ class Snapshot:
             raise ValueError(f"Snapshot.id must be the id of an entry, such as 1800000000000-0, not {self.id!r}")
 
 
+class RecordedSnapshot(Snapshot):
+    """A snapshot whose sequence number the relay read from the database, and which therefore hides no direct events.
+
+    To the application, it looks like a plain ``Snapshot``.
+    """
+
+    __slots__ = ()
+    __hash__ = Snapshot.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return self._plain() == other
+
+    def __repr__(self) -> str:
+        return repr(self._plain())
+
+    def _plain(self) -> Snapshot:
+        return Snapshot(self.data, self.id, self.sequence)
+
+
 def has_sequence(snapshot: Snapshot) -> bool:
     """Return whether the application specified the snapshot's sequence number."""
     return snapshot.sequence is not _Sequence.UNKNOWN and snapshot.sequence is not None
