@@ -244,3 +244,44 @@ async def test_the_address_can_ask_for_protobuf(serve, adapter, query):
     assert b"zzol-relay" in await peer.websocket.recv()
     served.peers.clear()
     await peer.websocket.close()
+
+
+class SlowSnapshot:
+    def __init__(self):
+        self.called = asyncio.Event()
+        self.may_return = asyncio.Event()
+
+    async def take(self, member):
+        self.called.set()
+        await self.may_return.wait()
+
+
+@pytest.mark.parametrize("seats", [1, 2], ids=["for a seat", "for a snapshot"])
+async def test_unsubscribe_withdraws_a_waiting_subscribe(backend, seats):
+    snapshot = SlowSnapshot()
+    here, there = await backend.serve(), await backend.serve(snapshot=snapshot.take, room_connections=seats)
+    snapshot.may_return.set()
+    bob, ann = await player(there, "bob", channels=["room:A"]), await player(there)
+    snapshot.may_return.clear()
+    await here.hub.subscribe("room:A", "ann")
+    await until(lambda: there.hub._directives._queues)
+    await here.hub.unsubscribe("room:A", "ann")
+    await until(lambda: not there.hub._registry.subscriptions.get("ann", "room:A"))
+    backend.record("room:A", "secret")
+    await bob.cut()
+    snapshot.may_return.set()
+    await until(lambda: not there.hub._directives._queues)
+    assert (len(there.how()), ann.data) == (1, [])
+
+
+async def test_unsubscribe_withdraws_a_subscription_that_a_reconnect_is_restoring(backend):
+    snapshot = SlowSnapshot()
+    here, there = await backend.serve(), await backend.serve(snapshot=snapshot.take)
+    await there.hub.subscribe("room:A", "ann")
+    ann = await there.open()
+    connecting = asyncio.create_task(ann.ask("connect", token=signed(), subs={"room:A": {}}))
+    await until(snapshot.called.is_set)
+    await here.hub.unsubscribe("room:A", "ann")
+    await until(lambda: not there.hub._registry.subscriptions.get("ann", "room:A"))
+    snapshot.may_return.set()
+    assert (await connecting)["subs"] == {}

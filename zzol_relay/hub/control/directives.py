@@ -64,6 +64,10 @@ class _DirectiveQueue:
     removed_at: float = 0.0
     """The Unix time at which the latest unsubscribe or block arrived."""
 
+    def ends_subscription(self) -> bool:
+        """Return whether a waiting directive withdraws the subscribe in progress, or gives it an expiry in the past."""
+        return any(each.action != "subscribe" or 0 < each.expires < time.time() for each in self.waiting)
+
 
 class Directives:
     """Sends and executes directives. Sending raises ``BrokerError``, ``RefusedError`` or ``ValueError``."""
@@ -411,8 +415,11 @@ class Directives:
         name = directive.name if name_fits else directive.channel
         present = client.members.get(directive.channel)
         queue = self._queues[client][directive.channel]
+        add = functools.partial(
+            self._subscriptions.add, client, name, options, directive.offset, directive.epoch, queue.ends_subscription
+        )
         # Keep retrying until a later directive supersedes this one, because the client wouldn't know if we gave up.
-        while not await self._subscriptions.add(client, name, options, directive.offset, directive.epoch):
+        while not await add():
             if queue.waiting:
                 return
         member = client.members.get(directive.channel)

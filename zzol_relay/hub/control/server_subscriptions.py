@@ -74,6 +74,13 @@ class _TooLargeError(Exception):
         self.result = result
 
 
+class _EndedError(RefusedError):
+    """The subscription ended while the client was waiting to join, so the client must not receive later events."""
+
+    def __init__(self) -> None:
+        super().__init__("the subscription has ended")
+
+
 class ServerSubscriptions:
     """Creates server-side subscriptions. ``table`` stores those from ``Hub.subscribe``, which survive reconnects."""
 
@@ -127,15 +134,26 @@ class ServerSubscriptions:
                 del self.by_user[client.user]
         self._end_connecting(client)
 
-    async def add(self, client: Client, name: str, options: Options, offset: int = 0, epoch: str = "") -> bool:
+    async def add(
+        self,
+        client: Client,
+        name: str,
+        options: Options,
+        offset: int = 0,
+        epoch: str = "",
+        is_withdrawn: Callable[[], bool] = lambda: False,
+    ) -> bool:
         """Subscribe a connected client, starting from the given position if possible, unless it gets a snapshot.
 
         Return False if the attempt timed out and is worth retrying. True doesn't imply that the client was subscribed.
+        ``is_withdrawn`` returns whether a later directive has ended the subscription.
         """
         if client.transport == EVENT_SOURCE:
             return True
 
         def send_reply(result: Reply) -> None:
+            if is_withdrawn():
+                raise _EndedError
             client.reply(
                 {"push": {"channel": name, "subscribe": {key: result[key] for key in _IN_PUSH if key in result}}}
             )
@@ -144,12 +162,12 @@ class ServerSubscriptions:
         try:
             async with asyncio.timeout(self._limits.command_timeout) as deadline:
                 while not client.closed and self._rules.channel(name) not in client.members:
-                    if options.has_expired:
-                        # The subscription expired while waiting, for example for space in a full room. The client must
-                        # not receive events from after the expiry.
+                    if is_withdrawn() or self._has_ended(client, name, options):
                         return True
                     try:
                         await self._enter(client, name, options, Request(offset=offset, epoch=epoch), send_reply)
+                    except _EndedError:
+                        return True
                     # A TimeoutError here comes from a callback. Our own deadline arrives as a cancellation instead.
                     except (RefusedError, BrokerError, TimeoutError) as error:
                         if isinstance(error, RefusedError) and not error.temporary:
@@ -173,6 +191,13 @@ class ServerSubscriptions:
             return None
         options = msgspec.json.decode(stored, type=Options)
         return None if options.has_expired else options
+
+    def _has_ended(self, client: Client, name: str, options: Options) -> bool:
+        """Return whether a subscription has expired, or was read from the table and has since been removed."""
+        is_from_table = bool(options.id)
+        if is_from_table and self.stored_options(client.user, self._rules.channel(name)) is None:
+            return True
+        return options.has_expired
 
     def _allowing(self, grant: Grant, names: Iterable[str]) -> Grant:
         channels = [self._rules.channel(name) for name in names]
@@ -308,7 +333,14 @@ class ServerSubscriptions:
         given: Reply = {}
         if options.data is not None:
             given["data"] = Raw(per_user.view(as_json(options.data), member.rules.per_user, member.user))
-        enter = functools.partial(self._membership.enter, member, request, lambda result: send_reply(given | result))
+
+        def reply_unless_ended(result: Reply) -> None:
+            # The member joins right after this call, with no await in between.
+            if self._has_ended(client, name, options):
+                raise _EndedError
+            send_reply(given | result)
+
+        enter = functools.partial(self._membership.enter, member, request, reply_unless_ended)
         if self._membership.awaits_callbacks:
             await run_owned(enter)
         else:
