@@ -285,3 +285,37 @@ async def test_unsubscribe_withdraws_a_subscription_that_a_reconnect_is_restorin
     await until(lambda: not there.hub._registry.subscriptions.get("ann", "room:A"))
     snapshot.may_return.set()
     assert (await connecting)["subs"] == {}
+
+
+async def test_a_failing_subscribe_is_retried_from_its_position(backend, monkeypatch, caplog):
+    monkeypatch.setattr(directives, "_MIN_BACKOFF_SECONDS", 0.01)
+    attempts = []
+
+    async def snapshot(member):
+        attempts.append(member)
+        if len(attempts) < 3:
+            backend.record("room:A", len(attempts))
+            raise OSError("the database is restarting")
+
+    served = await backend.serve(snapshot=snapshot)
+    ann = await player(served)
+    await served.hub.subscribe("room:A", "ann")
+    assert (len(attempts), caplog.messages.count("an order failed")) == (3, 1)
+    await ann.has(1, 2)
+
+
+async def test_a_failing_subscribe_holds_up_no_other_directive(backend, monkeypatch):
+    monkeypatch.setattr(directives, "_MIN_BACKOFF_SECONDS", 3600)
+
+    async def snapshot(member):
+        if member.info == "broken":
+            raise OSError("the database is restarting")
+
+    here, there = await backend.serve(), await backend.serve(snapshot=snapshot, subscriptions=1)
+    await player(there)
+    await here.hub.subscribe("room:A", "ann", info="broken")
+    await until(there.refused)
+    for channel in ("room:B", "room:A"):
+        await there.hub.subscribe(channel, "ann")
+        assert there.hub.members(channel)
+        await there.hub.unsubscribe(channel, "ann")

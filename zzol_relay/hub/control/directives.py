@@ -8,6 +8,7 @@ A directive is *unconfirmed* until the client is known to have received it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import math
@@ -20,6 +21,7 @@ from typing import Any
 import msgspec
 
 from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.background.user_code import raise_if_cancelled
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member
@@ -50,6 +52,8 @@ _MAX_INFO_BYTES = 1024
 """Kept small, because every hub holds a subscription's ``info`` in memory for up to a day."""
 _LOCAL_EXECUTION_TIMEOUT_SECONDS = 1.0
 """How long a caller waits for its own hub to execute a directive."""
+_MIN_BACKOFF_SECONDS = 0.25
+_MAX_BACKOFF_SECONDS = 10.0
 _BLOCKED = "blocked"
 _FORGET = "forget"
 """An action that only updates the subscription table. Hubs running older releases apply the update too."""
@@ -63,6 +67,8 @@ class _DirectiveQueue:
     task: asyncio.Task[None]
     removed_at: float = 0.0
     """The Unix time at which the latest unsubscribe or block arrived."""
+    wake_retry: asyncio.Event | None = None
+    """Exists while a subscribe is being retried after an exception. Setting it ends the backoff."""
 
     def ends_subscription(self) -> bool:
         """Return whether a waiting directive withdraws the subscribe in progress, or gives it an expiry in the past."""
@@ -377,12 +383,15 @@ class Directives:
             # A new directive supersedes the queued ones, except that a subscribe runs after a queued unsubscribe.
             leaving = [each for each in queue.waiting if each.action != "subscribe"]
             queue.waiting[:] = [*leaving, directive] if is_subscribe else [directive]
+            if queue.wake_retry is not None:
+                queue.wake_retry.set()
             return queue.task
         applies_now = client.connected if is_subscribe else directive.channel in client.members
         may_apply_soon = client in self._subscriptions.connecting
         if not applies_now and not may_apply_soon:
             return None
-        if is_subscribe and len(queues) >= self._limits.subscriptions:
+        # Failing subscribes have their own limit, so that they can't keep the client out of other channels.
+        if is_subscribe and len(queues) - _count_failing(queues) >= self._limits.subscriptions:
             self._observe(HubRefused("limit_exceeded"))
             return None
         task = self._spawn(self._drain_queue(client, directive.channel))
@@ -395,13 +404,38 @@ class Directives:
             while queues[channel].waiting:
                 directive = queues[channel].waiting.pop(0)
                 if directive.action == "subscribe":
-                    await self._subscribe(client, directive)
+                    await self._subscribe_with_retries(client, directive)
                 else:
                     await self._unsubscribe(client, directive)
         finally:
             del queues[channel]
             if not queues:
                 del self._queues[client]
+
+    async def _subscribe_with_retries(self, client: Client, directive: Directive) -> None:
+        """Retry after exceptions, such as a callback's database error, until a later directive supersedes this one."""
+        queues = self._queues[client]
+        queue = queues[directive.channel]
+        backoff = _MIN_BACKOFF_SECONDS
+        while True:
+            try:
+                await self._subscribe(client, directive)
+                break
+            except Exception as error:
+                raise_if_cancelled()
+                if queue.wake_retry is None:
+                    # Report only the first failure, because a broken callback would flood the log.
+                    self._failed(error)
+                    queue.wake_retry = asyncio.Event()
+            if queue.waiting or _count_failing(queues) > self._limits.subscriptions:
+                break
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(backoff):
+                    await queue.wake_retry.wait()
+            if queue.waiting or client.closed:
+                break
+            backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
+        queue.wake_retry = None
 
     async def _subscribe(self, client: Client, directive: Directive) -> None:
         connected = self._subscriptions.connecting.get(client)
@@ -488,6 +522,10 @@ class Directives:
     def _failed(self, error: BaseException) -> None:
         _log.error("an order failed", exc_info=error)
         self._observe(HubRefused("internal"))
+
+
+def _count_failing(queues: Mapping[str, _DirectiveQueue]) -> int:
+    return sum(queue.wake_retry is not None for queue in queues.values())
 
 
 def _as_text(user: User | None) -> str:
