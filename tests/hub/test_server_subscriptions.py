@@ -319,3 +319,25 @@ async def test_a_failing_subscribe_holds_up_no_other_directive(backend, monkeypa
         await there.hub.subscribe(channel, "ann")
         assert there.hub.members(channel)
         await there.hub.unsubscribe(channel, "ann")
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+async def test_subscribing_again_replaces_only_the_expiry_of_an_earlier_subscribe(backend, reconnects):
+    served = await backend.serve()
+    now = time.time()
+    ann = await player(served)
+    await served.hub.subscribe("room:A", "ann", until=now + 200)
+    await ann.push()
+    if reconnects:
+        ann = await player(served, like=ann)
+    by_token = await player(served, channels=["room:A"], like=ann)
+    own = await player(served, "bob", allow=["room"])
+    await own.subscribe("A")
+    members = {member.client.id: member for member in served.hub.members("room:A")}
+    never = float("inf")
+    for expires in (now + 300, None, now + 100):
+        for user in ("ann", "bob"):
+            await served.hub.subscribe("room:A", user, until=expires)
+        assert members[ann.id].grant.expires == members[ann.id].server_grant.expires == (expires or never)
+        assert (members[by_token.id].grant.expires, members[own.id].grant) == (never, None)
+    assert json.loads(served.hub._registry.subscriptions.get("ann", "room:A")).keys() == {"expires", "id"}

@@ -443,11 +443,13 @@ class Directives:
             await connected.wait()
         if not client.connected or directive.user not in ("", client.user):
             return
-        options = Options(directive.info, directive.data.encode() or None, directive.expires)
+        options = Options(directive.info, directive.data.encode() or None, directive.expires, by_directive=True)
         # Fall back to the full channel name if this hub's default stream differs from the sender's.
         name_fits = self._rooms.rules.channel(directive.name) == directive.channel
         name = directive.name if name_fits else directive.channel
         present = client.members.get(directive.channel)
+        if present is not None:
+            self._subscriptions.renew(present, directive.expires)
         queue = self._queues[client][directive.channel]
         add = functools.partial(
             self._subscriptions.add, client, name, options, directive.offset, directive.epoch, queue.ends_subscription

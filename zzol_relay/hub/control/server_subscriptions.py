@@ -14,6 +14,7 @@ import dataclasses
 import functools
 import math
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -55,12 +56,14 @@ class Options(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ``data`` is sent to the client when it is subscribed. ``expires`` is a Unix time, or 0 for no expiry. ``id`` is the
     ID of the directive that created the subscription; repeated subscribe directives don't change it.
+    ``by_directive`` marks the subscriptions from ``Hub.subscribe``, and isn't stored.
     """
 
     info: Any = None
     data: Any = None
     expires: float = 0.0
     id: str = ""
+    by_directive: bool = False
 
     @property
     def has_expired(self) -> bool:
@@ -99,6 +102,7 @@ class ServerSubscriptions:
         self._subscription_table = table
         self._limits = limits
         self._observe = observe
+        self._renewable: weakref.WeakSet[Member] = weakref.WeakSet()
         self._personal = [stream for stream, rules in rooms.rules.by_stream.items() if rules.personal]
 
     def connect(
@@ -184,6 +188,12 @@ class ServerSubscriptions:
             return False
         return True
 
+    def renew(self, member: Member, expires: float) -> None:
+        """Replace the member's expiry if ``Hub.subscribe`` created its subscription. 0 means no expiry."""
+        if member in self._renewable and member.grant is not None and member.server_grant is not None:
+            member.server_grant = dataclasses.replace(member.server_grant, expires=expires or math.inf)
+            member.grant = dataclasses.replace(member.grant, expires=member.server_grant.expires)
+
     def stored_options(self, user: str, channel: str) -> Options | None:
         """Return the subscription that a directive stored for the user, or None if it is missing or has expired."""
         stored = self._subscription_table.get(user, channel)
@@ -221,7 +231,7 @@ class ServerSubscriptions:
         for name in request.subs or ():
             options = self.stored_options(user, self._rules.channel(name))
             if options is not None:
-                wanted.setdefault(name, options)
+                wanted.setdefault(name, msgspec.structs.replace(options, by_directive=True))
         return dict(list(wanted.items())[: self._limits.subscriptions])
 
     async def _connect(
@@ -330,6 +340,8 @@ class ServerSubscriptions:
         )
         member.by_server = True
         member.server_grant = grant
+        if options.by_directive:
+            self._renewable.add(member)
         given: Reply = {}
         if options.data is not None:
             given["data"] = Raw(per_user.view(as_json(options.data), member.rules.per_user, member.user))
