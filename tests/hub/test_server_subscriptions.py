@@ -341,3 +341,15 @@ async def test_subscribing_again_replaces_only_the_expiry_of_an_earlier_subscrib
         assert members[ann.id].grant.expires == members[ann.id].server_grant.expires == (expires or never)
         assert (members[by_token.id].grant.expires, members[own.id].grant) == (never, None)
     assert json.loads(served.hub._registry.subscriptions.get("ann", "room:A")).keys() == {"expires", "id"}
+
+
+async def test_the_expiry_of_a_subscribe_has_no_grace_period(backend):
+    served = await backend.serve(refresh_grace=3600)
+    ann = await player(served)
+    await served.hub.subscribe("room:A", "ann")
+    await ann.push()
+    ends = time.time() + 0.5
+    await served.hub.subscribe("room:A", "ann", until=ends)
+    await until(lambda: not served.hub.members("room:A"))
+    assert time.time() > ends
+    assert (await ann.push())["unsubscribe"]["code"] == 2501

@@ -108,5 +108,7 @@ def _check_tokens(client: Client, expiry_cutoff: float) -> None:
     if client.grant.expires < expiry_cutoff:
         client.close(CloseCode.EXPIRED, "the token has expired")
     for member in tuple(client.members.values()):
-        if member.grant is not None and member.grant.expires < expiry_cutoff:
+        # The expiry from Hub.subscribe has no grace period, because the client can't refresh it.
+        has_ended = member.by_server and member.server_grant is not None and member.server_grant.expires < time.time()
+        if has_ended or (member.grant is not None and member.grant.expires < expiry_cutoff):
             member.unsubscribe("the token has expired", code=UnsubscribeCode.EXPIRED)
