@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import math
 import signal
 import threading
@@ -54,6 +55,7 @@ from zzol_relay.hub.overload.watch import Overload
 from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.presence.presence import Presence, PresenceListener
 from zzol_relay.hub.redis.registry import HubRegistry
+from zzol_relay.hub.refusal_warnings import RefusalWarnings
 from zzol_relay.hub.rooms.positions import offset_of
 from zzol_relay.hub.rooms.publication import Publication, Renderer, publication_in
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -127,6 +129,7 @@ class Hub:
         self.draining = False
         self._lifecycle = context.lifecycle
         self._origins = checked_origins(origins)
+        self._warnings = RefusalWarnings()
         self._clients: dict[str, Client] = {}
         statistics = Statistics(
             name=context.relay_name,
@@ -484,6 +487,8 @@ class Hub:
 
     async def _serve_client(self, client: Client, connect_fields: Reply | None) -> None:
         if self.draining or not self._running:
+            if not self.draining:
+                self._warnings.not_started()
             # The handshake was accepted before the drain began, so drain() may have missed this client.
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         self._clients[client.id] = client
@@ -512,10 +517,13 @@ class Hub:
         if self.draining:
             return self._refuse_handshake("draining", "the server restarts; come back")
         if not self._running:
+            self._warnings.not_started()
             return self._refuse_handshake("draining", "the hub was not started: async with hub")
         if len(self._clients) >= self.limits.connections:
+            self._warnings.full(self.limits.connections)
             return self._refuse_handshake("full", "the server is full; come back later")
         if not origin_allowed(origin, host, self._origins):
+            self._warnings.origin(origin or "")
             return self._refuse_handshake("origin", "this origin may not connect", HTTPStatus.FORBIDDEN)
         if not self._overload.admit_connection():
             return self._refuse_handshake("overload", "the server is overloaded; come back")
@@ -580,6 +588,11 @@ class Hub:
             publication = publication_in(self._rules.of(room.channel), data)
             publication.latest = latest
             self._publish(room.channel, publication)
+        else:
+            name = self._rules.channel(channel)
+            stream, _, key = (name if isinstance(name, str) else "").partition(":")
+            if not key or stream not in self._rules.by_stream:
+                self._warnings.unknown_channel(channel)
 
     def _publish(self, channel: str, publication: Publication) -> None:
         if self._loop.hand_over(self._publish, channel, publication):
@@ -855,6 +868,11 @@ def per_user_validator_of(hub: Hub) -> PerUserValidator:
 def record_overload(hub: Hub) -> None:
     """Count a handshake that the web server has refused without calling ``Hub.admission``."""
     hub._record_overload()
+
+
+def log_refused_origins_to(hub: Hub, log: logging.LoggerAdapter[logging.Logger]) -> None:
+    """Choose the logger that reports the origins of refused WebSockets."""
+    hub._warnings.origin_log = log
 
 
 def full_channel_name(hub: Hub, name: str) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from http import HTTPStatus
 from typing import Any
 
@@ -20,14 +19,13 @@ from websockets.server import ServerProtocol
 
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub import Hub
+from zzol_relay.hub.hub import log_refused_origins_to
 
 _log = get_logger("zzol_relay.server")
 
 SOCKET_PATH = "/connection/websocket"
 
 LOCAL_ORIGIN = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
-_LOG_INTERVAL_SECONDS = 10.0
-_MAX_LOGGED_ORIGIN_CHARS = 200
 _MAX_QUEUED_FRAMES = 16
 """The connection stops reading when more than this many incoming frames are waiting for the hub."""
 _CLOSE_TIMEOUT_SECONDS = 10.0
@@ -39,7 +37,7 @@ class WebSocketServer:
     def __init__(self, hub: Hub, *, local_pages: bool) -> None:
         self._hub = hub
         self._local_pages = local_pages
-        self._next_log = 0.0
+        log_refused_origins_to(hub, _log)
         self._options = hub.websocket_options
         self.handler_tasks: set[asyncio.Task[Any] | None] = set()
 
@@ -63,25 +61,7 @@ class WebSocketServer:
         if self._local_pages and LOCAL_ORIGIN.fullmatch(_origin_of(request)):
             del request.headers["Origin"]
         refusal: Response | None = self._options["process_request"](connection, request)
-        if refusal and refusal.status_code == HTTPStatus.FORBIDDEN:
-            self._log_refused_page(request)
         return refusal
-
-    def _log_refused_page(self, request: Request) -> None:
-        """Log a refused origin, because browsers hide the reason.
-
-        Rate-limited, so that clients cannot flood the log.
-        """
-        now = time.monotonic()
-        if now < self._next_log:
-            return
-        self._next_log = now + _LOG_INTERVAL_SECONDS
-        origin = _origin_of(request)[:_MAX_LOGGED_ORIGIN_CHARS].encode("ascii", "replace").decode()
-        about = {"origin": origin}
-        if origin == "null":
-            _log.warning("refused a web page; if it is yours, serve it from an address, not a file", extra=about)
-        else:
-            _log.warning("refused a web page; if it is yours, add it to origins (--origin)", extra=about)
 
     # The server interface that ``ServerConnection`` expects.
 

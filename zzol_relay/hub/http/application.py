@@ -19,6 +19,7 @@ from zzol_relay.hub.http.request import HttpError, HttpRequest
 from zzol_relay.hub.http.response import Message, Receive, Send
 from zzol_relay.hub.http.sessions import Sessions
 from zzol_relay.hub.wire.heads import TWO_HOSTS
+from zzol_relay.hub.wire.origins import origin_for_log
 from zzol_relay.hub.wire.request_limits import MAX_HEAD, RefusalLog
 
 _log = get_logger("zzol_relay.hub")
@@ -107,7 +108,8 @@ class HttpApplication:
         is_ordinary = error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.SERVICE_UNAVAILABLE)
         if not is_ordinary:
             # Log the reason, because browsers and the client library don't show it.
-            self._refusals.refused("a request", error.text)
+            fields = {} if request.is_origin_allowed else {"origin": origin_for_log(request.header("origin") or "")}
+            self._refusals.refused("a request", error.text, **fields)
         await request.answer(error.status, error.text.encode() + b"\n")
 
 

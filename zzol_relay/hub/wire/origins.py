@@ -16,6 +16,7 @@ _ORIGIN = re.compile(
 _WRITTEN = re.compile(r"([^/]*://)([^/?#:]*)([^/?#]*)(.*)", re.DOTALL)
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _FILE = "file://"
+_MAX_LOGGED_ORIGIN_CHARS = 200
 _AMBIGUOUS = frozenset("ßς\u200c\u200d")
 """Python and browsers convert host names containing these characters to different ASCII names."""
 
@@ -96,3 +97,8 @@ def origin_allowed(origin: str | None, host: str, allowed: Collection[str]) -> b
     except ValueError:
         return name == "localhost"
     return True
+
+
+def origin_for_log(origin: str) -> str:
+    """Shorten a client's origin and reduce it to ASCII."""
+    return origin[:_MAX_LOGGED_ORIGIN_CHARS].encode("ascii", "replace").decode()

@@ -39,9 +39,9 @@ class RefusalLog:
         self._log = log
         self._logged_at: dict[str, float] = {}
 
-    def refused(self, what: str, reason: str) -> None:
+    def refused(self, what: str, reason: str, **fields: str) -> None:
         """Log a refusal. ``reason`` must be a constant: never quote the request, which may contain secrets."""
         now = time.monotonic()
         if now - self._logged_at.get(reason, -math.inf) >= _LOG_INTERVAL_SECONDS:
             self._logged_at[reason] = now
-            self._log.warning(f"refused {what}", extra={"reason": reason})
+            self._log.warning(f"refused {what}", extra={"reason": reason, **fields})
