@@ -5,7 +5,9 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { Centrifuge } = require("centrifuge");
 
 async function main(count = 300, backend = "http://127.0.0.1:8080", socket = "ws://127.0.0.1:8000/connection/websocket") {
-  const token = await (await fetch(`${backend}/token`)).text();
+  const response = await fetch(`${backend}/token`);
+  if (!response.ok) throw new Error(`token request failed: ${response.status}`);
+  const token = await response.text();
   const client = new Centrifuge(socket, { token, websocket: require("ws") });
   const lobby = client.newSubscription("room:lobby");
   lobby.subscribe();

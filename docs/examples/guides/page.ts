@@ -27,7 +27,11 @@ function apply({ type, data }: RoomEvent | LiveEvent) {
   show();
 }
 
-const getToken = async () => (await (await fetch(`/rooms/lobby/players/${player}`, { method: "POST" })).json()).token;
+const getToken = async () => {
+  const response = await fetch(`/rooms/lobby/players/${player}`, { method: "POST" });
+  if (!response.ok) throw new Error(`token request failed: ${response.status}`);
+  return (await response.json()).token;
+};
 const client = new Centrifuge(`${location.origin.replace("http", "ws")}/ws`, { getToken });
 const room = client.newSubscription("room:lobby");
 room.on("subscribed", ({ recovered, data }) => {

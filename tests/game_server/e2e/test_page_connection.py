@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 
 import pytest
 from websockets.asyncio.server import serve
@@ -11,6 +12,7 @@ from game_server.rules.settings import Rules
 from game_server.web import with_pages
 from tests.support.browser_player import Player
 from tests.support.game import TOKENS, playing, prepare, serving
+from tests.support.pages import Page
 from tests.support.waiting import until
 from zzol_relay.hub import Hub, Limits
 
@@ -23,6 +25,17 @@ CLIENT = """async () => {
     onSubscribed: ({ recovered }) => note("recovered", recovered),
     onPublication: (data) => note(channel, data),
     onUnsubscribed: ({ code }) => note("out", code),
+  });
+}"""
+
+FAULTY_CLIENT = """async (faulty) => {
+  const { Connection } = await import("/connection.js");
+  let calls = 0;
+  const run = (name) => { if (name === faulty && ++calls === 2) throw new Error(name); };
+  const url = () => (run("url"), `ws://${location.host}/ws`);
+  new Connection(url, { token: TOKEN, onState: () => run("onState") }).subscribe("room:A", {
+    onSubscribed: ({ recovered }) => { note(`recovered: ${recovered}`); run("onSubscribed"); },
+    onPublication: (data) => note(data),
   });
 }"""
 
@@ -111,4 +124,35 @@ async def test_the_client_answers_every_lag_probe(sqlite_engine, make_relay, bro
         hub.send("room:A", "final", latest="frame")
         await until(lambda: ("room:A", "final") in notes and client.pongs == client.pings)
         assert not client.closed
+        await page.close()
+
+
+@pytest.mark.parametrize("faulty", ["token", "url", "onState", "onSubscribed"])
+async def test_the_client_recovers_although_the_page_fails_once(sqlite_engine, make_relay, browser, faulty):
+    token_function = re.search(r"\n  token: (.*?),\n  onState", Page("reference/client-protocol.md").text, re.DOTALL)[1]
+    notes, errors = [], []
+    requests = itertools.count(1)
+
+    async def answer(route):
+        number = next(requests)
+        if number == 2:
+            await relay.publish("room:A", "n", "missed")
+        if number == 2 and faulty == "token":
+            await route.fulfill(status=502, body="Bad Gateway")
+        else:
+            await route.fulfill(body=TOKENS.issue("ann", allow=["room:A"]))
+
+    relay = make_relay(sqlite_engine, start=False)
+    hub = relay.hub("room", tokens=TOKENS)
+    async with relay, hub, serve(hub.websocket_handler, "127.0.0.1", 0, **with_pages(hub, relay)) as server:
+        page = await browser.new_page()
+        page.on("pageerror", lambda error: errors.append(error.message))
+        await page.expose_function("note", lambda note: notes.append(note))
+        await page.route("**/token", answer)
+        await page.goto(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/live")
+        await page.evaluate(FAULTY_CLIENT.replace("TOKEN", token_function), faulty)
+        await until(lambda: notes)
+        send_all_away(hub)
+        await until(lambda: notes == ["recovered: false", "recovered: true", "missed"])
+        assert errors == ([] if faulty == "token" else [faulty])
         await page.close()

@@ -14,6 +14,8 @@ const backoff = (tries) => Math.min(LONGEST_WAIT, FIRST_WAIT * 2 ** tries) * (0.
 const valueOf = (option) => (typeof option === "function" ? option() : option);
 /** After a token expires, retry only if `token` is a function that can fetch a new one. */
 const mayRetry = (error, token) => (error.code === TOKEN_EXPIRED ? typeof token === "function" : error.temporary || error instanceof Error);
+/** If the page's code throws, the client must still reconnect and deliver the publications that follow. */
+const guarded = (callback) => { try { callback(); } catch (error) { reportError(error); } };
 
 export class Connection {
   /** "connecting", "open", "closed" (it will try again) or "stopped" (it will not). */
@@ -50,10 +52,14 @@ export class Connection {
   }
 
   /** Connect again now, for example because `url` has changed. */
-  reconnect() { this.#end("connecting"); this.#open(); }
+  reconnect() { this.#end("connecting"); this.#reopen(); }
   close() { this.#end("stopped"); }
 
+  /** Try again later if the page's `url` function throws. */
+  #reopen() { try { this.#open(); } catch (error) { this.#closed(false); throw error; } }
+
   #open() {
+    this.#opened = Infinity;
     const socket = this.#socket = new WebSocket(valueOf(this.#url));
     const current = (handler) => (value) => { if (socket === this.#socket) handler(value); };
     const failed = current((error) => this.#closed(!mayRetry(error, this.#token)));
@@ -62,7 +68,6 @@ export class Connection {
     socket.onopen = () => Promise.resolve(this.#token).then(valueOf).then(connect, failed);
     socket.onmessage = ({ data }) => data.split("\n").forEach(receive);
     socket.onclose = current(({ code }) => this.#closed(isFinal(code)));
-    this.#opened = Infinity;
     this.#expect(TIMEOUT);
   }
 
@@ -71,7 +76,7 @@ export class Connection {
     this.#expect(ping ? ping * 1000 + TIMEOUT : 2 ** 30);
     this.state = "open";
     for (const subscription of this.#channels.values()) this.#subscribe(subscription);
-    this.#onState?.(this.state);
+    guarded(() => this.#onState?.(this.state));
   }
 
   async #subscribe(subscription) {
@@ -84,7 +89,7 @@ export class Connection {
     });
     const subscribed = current((reply) => {
       Object.assign(subscription, { active: true, tries: 0, position: { recover: true, offset: reply.offset ?? 0, epoch: reply.epoch } });
-      subscription.onSubscribed?.({ recovered: Boolean(reply.recovered), data: reply.data });
+      guarded(() => subscription.onSubscribed?.({ recovered: Boolean(reply.recovered), data: reply.data }));
       for (const publication of reply.publications ?? []) this.#deliver(subscription, publication);
     });
     subscription.active = false;
@@ -92,12 +97,11 @@ export class Connection {
     await Promise.resolve(subscription.token).then(valueOf).then(send, failed);
   }
 
-  #unsubscribed(subscription, why) { this.#channels.delete(subscription.channel); subscription.onUnsubscribed?.(why); }
+  #unsubscribed(subscription, why) { this.#channels.delete(subscription.channel); guarded(() => subscription.onUnsubscribed?.(why)); }
 
   #deliver(subscription, { offset, data, tags }) {
     if (offset) subscription.position.offset = offset;
-    // If the page's code throws, the publications that follow must still arrive.
-    try { subscription.onPublication?.(data, tags ?? {}); } catch (error) { reportError(error); }
+    guarded(() => subscription.onPublication?.(data, tags ?? {}));
   }
 
   /** Use callbacks rather than a promise, so that a reply is handled before the next line of the same message. */
@@ -133,7 +137,7 @@ export class Connection {
     this.#end(final ? "stopped" : "closed");
     // Reset the backoff only after a lasting connection, in case the server accepts and then closes immediately.
     if (Date.now() - this.#opened > LONGEST_WAIT) this.#tries = 0;
-    if (this.state === "closed") this.#timer = setTimeout(() => this.#open(), backoff(this.#tries++));
+    if (this.state === "closed") this.#timer = setTimeout(() => this.#reopen(), backoff(this.#tries++));
   }
 
   #end(state) {
@@ -143,6 +147,6 @@ export class Connection {
     for (const { reject } of this.#calls.values()) reject?.(LOST);
     this.#calls.clear();
     this.state = state;
-    this.#onState?.(state);
+    guarded(() => this.#onState?.(state));
   }
 }

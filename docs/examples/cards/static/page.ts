@@ -1,7 +1,11 @@
 import type { Table, TableEvent, TableInput } from "./events";
 declare const Centrifuge: typeof import("centrifuge").Centrifuge;
 
-const post = async (path: string): Promise<string> => (await fetch(path, { method: "POST" })).json();
+const post = async (path: string): Promise<string> => {
+  const response = await fetch(path, { method: "POST" });
+  if (!response.ok) throw new Error(`POST ${path} failed: ${response.status}`);
+  return response.json();
+};
 const find = (selector: string) => document.querySelector(selector)!;
 const line = (text: string) => Object.assign(document.createElement("li"), { textContent: text });
 
