@@ -61,6 +61,28 @@ async def test_the_event_before_a_kick_arrives_first(backend, polls, channel):
     assert [peer.data for peer in peers] == [["you are out"]] * 4
 
 
+@pytest.mark.parametrize("keep", [[], ["another"]])
+async def test_a_disconnect_separates_earlier_from_later_messages(backend, keep):
+    served = await backend.serve()
+    ann = await player(served, channels=["room:A"])
+    backend.record("room:A", "committed")
+    served.hub.send("room:A", "sent")
+    await served.hub.disconnect("ann", keep=keep)
+    served.hub.send("room:A", "too late")
+    assert (await ann.closed(), sorted(ann.data)) == (3503, ["committed", "sent"])
+
+
+async def test_a_command_that_disconnects_its_own_client_is_answered(backend):
+    async def log_out(client, method, data):
+        await served.hub.disconnect(client.user)
+        return "bye"
+
+    served = await backend.serve(rpc=log_out)
+    ann = await player(served, channels=["room:A"])
+    assert await ann.ask("rpc", data=1) == {"data": "bye"}
+    assert await ann.closed() == 3503
+
+
 async def test_a_kick_does_not_wait_for_ever(backend):
     served = await backend.serve(kick_wait=0.1)
     ann = await player(served, channels=["room:A"])

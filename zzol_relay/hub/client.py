@@ -18,7 +18,7 @@ import dataclasses
 import functools
 import math
 import time
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from threading import get_ident
 from typing import Any
 
@@ -90,6 +90,8 @@ class Client:
         self.pongs = 0
         # Unix time rather than monotonic time, because it is compared with timestamps from other hubs.
         self.opened_at = time.time()
+        # The tasks of the client's running commands, which its session maintains.
+        self.command_tasks: Collection[asyncio.Task[None]] = ()
         self._limits = limits
         self._loop = OwnerLoop()
         # Hot paths compare thread IDs first, which is cheaper than looking up the running loop.

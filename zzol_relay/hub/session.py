@@ -61,6 +61,7 @@ class Session:
         self._limiter = CommandLimiter(limits, time.monotonic())
         self._running: dict[asyncio.Task[None], tuple[str, str]] = {}
         """The name and channel of each running command, oldest first."""
+        client.command_tasks = self._running
         self._forwarded: dict[Forwarded, str] = {}
         """The channel of each forwarded publication that is waiting for Redis, oldest first."""
         self._awaited: dict[Forwarded, asyncio.Future[None]] = {}

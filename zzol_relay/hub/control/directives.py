@@ -184,11 +184,23 @@ class Directives:
         kept = tuple(keep or ())
         if not all(isinstance(each, str) for each in kept):
             raise ValueError("keep must be a list of clients' ids, which are strings")
-        if kept:
-            # Don't send a Disconnect: hubs running older releases would also close the connections in ``keep``.
-            await self._registry.announce(msgspec.structs.replace(directive, code=code, reason=reason, keep=kept))
+        directive = msgspec.structs.replace(directive, code=code, reason=reason, keep=kept)
+        targets = self._target_clients(directive)
+        # A command that disconnects its own client, such as a logout, must return first, or its reply would be lost.
+        is_own_command = any(asyncio.current_task() in target.command_tasks for target in targets)
+        if targets and not is_own_command:
+            await self._send(directive, self._announce_disconnect)
         else:
-            await self._registry.announce(Disconnect(directive.user or None, directive.client or None, code, reason))
+            await self._announce_disconnect(directive)
+
+    async def _announce_disconnect(self, directive: Directive) -> None:
+        if directive.keep:
+            # Don't send a Disconnect: hubs running older releases would also close the connections in ``keep``.
+            await self._registry.announce(directive)
+        else:
+            user = directive.user or None
+            client = directive.client or None
+            await self._registry.announce(Disconnect(user, client, directive.code, directive.reason, directive.id))
 
     async def refresh(self, user: User | None, client: str | None, expires: float) -> None:
         directive = self._directive("refresh", user, client)
@@ -273,6 +285,7 @@ class Directives:
         if isinstance(directive, Disconnect):
             directive = Directive(
                 "disconnect",
+                id=directive.id,
                 user=directive.user or "",
                 client=directive.client or "",
                 code=directive.code,

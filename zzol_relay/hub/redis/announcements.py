@@ -51,13 +51,15 @@ class _Delay(Struct):
     late_ms: int = 0
 
 
-class Disconnect(Struct, frozen=True):
+class Disconnect(Struct, frozen=True, omit_defaults=True):
     """Asks all hubs to close the connections of a user, or one connection."""
 
     user: str | None
     client: str | None
     code: int
     reason: str
+    id: str = ""
+    """Lets the sending hub recognize its own announcement. Earlier releases ignore this field."""
 
     def __post_init__(self) -> None:
         if not self.user and not self.client:
@@ -71,6 +73,7 @@ class _WrittenDisconnect(Struct):
     client: str | None
     code: int
     reason: str
+    id: str = ""
 
 
 class TableChange(Struct, frozen=True):
@@ -247,7 +250,7 @@ class AnnouncementReader:
         if kind == b"disconnect":
             written = msgspec.json.decode(value, type=_WrittenDisconnect)
             user = None if written.user is None else str(written.user)
-            return Disconnect(user, written.client, written.code, written.reason)
+            return Disconnect(user, written.client, written.code, written.reason, written.id)
         if kind in (b"join", b"leave"):
             info = msgspec.json.decode(value, type=ClientInfo)
             # Ignore current hubs' joins and leaves in the main table: they are duplicates written for legacy hubs.
