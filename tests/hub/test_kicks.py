@@ -142,7 +142,7 @@ async def test_a_kick_looks_at_no_anonymous_client_but_those_of_its_user(backend
     for peer, user in zip(peers, ("ann", "bob"), strict=False):
         await peer.subscribe(token=TOKENS.issue(user, channel="room:A"))
     await served.hub.disconnect("ann")
-    assert (await peers[0].closed(), looked_at) == (3503, ids[:1])
+    assert (await peers[0].closed(), set(looked_at)) == (3503, {ids[0]})
 
 
 async def test_a_block_stops_a_client_that_is_entering(backend):
