@@ -718,8 +718,9 @@ class Hub:
     ) -> None:
         """Close a user's connections, or a single connection, on all servers.
 
-        The clients first receive the events committed before this call. This method may return before the connections
-        close, so later messages can still reach them. To stop the clients from connecting again, use ``Hub.block``.
+        The clients first receive the events committed before this call. This method waits up to a second for this
+        hub's connections to close, unless it runs in one of their commands. Later messages can still reach clients on
+        other servers. To stop the clients from connecting again, use ``Hub.block``.
 
         Args:
             user: The user whose connections to close.
