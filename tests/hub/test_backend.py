@@ -157,6 +157,7 @@ async def test_an_ordinary_stream_gives_what_came_since_the_call_or_the_position
         ({}, [2]),
         ({"offset": offset, "epoch": epoch}, [2, 3]),
         ({"offset": 1, "epoch": "x"}, [4]),
+        ({"offset": 0}, [1, 2, 3, 4, 5]),
     ):
         peer = await served.peer()
         assert (await peer.subscribe())["data"] == "state", position
@@ -164,7 +165,7 @@ async def test_an_ordinary_stream_gives_what_came_since_the_call_or_the_position
     # A client that recovers is checked again, and keeps its own state.
     back = await served.peer(like=peer)
     assert "data" not in await back.subscribe()
-    await back.has(5)
+    await back.has(6)
 
 
 @pytest.mark.extended

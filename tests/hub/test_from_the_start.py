@@ -120,3 +120,15 @@ async def test_a_durable_channel_begins_behind_its_last_deleted_event(backend, d
     assert (reply.get("recovered"), reply.get("offset")) == (False, first - 1)
     backend.record("log:A", 601, send=False)
     await ann.has(*range(first, 602))
+
+
+@pytest.mark.parametrize("channel", ["room:A", "log:A"])
+async def test_the_server_subscribes_a_client_from_what_is_left(backend, redis_client, channel):
+    backend.record(channel, 1, 2, 3)
+    backend.send()
+    redis_client.xtrim(key("A"), maxlen=2, approximate=False)
+    execute(backend.engine, "DELETE FROM zzol_outbox_event WHERE sequence = 1")
+    server = await backend.serve(rules={"room": Rules(history=1), "log": Rules(history=1)})
+    ann = await player(server)
+    await server.hub.subscribe(channel, "ann", since=(0, ""))
+    await ann.has(2, 3)

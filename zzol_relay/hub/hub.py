@@ -782,7 +782,9 @@ class Hub:
                 return since[0], since[1] or now["epoch"]
             return now["offset"], now["epoch"]
 
-        await self._directives.subscribe(channel, user, client, Options(info, data, until or 0.0), position)
+        from_start = bool(since and since[0] == 0 and not since[1])
+        options = Options(info, data, until or 0.0, from_start=from_start)
+        await self._directives.subscribe(channel, user, client, options, position)
 
     async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:
         """Remove a user, or a single connection, from a channel on all servers.

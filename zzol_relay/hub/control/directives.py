@@ -164,6 +164,7 @@ class Directives:
             expires=kept.expires,
             offset=offset,
             epoch=epoch,
+            from_start=options.from_start,
         )
         until = min(time.time() + _DAY_SECONDS, options.expires or math.inf)
         store = functools.partial(self._subscription_table.put, value=msgspec.json.encode(kept), until=until)
@@ -456,7 +457,8 @@ class Directives:
             await connected.wait()
         if not client.connected or directive.user not in ("", client.user):
             return
-        options = Options(directive.info, directive.data.encode() or None, directive.expires, by_directive=True)
+        data = directive.data.encode() or None
+        options = Options(directive.info, data, directive.expires, by_directive=True, from_start=directive.from_start)
         # Fall back to the full channel name if this hub's default stream differs from the sender's.
         name_fits = self._rooms.rules.channel(directive.name) == directive.channel
         name = directive.name if name_fits else directive.channel

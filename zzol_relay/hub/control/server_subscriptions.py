@@ -34,6 +34,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.redis.user_table import UserTable
 from zzol_relay.hub.rooms.rooms import Rooms
+from zzol_relay.hub.rooms.start import DIRECTIVE_FROM_START
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of
 from zzol_relay.hub.wire.connection import Connection, Frames
 from zzol_relay.hub.wire.protocol import Reply, Request, as_json
@@ -64,6 +65,8 @@ class Options(msgspec.Struct, frozen=True, omit_defaults=True):
     expires: float = 0.0
     id: str = ""
     by_directive: bool = False
+    from_start: bool = False
+    """Whether the caller asked for offset 0 without an epoch. Not stored."""
 
     @property
     def has_expired(self) -> bool:
@@ -162,6 +165,7 @@ class ServerSubscriptions:
                 {"push": {"channel": name, "subscribe": {key: result[key] for key in _IN_PUSH if key in result}}}
             )
 
+        request = Request(offset=offset, epoch=epoch, flag=DIRECTIVE_FROM_START if options.from_start else 0)
         backoff = _MIN_BACKOFF_SECONDS
         try:
             async with asyncio.timeout(self._limits.command_timeout) as deadline:
@@ -169,7 +173,7 @@ class ServerSubscriptions:
                     if is_withdrawn() or self._has_ended(client, name, options):
                         return True
                     try:
-                        await self._enter(client, name, options, Request(offset=offset, epoch=epoch), send_reply)
+                        await self._enter(client, name, options, request, send_reply)
                     except _EndedError:
                         return True
                     # A TimeoutError here comes from a callback. Our own deadline arrives as a cancellation instead.

@@ -71,14 +71,14 @@ async def missed_since(
     return page if await room.log.is_intact_after(page.until) else "deleted"
 
 
-async def oldest_position(room: RoomWithLog) -> int:
+async def oldest_position(room: RoomWithLog, *, by_directive: bool = False) -> int:
     """Return the earliest allowed offset with no hole after it: 500, if events 1, 2 and 500 were deleted.
 
     A client that requests all events starts here when ``missed_since`` refuses it. Any new limit on how far back a
     client may go must also be applied here, or such a client would bypass it.
     """
     log = room.log
-    oldest = _min_allowed_offset(room)
+    oldest = 0 if by_directive else _min_allowed_offset(room)
     position = oldest
     while True:
         page = await log.after(position)

@@ -173,6 +173,8 @@ class DurableRoom(Room):
             return data, await durable_recovery.position_of(self, snapshot, asked)
         if joining.from_the_start:
             return {}, await durable_recovery.oldest_position(self)
+        if joining.directive_from_start:
+            return {}, await durable_recovery.oldest_position(self, by_directive=True)
         head = self.log.head
         if joining.has_directive_position:
             request = joining.request

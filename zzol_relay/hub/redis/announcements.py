@@ -106,6 +106,8 @@ class Directive(Struct, frozen=True, omit_defaults=True):
     reason: str = ""
     keep: tuple[str, ...] = ()
     change: TableChange | None = None
+    from_start: bool = False
+    """Whether the caller asked for offset 0 without an epoch. ``epoch`` is still set, for earlier releases."""
 
 
 Announcement = PresenceChange | Disconnect | Directive

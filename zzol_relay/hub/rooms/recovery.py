@@ -121,11 +121,23 @@ async def missed_since(
     return missed
 
 
-async def all_that_is_left(room: RoomWithPast, max_bytes: int, state: StateOrigin) -> Missed:
-    """Return as many of the channel's most recent publications as the limits and ``Rules.history`` allow."""
+async def from_start_by_server(room: RoomWithPast, max_bytes: int) -> Missed:
+    """Return all of the channel's publications, or else the newest ones, for a client that the server starts at 0."""
+    # After Redis data loss, a client that starts from the beginning needs the repaired events too.
+    state = StateOrigin.OWN if await room.shard.first_epoch() else StateOrigin.SEQUENCED
+    missed = await missed_since(room, 0, room.shard.epoch, max_bytes, state, by_directive=True)
+    if missed.complete:
+        return missed
+    return await all_that_is_left(room, max_bytes, state, by_directive=True)
+
+
+async def all_that_is_left(
+    room: RoomWithPast, max_bytes: int, state: StateOrigin, *, by_directive: bool = False
+) -> Missed:
+    """Return as many of the channel's most recent publications as the limits allow. See also ``missed_since``."""
     after, publications = await _full_history(room)
     publications = latest_only(filter_unseen(publications, state, 0) or [])
-    max_count = len(publications) if room.history_size is None else room.history_size
+    max_count = len(publications) if by_directive or room.history_size is None else room.history_size
     kept: list[Publication] = []
     size = 0
     for each in reversed(publications):
@@ -188,6 +200,8 @@ async def after_backend_state(room: RoomWithPast, backend_state: BackendState, m
     Trimmed entries are ignored, because a backend may keep an idle room's position for longer than Redis keeps the
     entry. May raise a temporary ``RefusedError``.
     """
+    if backend_state.offset == 0 and not backend_state.epoch:
+        return await from_start_by_server(room, max_bytes)
     named = None
     if backend_state.offset is not None and parse_epoch(backend_state.epoch)[0] == room.shard.epoch:
         named = entry_id_of(backend_state.offset)

@@ -19,6 +19,8 @@ How = Literal["memory", "stream", "outbox", "fresh", "invalid", "epoch", "trimme
 
 REFUSE_IF_NOT_RECOVERED = 2
 """The subscribe request flag set by clients that load their own state."""
+DIRECTIVE_FROM_START = 1 << 16
+"""The flag of a server-side request for offset 0, if the caller gave no epoch. Ignored in a client's request."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +40,11 @@ class Joining:
     def has_directive_position(self) -> bool:
         """Whether ``Hub.subscribe`` supplied a position, to cover events published while its directive is in flight."""
         return self.member.by_server and bool(self.request.epoch) and not self.request.recover
+
+    @property
+    def directive_from_start(self) -> bool:
+        """Whether ``Hub.subscribe`` was called with offset 0 and no epoch."""
+        return self.has_directive_position and bool(self.request.flag & DIRECTIVE_FROM_START)
 
     @property
     def from_the_start(self) -> bool:

@@ -131,6 +131,8 @@ class StreamRoom(Room):
             # After Redis data loss, a client that starts from the beginning needs the repaired events too.
             state = StateOrigin.SEQUENCED if missed.how == "epoch" else StateOrigin.OWN
             return {}, await recovery.all_that_is_left(self, self._max_missed, state)
+        if joining.directive_from_start:
+            return {}, await recovery.from_start_by_server(self, self._max_missed)
         if joining.has_directive_position:
             request = joining.request
             since = await recovery.missed_since(
