@@ -119,3 +119,20 @@ async def test_a_token_that_is_not_valid_yet_is_refused_for_now(serve, monkeypat
     assert (await peer.subscribe(token=of_channel)).get("temporary")
     clock.time = lambda: now + 20
     assert "epoch" in await peer.subscribe(token=of_channel)
+
+
+@pytest.mark.parametrize("allow", ["room:AB", "room:AB chat", "chat, room:AB,"])
+def test_a_bare_allow_string_opens_only_what_it_names(allow):
+    grant = Grant("ann", allow=allow)
+    assert grant.allows("room:AB")
+    assert not grant.allows("room:A")
+    assert grant.allows("chat:1") is ("chat" in allow)
+
+
+def test_a_bare_allow_string_may_name_a_channel_with_a_space():
+    assert Grant("ann", allow="room:Main Hall").allows("room:Main Hall")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("channels", "expected"), [("room:A", ["room:A"]), ("", [])])
+def test_a_bare_channels_string_is_one_channel(channels, expected):
+    assert list(Grant("ann", channels=channels).channels) == expected

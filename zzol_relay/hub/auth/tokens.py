@@ -82,7 +82,7 @@ class Grant:
     Args:
         user: The user's ID.
         channel: The channel that a subscription token is for. None for a connection token.
-        allow: The channels and whole streams that the user may subscribe to.
+        allow: The channels and whole streams that the user may subscribe to. A string is split on spaces and commas.
         expires: The Unix time at which the grant expires.
         info: Information about the user that other clients can see through presence.
         channels: The channels to which the server subscribes the connection.
@@ -101,6 +101,15 @@ class Grant:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "user", _as_text(self.user))
+        # In a bare string, allows() would match substrings: "room:A" contains "room", which opens the whole stream.
+        allow: object = self.allow
+        if isinstance(allow, str) and allow:
+            # The whole string counts too, because a channel's key may contain spaces and commas.
+            names = dict.fromkeys([*allow.replace(",", " ").split(), allow])
+            object.__setattr__(self, "allow", tuple(names))
+        channels: object = self.channels
+        if isinstance(channels, str) and channels:
+            object.__setattr__(self, "channels", (channels,))
 
     def allows(self, channel: str) -> bool:
         """Return whether ``allow`` contains the channel or its stream."""
