@@ -89,3 +89,9 @@ def test_live_updates_end_when_auth_raises_an_http_exception(visit, status, relo
     auth = mock.Mock(side_effect=[Viewer("bob"), HTTPException(status)])
     _first_update, _, rest = visit(auth=auth, **NO_SECRETS).get("/live").text.partition("\n\n")
     assert rest == ("event: over\ndata: \n\n" if reloads else "")
+
+
+def test_a_bare_hosts_string_is_one_host_name(visit):
+    visitor = visit(no_auth=True, hosts="localhost", **NO_SECRETS)
+    assert visitor.get("/", Host="localhost").status == 200
+    assert visitor.get("/", Host="l").status == 421

@@ -252,3 +252,11 @@ def test_an_entry_without_an_event_id_cannot_be_answered():
     answer = event.reply("room.entered", {"seat": 1}, channel="room:B")
     assert (answer.causation_id, answer.correlation_id, answer.key) == (str(event.event_id), "c", "B")
     assert answer.event_id == event.reply("room.entered").event_id != event.reply("room.full").event_id
+
+
+async def test_a_bare_types_string_is_one_type_and_an_empty_one_accepts_any(relays):
+    asking, answering = relays()
+    async with asking, answering, answering.subscribe("room", Answering(answering)):
+        for types in ("room.entered", ""):
+            answer = await asking.request(ask(1), types=types)
+            assert answer.type == "room.entered"

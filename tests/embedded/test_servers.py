@@ -191,6 +191,10 @@ def test_a_given_directory_is_kept_and_given_options_replace_the_defaults(tmp_pa
         assert query(server.url, "SELECT @@log_bin, @@max_connections") == [(1, 17)]
 
 
+def test_a_bare_options_string_is_one_option():
+    assert DatabaseServer(kind="mariadb", options="max_connections=17")._options == ["--max_connections=17"]
+
+
 def mariadb(directory: Path | None = None, options: list[str] | None = None) -> DatabaseServer:
     return DatabaseServer(directory, kind="mariadb", options=options or ())
 

@@ -14,6 +14,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
+from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError, PausedError, SchemaError
 from zzol_relay.base.log import get_logger
@@ -65,7 +66,7 @@ def make_dashboard(
         access, lifetime=session_lifetime, secret=lambda: site.fetch(operator.parts.secret, "dashboard")
     )  # fmt: skip
     live = Live(Sampler(operator, hour=True).sample)
-    site = Site(operator, sessions, live, payloads=payloads, hidden_types=tuple(hidden_types))
+    site = Site(operator, sessions, live, payloads=payloads, hidden_types=_hidden_patterns(hidden_types))
     login, overview, events, pauses = Login(site), OverviewPages(site), EventPages(site), PausePages(site)
 
     async def failed(request: Request, error: Exception) -> Response:
@@ -108,12 +109,13 @@ def make_dashboard(
         Mount("/static", _Static(packages=[("zzol_relay.dashboard", "static")])),
     ]
     errors = (HTTPException, SQLAlchemyError, SchemaError, ConfigurationError, InvalidEventError, BrokerError)
+    host_names = None if hosts is None else frozenset(each.lower() for each in as_strings(hosts))
     app = Starlette(
         routes=routes,
         middleware=[
             Middleware(SecurityHeaders),
             Middleware(HeadCheck),
-            Middleware(HostCheck, hosts=None if hosts is None else frozenset(each.lower() for each in hosts)),
+            Middleware(HostCheck, hosts=host_names),
             Middleware(RestorePrefix),
             Middleware(ErrorFallback, respond=crashed),
         ],
@@ -121,6 +123,17 @@ def make_dashboard(
     )
     app.state.live = live
     return app
+
+
+def _hidden_patterns(hidden_types: Collection[str]) -> tuple[str, ...]:
+    if not isinstance(hidden_types, str) or not hidden_types:
+        return tuple(hidden_types)
+    _log.warning(
+        "hidden_types is a string instead of a list; if it contains *, the data of every event type is hidden",
+        extra={"fix": f"write hidden_types=[{hidden_types!r}]"},
+    )
+    # Each character is a pattern too, because a deployment may rely on the * in "payment.*" hiding every type.
+    return (hidden_types, *hidden_types)
 
 
 def _refusal_response(refusal: HTTPException) -> Response:

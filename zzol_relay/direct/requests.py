@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
 from zzol_relay.base.background.tasks import start_task, wait_for_event
+from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import (
     BrokerUnavailableError,
@@ -86,7 +87,7 @@ class Requests:
         """Publish ``event`` and wait for its reply. See ``Relay.request``."""
         event = self._complete(event)
         event_id = str(event.event_id)
-        request = _Request(event.stream, reply_stream or event.stream, frozenset(types))
+        request = _Request(event.stream, reply_stream or event.stream, frozenset(as_strings(types)))
         if self._closed:
             raise RequestError(event_id, "the relay has stopped; nothing was written")
         if event_id in self._waiting:

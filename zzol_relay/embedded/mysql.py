@@ -20,6 +20,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
+from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.database import sqlalchemy_versions
 from zzol_relay.base.errors import EmbeddedServiceError
 from zzol_relay.embedded.process import HOST, find_program, output_of, tail
@@ -96,7 +97,7 @@ class DatabaseServer(Server):
         self.kind: Kind = self._program.kind
         self.version = self._program.version
         self.name = f"{_PRODUCT[self.kind]} {self.version}"
-        self._options = [f"--{option.removeprefix('--')}" for option in options]
+        self._options = [f"--{option.removeprefix('--')}" for option in as_strings(options)]
         self._password = secrets.token_urlsafe(18)
         self._last_error = ""
 

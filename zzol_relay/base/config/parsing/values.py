@@ -10,7 +10,7 @@ import datetime
 import difflib
 import re
 import reprlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from decimal import Decimal
 from types import NoneType, UnionType
@@ -247,3 +247,10 @@ def _word(value: object) -> str:
 
 def _shown(value: object) -> str:
     return "an empty value" if value == "" else reprlib.repr(mask_value(value) if isinstance(value, str) else value)
+
+
+def as_strings(given: Iterable[str]) -> tuple[str, ...]:
+    """Convert a collection of strings to a tuple. A bare string is one item, unless it is empty."""
+    if isinstance(given, str) and given:
+        return (given,)
+    return tuple(given)
