@@ -191,3 +191,42 @@ def test_a_long_circular_chain_keeps_the_outer_frames_and_the_origin_of_each_cau
     assert chained.startswith(alone)
     assert len(chained) <= MAX_TRACEBACK
     assert chained.count("in look_up") == 6
+
+
+@pytest.mark.parametrize(
+    "value", ["kim", "o'kim' or 'kim", 'a"kim\nkim', "kim Duplicate entry 'kim", "kim" * 900], ids=len
+)
+@pytest.mark.parametrize(
+    ("number", "message"),
+    [
+        (1062, "Doppelter Eintrag '{}' für Schlüssel 'mail'"),
+        (1062, "중복된 입력 값 '{}': key 1"),
+        (1586, "'{}' は索引 'mail' で重複しています。"),
+        (1064, "Fehler in der SQL-Syntax bei '{}' in Zeile 1"),
+        (1292, "Falscher DOUBLE-Wert gekürzt: '{}'"),
+        (1366, "Falscher integer-Wert: '{}' für Feld 'n' in Zeile 1"),
+        (1411, "Falscher datetime-Wert: '{}' für Funktion str_to_date"),
+        (1525, "Falscher DATE-Wert: '{}'"),
+    ],
+)
+def test_a_translated_database_error_hides_its_value(number, message, value):
+    error = Exception(number, message.format(value))
+    for each in (error, RuntimeError(f"rolled back after {error!r}")):
+        text = report_error(each).text
+        assert "kim" not in text
+        assert str(number) in text
+
+
+@pytest.mark.parametrize(
+    ("number", "message"),
+    [
+        (1062, "Doppelter Eintrag '{}' für Schlüssel 'account.mail'"),
+        (1062, "Duplicate entry '{}' for key 'mail'"),
+        (1366, "Incorrect integer value: '{}' for column 'n' at row 1"),
+        (1064, "the right syntax to use near '{}' at line 1"),
+        (1054, "Unbekanntes Tabellenfeld 'n' in field list"),
+    ],
+)
+def test_a_database_error_keeps_the_names_around_its_value(number, message):
+    text = report_error(Exception(number, message.format("o'kim"))).text
+    assert text == f"Exception: {(number, message.format('<data>'))}"

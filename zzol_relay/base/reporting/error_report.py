@@ -36,6 +36,23 @@ _QUOTED_BY_DATABASE = re.compile(
 
 Redacting the event's data isn't enough, because the handler may have transformed the value or read it from a table.
 """
+_QUOTED_IN_TRANSLATION = re.compile(
+    r"""
+    (?P<before>
+        \( (?: (?P<duplicate>1062|1586) | 1064|1292|1366|1411|1525 ) ,\ \\?['"]
+        (?! [^']* (?:Duplicate\ entry|\ value:|\ near) \ \\*' )   # English is left to _QUOTED_BY_DATABASE.
+        [^']*?
+    ) \\?'
+    (?(duplicate) (?: .*' (?= [^']+ '[\w.]+\\?' ['"]\)$ ) | .* )  # Keep the key's name if it ends the message.
+    | .* )
+    """,
+    re.VERBOSE,
+)
+"""Matches the same values by error number, because ``lc_messages`` translates the words around them.
+
+The number is read from the text, since other exceptions quote the driver's. A value may contain quotes, so its end is
+unknown, and the match extends to the end of the line.
+"""
 _QUERY_VALUE = re.compile(
     r"""
     ( [?&] [^\s"?&=]+ =                 # A name. The host is optional, because urllib3 quotes only the path.
@@ -136,7 +153,8 @@ def redacted_message(error: BaseException, *data: object) -> str:
 
     The given event ``data``, values quoted by the database, and URL query values are redacted.
     """
-    message = _QUOTED_BY_DATABASE.sub(rf"\1'{HIDDEN}'", _first_line(error))
+    message = _QUOTED_IN_TRANSLATION.sub(rf"\g<before>'{HIDDEN}'", _first_line(error))
+    message = _QUOTED_BY_DATABASE.sub(rf"\1'{HIDDEN}'", message)
     for of_one_event in data:
         message = redact_data(of_one_event, message)
     message = _without_query_values(message)
