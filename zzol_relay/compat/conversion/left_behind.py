@@ -21,7 +21,7 @@ from zzol_relay.base.errors import BrokerError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.base.redis.keys import is_prerelease_shard, logical_stream
-from zzol_relay.base.reporting.masking import mask_url
+from zzol_relay.base.reporting.masking import mask_value
 from zzol_relay.base.requirements.server_requirements import Check
 from zzol_relay.compat.conversion.old_entries import as_today
 from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
@@ -127,7 +127,8 @@ def _redis(settings: Settings) -> Iterator[RedisLink]:
             yield redis
     except BrokerError as error:
         raise type(error)(
-            f"the old entries cannot be read from Redis at {mask_url(settings.redis_url)} ({error.__cause__ or error})."
+            f"the old entries cannot be read from Redis at {mask_value(settings.redis_url)}"
+            f" ({error.__cause__ or error})."
             " Run it again with the URL of that Redis, as a user who may run all commands"
         ) from error
 

@@ -19,7 +19,7 @@ from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import describe, error_code
 from zzol_relay.base.redis.connections.redis_py_versions import get_connection
-from zzol_relay.base.reporting.masking import mask_url
+from zzol_relay.base.reporting.masking import mask_value
 
 Command = tuple[Any, ...]
 
@@ -114,7 +114,7 @@ def open_redis(settings: Settings) -> Iterator[RedisLink]:
         kind = BrokerError if error_code(error) else BrokerUnavailableError
         raise kind(
             "the tables of 676a3a6 are converted together with their streams, and Redis at"
-            f" {mask_url(settings.redis_url)} fails ({describe(error)}). Migrate again with the URL of that version's"
+            f" {mask_value(settings.redis_url)} fails ({describe(error)}). Migrate again with the URL of that version's"
             " Redis (--redis-url, ZZOL_REDIS_URL, or redis_url= in Python), as a user who may run all commands"
         ) from error
     finally:

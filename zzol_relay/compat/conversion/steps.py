@@ -18,7 +18,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.early.old_settings import OLD_ROOMS
 from zzol_relay.base.errors import SchemaError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.masking import mask_url
+from zzol_relay.base.reporting.masking import mask_value
 from zzol_relay.compat.conversion.formats import Name, Shard
 from zzol_relay.compat.conversion.memories import move_event_ids, move_sequences
 from zzol_relay.compat.conversion.redis_link import RedisLink, open_redis
@@ -130,7 +130,9 @@ class _Conversion:
         old = {name for name, each in found.items() if each.was_old}
         if old & named if named else old:
             return
-        nothing = f"Redis at {mask_url(self.settings.redis_url)} has no stream of these tables under {_names(prefixes)}"
+        nothing = (
+            f"Redis at {mask_value(self.settings.redis_url)} has no stream of these tables under {_names(prefixes)}"
+        )
         if not empty_redis and self.tables.were_used():
             raise SchemaError(
                 f"the tables of 676a3a6 are converted together with their streams, but {nothing}. Migrate again with"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import threading
 import time
@@ -19,7 +20,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.fences import Fences
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.base.reporting.masking import mask_url, mask_value
+from zzol_relay.base.reporting.masking import mask_value
 from zzol_relay.recovery.failover.redis.counters import OriginCounters, RedisId
 from zzol_relay.recovery.failover.sql.store import DatabaseState, NamedRedis, TimelineStore
 from zzol_relay.recovery.failover.timeline import short_hash
@@ -28,6 +29,8 @@ from zzol_relay.recovery.moves.redis_choice import Outages, RedisUser, may_take_
 _log = get_logger("zzol_relay")
 
 _MAX_RETIRED_SERVERS = 16
+_ADDRESS_PASSWORD = re.compile(r"(://[^:/?#@\s]*:)[^\s'\"]*@")
+_ADDRESS_QUERY_PASSWORD = re.compile(r"([?&,;][\w-]*(?:pass(?:word|wd)|pwd)=)[^&\s'\"]*", re.IGNORECASE)
 
 
 class CurrentRedis:
@@ -262,7 +265,10 @@ def is_another_redis(database: Database, redis: Servers, settings: Settings, pro
 
 
 def _address_of(settings: Settings) -> str:
-    return short_hash(mask_url(settings.redis_url))
+    """Hash the Redis URL. All releases must store the same hash, so this doesn't depend on ``mask_url``."""
+    url = _ADDRESS_PASSWORD.sub(r"\1***@", settings.redis_url)
+    url = _ADDRESS_QUERY_PASSWORD.sub(r"\1***", url)
+    return short_hash(url)
 
 
 def _redis_of(process: Instance, named: NamedRedis) -> str:
