@@ -337,7 +337,10 @@ class Directives:
         The sending hub couldn't remove the subscription, because it didn't know the user.
         """
         member = client.members.get(channel)
-        if member is not None and member.by_server:
+        queue = self._queues.get(client, {}).get(channel)
+        # A subscribe may still be waiting: for a seat or a snapshot, or for an earlier removal to finish.
+        is_joining = queue is not None and (member is None or any(each.action == "subscribe" for each in queue.waiting))
+        if is_joining or (member is not None and member.by_server):
             self._subscription_table.end(
                 client.user, channel, stored_before=self._subscription_table.changed_at(client.user, channel) + 1
             )
