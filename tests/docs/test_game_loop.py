@@ -362,6 +362,19 @@ async def test_a_save_that_returns_a_coroutine_announces_no_result(start, engine
     assert column(engine, "SELECT event_type FROM zzol_outbox_event") == []
 
 
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="eager tasks need Python 3.12")
+async def test_an_eager_save_that_fails_at_once_frees_its_slot(start, monkeypatch):
+    async def fail(*arguments):
+        raise RuntimeError("can't start new thread")
+
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    loop, _ = await start(step=lambda count, inputs: SECRET)
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "to_thread", fail)
+        await loop.open("A", Count())
+        await until(lambda: any(own.has_tried_saving for own in loop._own.values()) and not loop._saves)
+
+
 async def test_failing_saves_are_logged_once_with_their_cause(start, engine, caplog):
     execute(engine, "DROP TABLE result")
     loop, _ = await start(step=lambda count, inputs: SECRET)

@@ -406,6 +406,7 @@ class GameLoop(Generic[State, Input]):
             # If the save fails, the lease expires and the next owner tries again.
             own.has_tried_saving = True
             self._saves[key] = asyncio.create_task(self._save(key, room))
+            self._saves[key].add_done_callback(lambda _: self._saves.pop(key))
 
     def _schedule_claim(self, key: str, room: Room) -> None:
         delay = random.uniform(0, CLAIM_JITTER_SECONDS)
@@ -486,8 +487,6 @@ class GameLoop(Generic[State, Input]):
             # The message can't quote the state, which save never sees. Leave out SQLAlchemy's parameter list.
             cause = error.orig if isinstance(error, StatementError) else error
             self._log.failure("saving the result", key, error, cause)
-        finally:
-            del self._saves[key]
 
     def _commit_result(self, key: str, room: Room) -> None:
         """Save a match's result only once, relying on the outbox to reject a second event with the match's ID."""
