@@ -5,6 +5,7 @@ import json
 import random
 from types import SimpleNamespace
 
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.hub import Client, Limits, Member
 from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.rooms.publication import publication_of
@@ -141,7 +142,7 @@ async def test_a_client_that_is_removed_from_a_busy_room_waits_for_no_later_even
             await asyncio.sleep(0)
 
     send(big, 0)
-    sending = asyncio.create_task(keep_sending())
+    sending = start_task(keep_sending())
     await send_last_events(None, crowd[-1], [], timeout=60)
     sending.cancel()
     assert data_of(crowd[-1]) == [0]

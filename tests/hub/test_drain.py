@@ -5,6 +5,7 @@ import signal
 
 from tests.hub.wires import Wire
 from tests.support.waiting import until
+from zzol_relay.base.background.tasks import start_task
 from zzol_relay.hub import CloseCode
 
 
@@ -49,7 +50,7 @@ async def test_a_repeated_signal_reaches_the_servers_handler_once(serve):
 async def test_a_drain_pauses_after_every_batch(serve, connect):
     server = await serve()
     wires = await connect(server, list("abcdefg"))
-    draining = asyncio.create_task(server.hub.drain(60, batch=2, pause=0.001))
+    draining = start_task(server.hub.drain(60, batch=2, pause=0.001))
     closed_counts = set()
     while not draining.done():
         closed_counts.add(sum(bool(wire.closed) for wire in wires))

@@ -1,12 +1,13 @@
 """Background tasks end for sure, even if a library swallows their cancellation."""
 
 import asyncio
+import inspect
 
 import pytest
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from tests.support.waiting import MAX_WAIT
-from zzol_relay.base.background.tasks import TaskSet, end_tasks, wait_for_event
+from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task, wait_for_event
 from zzol_relay.core.telemetry import TelemetryEvent
 from zzol_relay.direct.circuit_breaker import DirectCircuitBreaker
 
@@ -83,3 +84,36 @@ async def test_a_wait_ends_with_its_time_or_with_the_event():
         asyncio.get_running_loop().call_soon(event.set)
         await wait_for_event(event, None)
     assert event.is_set()
+
+
+def tracing_factory(loop, coroutine, **options):
+    return asyncio.Task(coroutine, loop=loop, **options)
+
+
+TASK_FACTORIES = [None, tracing_factory]
+if hasattr(asyncio, "eager_task_factory"):
+    TASK_FACTORIES.append(asyncio.eager_task_factory)
+
+
+@pytest.mark.parametrize("factory", TASK_FACTORIES)
+async def test_a_task_begins_on_the_next_loop_iteration_under_its_own_name(factory):
+    asyncio.get_running_loop().set_task_factory(factory)
+
+    async def work():
+        return asyncio.current_task().get_name()
+
+    task = start_task(work(), name="ours")
+    assert not task.done()
+    assert task.get_coro().__qualname__ == work.__qualname__
+    await asyncio.sleep(0)
+    assert task.result() == "ours"
+
+
+@pytest.mark.parametrize("factory", TASK_FACTORIES)
+async def test_a_task_that_is_canceled_before_it_begins_closes_its_coroutine(factory):
+    asyncio.get_running_loop().set_task_factory(factory)
+    work = asyncio.Event().wait()
+
+    await end_tasks([start_task(work)])
+
+    assert inspect.getcoroutinestate(work) == inspect.CORO_CLOSED
