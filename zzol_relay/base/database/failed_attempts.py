@@ -17,6 +17,7 @@ from sqlalchemy import ColumnElement, Connection, and_, bindparam, or_, select, 
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.by_key import update_by_key
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
@@ -251,7 +252,9 @@ class FailedAttempts:
 
     def end(self, connection: Connection, consumer: str, event_id: uuid.UUID) -> None:
         """Mark an event's retries as ended. This is needed when they end without writing a new inbox outcome."""
-        connection.execute(update(self._t).filter_by(consumer=consumer, event_id=event_id.bytes).values(status=ENDED))
+        bytes_safe(connection).execute(
+            update(self._t).filter_by(consumer=consumer, event_id=event_id.bytes).values(status=ENDED)
+        )
 
     def due(self, consumer: str, event_ids: Collection[uuid.UUID]) -> set[uuid.UUID]:
         """Return the events whose next attempt is due. An operator can end a backoff early."""

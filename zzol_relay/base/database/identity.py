@@ -8,6 +8,7 @@ from contextlib import suppress
 from sqlalchemy import Connection, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.tables import Tables
 
@@ -44,7 +45,7 @@ def assign_deployment_id(connection: Connection, tables: Tables) -> None:
     The insert fails if the user has only migration privileges. In that case, the first relay process assigns the ID.
     """
     with suppress(DBAPIError):
-        connection.execute(tables.lease.insert().values(name=DEPLOYMENT, holder=secrets.token_bytes(16)))
+        bytes_safe(connection).execute(tables.lease.insert().values(name=DEPLOYMENT, holder=secrets.token_bytes(16)))
 
 
 def read_processes(database: Database) -> set[str]:

@@ -17,6 +17,7 @@ from sqlalchemy import Column, Connection, MetaData, Select, String, Table, and_
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.dialect import ascii_name, blob, seconds_since
 from zzol_relay.base.database.early_tables import EARLY
 from zzol_relay.base.database.tables import Tables
@@ -190,7 +191,7 @@ class TableConversion:
             done, after = done + len(rows), [rows[-1][column.name] for column in old.primary_key]
             values = [{**{column: row[column] for column in kept}, **convert(row)} for row in rows]
             with self._transaction():
-                self._connection.execute(copy.insert(), values)
+                bytes_safe(self._connection).execute(copy.insert(), values)
                 self._note(name, (done, after))
             progress(done, total)
 
@@ -201,7 +202,7 @@ class TableConversion:
             for table, rows in ((self._today.layout, layouts), (self._today.shard, shards)):
                 self._connection.execute(table.delete())
                 if rows:
-                    self._connection.execute(table.insert(), [dict(row) for row in rows])
+                    bytes_safe(self._connection).execute(table.insert(), [dict(row) for row in rows])
 
     def switch(self) -> None:
         """Give the copies their real names."""
@@ -249,7 +250,9 @@ class TableConversion:
 
     def _note(self, name: str, value: Any) -> None:
         self._connection.execute(self._notes.delete().where(self._notes.c.name == name))
-        self._connection.execute(self._notes.insert().values(name=name, value=msgspec.msgpack.encode(value)))
+        bytes_safe(self._connection).execute(
+            self._notes.insert().values(name=name, value=msgspec.msgpack.encode(value))
+        )
 
     def _rename(self, names: Mapping[str, str]) -> None:
         if self.is_sqlite:
@@ -271,7 +274,7 @@ class TableConversion:
 
     def _read(self, statement: Select[Any]) -> Sequence[Any]:
         with self._transaction():
-            return self._connection.execute(statement).all()
+            return bytes_safe(self._connection).execute(statement).all()
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:

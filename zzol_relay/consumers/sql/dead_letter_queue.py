@@ -28,6 +28,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
@@ -215,7 +216,7 @@ class DeadLetterQueue:
             entry_id = entry_id.replace("-", "-0")
         try:
             with connection.begin_nested():
-                connection.execute(
+                bytes_safe(connection).execute(
                     self._t.insert().values(
                         consumer=consumer,
                         stream_key=stream_key,

@@ -18,6 +18,7 @@ from datetime import datetime
 
 from sqlalchemy import Connection, Table
 
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.base.database.tables import Tables
 
@@ -66,7 +67,8 @@ def lock_if_next(
         " FOR UPDATE NOWAIT ON DUPLICATE KEY UPDATE updated_at = %s"
     )
     values = (consumer, lane, at, *is_next.values, at, round(_MAX_CLOCK_ERROR_SECONDS * 1e6), *condition.values, at)
-    return connection.exec_driver_sql(statement, values).rowcount == (_INSERTED if sequence == 1 else _UPDATED)
+    reply = bytes_safe(connection).exec_driver_sql(statement, values)
+    return reply.rowcount == (_INSERTED if sequence == 1 else _UPDATED)
 
 
 def qualified_name(connection: Connection, table: Table) -> str:

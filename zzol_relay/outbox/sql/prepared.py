@@ -8,6 +8,8 @@ from typing import Any
 
 from sqlalchemy import BindParameter, Connection, CursorResult, Dialect, bindparam
 
+from zzol_relay.base.database.connections.binary_values import bytes_safe
+
 IDS: BindParameter[int] = bindparam("ids", expanding=True, literal_execute=True)
 """The parameter for ``id.in_(IDS)``. Its value must be a non-empty list of row IDs."""
 _IDS_IN_TEXT = "__[POSTCOMPILE_ids]"
@@ -37,9 +39,9 @@ class PreparedSql:
         if IDS.key in parameters:
             text = text.replace(_IDS_IN_TEXT, ",".join(map(str, parameters.pop(IDS.key))))
         if positions is None:
-            return connection.exec_driver_sql(prefix + text, parameters)
+            return bytes_safe(connection).exec_driver_sql(prefix + text, parameters)
         ordered = tuple([parameters[name] for name in positions if name != IDS.key])
-        return connection.exec_driver_sql(prefix + text, ordered)
+        return bytes_safe(connection).exec_driver_sql(prefix + text, ordered)
 
     def insert_all(self, connection: Connection, rows: Sequence[dict[str, Any]]) -> CursorResult[*tuple[Any, ...]]:
         """Expand this single-row INSERT to insert all ``rows`` in one statement. Not supported on SQLite."""
@@ -49,7 +51,7 @@ class PreparedSql:
             positions = _NAMED.findall(one_row)
             one_row = _NAMED.sub("%s", one_row)
         ordered = tuple(row[name] if name in row else constants[name] for row in rows for name in positions)
-        return connection.exec_driver_sql(f"{head} VALUES {', '.join([one_row] * len(rows))}", ordered)
+        return bytes_safe(connection).exec_driver_sql(f"{head} VALUES {', '.join([one_row] * len(rows))}", ordered)
 
     def _compile(self, dialect: Dialect, values: dict[str, Any]) -> tuple[str, dict[str, Any], Sequence[str] | None]:
         key = (dialect.name, dialect.driver)

@@ -22,6 +22,7 @@ from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.by_key import MAX_KEYS
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
@@ -48,7 +49,7 @@ class StagingStore:
 
     def refuse_known(self, connection: Connection, event_id: uuid.UUID) -> None:
         """Raise ``InvalidEventError`` now if the event ID is already in the outbox, rather than at the commit."""
-        if connection.execute(self._in_outbox, {"given": event_id.bytes}).first() is not None:
+        if bytes_safe(connection).execute(self._in_outbox, {"given": event_id.bytes}).first() is not None:
             raise repeated_id(event_id, IN_OUTBOX)
 
     def add(self, connection: Connection, row: OutgoingEvent) -> int:
