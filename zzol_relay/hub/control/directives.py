@@ -377,6 +377,10 @@ class Directives:
         return self._closing[client]
 
     def _enqueue_subscribe(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
+        if self._blocks.get(client.user, directive.channel):
+            # Refuse now. In the queue, the subscribe could outlast the block, and then deliver events from during it.
+            self._observe(HubRefused("permission_denied"))
+            return None
         task = self._enqueue(client, directive)
         subscription = self._subscriptions.stored_options(directive.user, directive.channel)
         if task is not None and subscription is not None and not directive.client:
