@@ -83,6 +83,43 @@ async def test_a_command_that_disconnects_its_own_client_is_answered(backend):
     assert await ann.closed() == 3503
 
 
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_a_command_that_disconnects_its_own_client_in_another_task_is_answered(backend, in_thread):
+    loop = asyncio.get_running_loop()
+
+    async def log_out(client, method, data):
+        disconnect = served.hub.disconnect(client.user)
+        if in_thread:
+            await asyncio.to_thread(lambda: asyncio.run_coroutine_threadsafe(disconnect, loop).result())
+        else:
+            await asyncio.gather(disconnect)
+        return "bye"
+
+    served = await backend.serve(rpc=log_out, kick_wait=2)
+    ann = await player(served, channels=["room:A"])
+    # The connection stays open until this event has arrived, so the reply doesn't race with the close.
+    backend.record("room:A", "last", send=False)
+    assert await ann.ask("rpc", data=1) == {"data": "bye"}
+    backend.send()
+    assert (await ann.closed(), ann.data) == (3503, ["last"])
+
+
+async def test_a_task_that_outlives_its_command_waits_for_a_disconnect(backend):
+    answered, tasks = asyncio.Event(), []
+
+    async def kick_later():
+        await answered.wait()
+        await served.hub.disconnect("ann")
+        served.hub.send("room:A", "too late")
+
+    served = await backend.serve(rpc=lambda *arguments: tasks.append(asyncio.create_task(kick_later())))
+    ann = await player(served, channels=["room:A"])
+    await ann.ask("rpc", data=1)
+    answered.set()
+    await asyncio.gather(*tasks)
+    assert (await ann.closed(), ann.data) == (3503, [])
+
+
 async def test_a_kick_does_not_wait_for_ever(backend):
     served = await backend.serve(kick_wait=0.1)
     ann = await player(served, channels=["room:A"])

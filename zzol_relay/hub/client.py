@@ -18,7 +18,9 @@ import dataclasses
 import functools
 import math
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
+from contextvars import ContextVar
 from threading import get_ident
 from typing import Any
 
@@ -48,6 +50,9 @@ _NO_HEADERS: Mapping[str, str] = {}
 _NO_RULES = Rules()
 
 Identify = Callable[["Client"], Awaitable[Grant]]
+
+current_command: ContextVar[weakref.ref[asyncio.Task[Any]] | None] = ContextVar("zzol_relay_command", default=None)
+"""The task of the command that runs this code, or that started its task. Weak, because a task owns its context."""
 
 
 @with_old_names  # compat

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -19,7 +20,7 @@ from zzol_relay.base.background.user_code import CALLBACK_ERRORS, owned
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
-from zzol_relay.hub.client import Client, wait_to_leave
+from zzol_relay.hub.client import Client, current_command, wait_to_leave
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.control.server_subscriptions import ConnectContinuation
 from zzol_relay.hub.forwarding import Forwarded
@@ -327,6 +328,9 @@ class Session:
         if name == "publish" and self._commands.forwards(request.channel):
             await self._forward_and_wait(id_, request, timeout.when() or 0.0)
             return
+        task = asyncio.current_task()
+        assert task is not None
+        current_command.set(weakref.ref(task))
         try:
             async with timeout:
                 execute = getattr(self._commands, name)

@@ -24,7 +24,7 @@ from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.background.user_code import raise_if_cancelled
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
-from zzol_relay.hub.client import Client, Member
+from zzol_relay.hub.client import Client, Member, current_command
 from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.hub.control.unconfirmed import RECORD_ACTION, Unconfirmed, UnconfirmedRecord
@@ -188,7 +188,10 @@ class Directives:
         directive = msgspec.structs.replace(directive, code=code, reason=reason, keep=kept)
         targets = self._target_clients(directive)
         # A command that disconnects its own client, such as a logout, must return first, or its reply would be lost.
-        is_own_command = any(asyncio.current_task() in target.command_tasks for target in targets)
+        # The command may call us from a child task, as asyncio.gather() does.
+        inherited = current_command.get()
+        command = asyncio.current_task() if inherited is None else inherited()
+        is_own_command = any(command in target.command_tasks for target in targets)
         if targets and not is_own_command:
             await self._send(directive, self._announce_disconnect)
         else:
