@@ -4,9 +4,10 @@ import functools
 
 import pytest
 
-from zzol_relay import Relay, Stream
+from zzol_relay import Relay, Stream, migrate
 from zzol_relay.hub import Forward
 from zzol_relay.migrations import include_name
+from zzol_relay.reshard.resharding import Resharding
 from zzol_relay.testing import RecordedEvents
 
 
@@ -78,3 +79,14 @@ def test_awaited_callbacks_and_plain_wrappers_cause_no_warning(relay, caplog):
     relay.subscribe("room", on_loss=functools.wraps(callback)(lambda loss: None))
 
     assert warnings_in(caplog) == []
+
+
+def test_an_async_progress_callback_of_a_reshard_is_reported(relay, caplog, monkeypatch, tmp_path):
+    async def report(line):
+        pass
+
+    monkeypatch.setattr(Resharding, "run", lambda self: None)
+    migrate(f"sqlite:///{tmp_path}/app.db")
+    relay.reshard("room", 2, progress=report)
+
+    assert warnings_in(caplog) == [("progress", f"{__name__}.{report.__qualname__}")]
