@@ -157,7 +157,7 @@ async def test_an_ordinary_stream_gives_what_came_since_the_call_or_the_position
         ({}, [2]),
         ({"offset": offset, "epoch": epoch}, [2, 3]),
         ({"offset": 1, "epoch": "x"}, [4]),
-        ({"offset": 0}, [1, 2, 3, 4, 5]),
+        ({"offset": 0}, [5]),
     ):
         peer = await served.peer()
         assert (await peer.subscribe())["data"] == "state", position
@@ -166,6 +166,21 @@ async def test_an_ordinary_stream_gives_what_came_since_the_call_or_the_position
     back = await served.peer(like=peer)
     assert "data" not in await back.subscribe()
     await back.has(6)
+
+
+@pytest.mark.parametrize(("history", "follows"), [(None, [1, 2, 3]), (1, [3])])
+async def test_offset_0_without_a_state_gives_what_the_history_rule_allows(site, start, redis_client, history, follows):
+    served = await start("subscribe", room={"history": history})
+    first = await served.peer("A")
+    add(redis_client, "A", 1, 2, 3)
+    await first.has(1, 2, 3)
+
+    async def from_the_start(request):
+        return {"result": {"offset": 0}}
+
+    site.answers["subscribe"] = from_the_start
+    peer = await served.peer("A")
+    await peer.has(*follows)
 
 
 @pytest.mark.extended

@@ -121,14 +121,14 @@ async def missed_since(
     return missed
 
 
-async def from_start_by_server(room: RoomWithPast, max_bytes: int) -> Missed:
+async def from_start_by_server(room: RoomWithPast, max_bytes: int, *, by_directive: bool) -> Missed:
     """Return all of the channel's publications, or else the newest ones, for a client that the server starts at 0."""
     # After Redis data loss, a client that starts from the beginning needs the repaired events too.
     state = StateOrigin.OWN if await room.shard.first_epoch() else StateOrigin.SEQUENCED
-    missed = await missed_since(room, 0, room.shard.epoch, max_bytes, state, by_directive=True)
+    missed = await missed_since(room, 0, room.shard.epoch, max_bytes, state, by_directive=by_directive)
     if missed.complete:
         return missed
-    return await all_that_is_left(room, max_bytes, state, by_directive=True)
+    return await all_that_is_left(room, max_bytes, state, by_directive=by_directive)
 
 
 async def all_that_is_left(
@@ -200,8 +200,9 @@ async def after_backend_state(room: RoomWithPast, backend_state: BackendState, m
     Trimmed entries are ignored, because a backend may keep an idle room's position for longer than Redis keeps the
     entry. May raise a temporary ``RefusedError``.
     """
-    if backend_state.offset == 0 and not backend_state.epoch:
-        return await from_start_by_server(room, max_bytes)
+    # Some languages send 0 for an offset that was never set, so 0 must not replay the events that a state includes.
+    if backend_state.offset == 0 and not backend_state.epoch and not backend_state.reply_fields:
+        return await from_start_by_server(room, max_bytes, by_directive=False)
     named = None
     if backend_state.offset is not None and parse_epoch(backend_state.epoch)[0] == room.shard.epoch:
         named = entry_id_of(backend_state.offset)

@@ -132,7 +132,7 @@ class StreamRoom(Room):
             state = StateOrigin.SEQUENCED if missed.how == "epoch" else StateOrigin.OWN
             return {}, await recovery.all_that_is_left(self, self._max_missed, state)
         if joining.directive_from_start:
-            return {}, await recovery.from_start_by_server(self, self._max_missed)
+            return {}, await recovery.from_start_by_server(self, self._max_missed, by_directive=True)
         if joining.has_directive_position:
             request = joining.request
             since = await recovery.missed_since(
