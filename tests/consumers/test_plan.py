@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 
 from tests.support.consumers import KEY, ORDERS, write
-from zzol_relay import Settings
 from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.redis.group import Group, Received
+from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.inbox import LaneProgress
 from zzol_relay.consumers.transactions.plan import Arrival, Step, plan
 
@@ -47,14 +46,12 @@ def test_sorting_leaves_unnumbered_events_in_place():
     assert [step.event.sequence or step.event.type for step in planned] == [1, "tap", 2, "bid", 3]
 
 
-@pytest.mark.parametrize("on_gap", ["apply", "wait"])
 @pytest.mark.parametrize("middle", [{}, {"type": "ignored"}, {"replay": 1}], ids=["live", "ignored", "replayed"])
-def test_numbers_that_the_application_skipped_are_no_gap(on_gap, middle):
+def test_numbers_that_the_application_skipped_are_no_gap(middle):
     planned = steps(
         arrival(sequence=10, prevsequence=0),
         arrival(sequence=20, prevsequence=10, **middle),
         arrival(sequence=30, prevsequence=20),
-        on_gap=on_gap,
         types=frozenset({"paid"}),
     )
     assert [(step.checkpoint, step.event.gap) for step in planned] == [(10, False), (20, False), (30, False)]
@@ -91,15 +88,9 @@ def test_prevsequence_does_not_apply_after_an_event_that_bypassed_the_outbox(pre
 
 
 @pytest.mark.parametrize("types", [None, frozenset({"other"})])
-def test_skipped_numbers_are_awaited_once_the_shard_has_had_a_numbered_direct_event(types):
-    group = Group(Settings(), KEY, "billing")
+def test_a_skipped_number_is_awaited_because_a_direct_event_may_have_it(types):
+    recorded = arrival(sequence=3, prevsequence=1)
+    assert steps(recorded, checkpoint=1, on_gap="wait", types=types)[0].decision == "wait"
 
-    def waits(**fields):
-        sent = arrival(**fields)
-        raw = [part for name, value in sent.received.entry.fields.items() for part in (name.encode(), value)]
-        read = sent._replace(received=group._received("1-0", raw))
-        return steps(read, checkpoint=1, on_gap="wait", types=types)[0].decision == "wait"
-
-    assert not waits(sequence=3, prevsequence=1)
-    assert not waits(sequence=2, subject="orders:B")
-    assert waits(sequence=3, prevsequence=1)
+    (step,) = steps(recorded._replace(gap_timed_out=True), checkpoint=1, on_gap="wait", types=types)
+    assert (step.checkpoint, step.event.gap) == (3, False)

@@ -19,7 +19,7 @@ from zzol_relay.base.database.connections.outage_tracker import Connectivity
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.connections.errors import error_code
-from zzol_relay.base.redis.entry import Entry, is_numbered_direct
+from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.epochs import epoch_command
 from zzol_relay.base.redis.formats import format_command
 from zzol_relay.base.redis.info import STREAM_STATE, GroupLag, group_infos, group_lag, member_infos
@@ -99,8 +99,6 @@ class Received:
     """Set if the entry was finished without a handler call because of its version. ``Group.ack`` counts these."""
     was_tried_here: bool = dataclasses.field(default=False, compare=False)
     """Whether this process has already tried the entry, in which case it has also waited out the backoff."""
-    follows_numbered_direct: bool = dataclasses.field(default=False, compare=False)
-    """Whether this process has read a direct event with a sequence number from the same shard."""
 
     @property
     def needs_counting(self) -> bool:
@@ -157,7 +155,6 @@ class Group:
         self.member = ""
         self._shard_generation = ""
         self._rewinds = 0
-        self._has_numbered_direct = False
         self._lease_ms = round(settings.consumer_lease * 1000)
         # Blocking reads tie up their connection, so they get a dedicated one.
         self._blocking_client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
@@ -449,17 +446,7 @@ class Group:
     def _received(self, id_: bytes | str, fields: Any, counted: int = 1, more: int = 0) -> Received:
         text = id_ if isinstance(id_, str) else id_.decode()
         entry = None if fields is None else Entry(text, fields)
-        if entry is not None and is_numbered_direct(entry):
-            self._has_numbered_direct = True
-        return Received(
-            self.key,
-            text,
-            entry,
-            max(1, counted + more),
-            self.generation,
-            is_counted=counted > 0,
-            follows_numbered_direct=self._has_numbered_direct,
-        )
+        return Received(self.key, text, entry, max(1, counted + more), self.generation, is_counted=counted > 0)
 
     async def _server_ms_at(self, moment: float) -> int:
         """Convert a ``time.monotonic()`` value to Redis's clock, in milliseconds.

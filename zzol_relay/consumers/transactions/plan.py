@@ -117,14 +117,6 @@ def _previous_of(received: Received, event: InboundEvent, checkpoint: int) -> in
     return previous if previous is not None and previous >= checkpoint else None
 
 
-def _awaited(received: Received, previous: int | None) -> int | None:
-    """Return the predecessor that ``on_gap="wait"`` waits for, or None for ``sequence - 1``.
-
-    If direct events are numbered too, a number that the recorded events skip may belong to a late one.
-    """
-    return None if received.follows_numbered_direct else previous
-
-
 def _step_of_known(
     consumer: Consumer,
     safeguards: ConsumerSafeguards,
@@ -142,7 +134,6 @@ def _step_of_known(
         checkpoint,
         outcome,
         consumer.on_gap,
-        previous=_awaited(received, previous),
         gap_timed_out=gap_timed_out,
         replayed=event.replayed,
         on_replay=consumer.on_replay,
@@ -167,10 +158,8 @@ def _step_of_ignored(consumer: Consumer, arrival: Arrival, progress: LaneProgres
     assert event.sequence is not None
     if progress.blocks(event.sequence):
         return Step(received, event, Decision.BLOCKED, checkpoint)
-    previous = _previous_of(received, event, checkpoint)
-    if must_wait(
-        event.sequence, checkpoint, consumer.on_gap, previous=_awaited(received, previous), gap_timed_out=gap_timed_out
-    ):
+    if must_wait(event.sequence, checkpoint, consumer.on_gap, gap_timed_out=gap_timed_out):
         return Step(received, event, Decision.WAIT, checkpoint)
+    previous = _previous_of(received, event, checkpoint)
     checkpoint = checkpoint_after_ignored(checkpoint, event.sequence, previous=previous, gap_timed_out=gap_timed_out)
     return Step(received, event, Decision.IGNORED, checkpoint)

@@ -43,7 +43,6 @@ def decide(
     outcome: str | None,
     on_gap: GapPolicy,
     *,
-    previous: int | None = None,
     gap_timed_out: bool = False,
     replayed: bool = False,
     on_replay: ReplayPolicy = "apply",
@@ -53,7 +52,6 @@ def decide(
     - ``sequence``: the event's sequence number, if it has one.
     - ``checkpoint``: the last sequence number handled in the channel, or 0 if there is none.
     - ``outcome``: the outcome already stored in the inbox for this event, if any.
-    - ``previous``: the sequence number of the event's predecessor. None means ``sequence - 1``.
     - ``gap_timed_out``: whether the event's wait for missing predecessors has timed out.
     """
     if is_done(outcome, replayed):
@@ -66,17 +64,18 @@ def decide(
         if on_replay == "decline":
             return Decision.DECLINED
         return Decision.APPLY
-    if must_wait(sequence, checkpoint, on_gap, previous=previous, gap_timed_out=gap_timed_out):
+    if must_wait(sequence, checkpoint, on_gap, gap_timed_out=gap_timed_out):
         return Decision.WAIT
     return Decision.APPLY
 
 
-def must_wait(sequence: int, checkpoint: int, on_gap: GapPolicy, *, previous: int | None, gap_timed_out: bool) -> bool:
+def must_wait(sequence: int, checkpoint: int, on_gap: GapPolicy, *, gap_timed_out: bool) -> bool:
     """Return whether the event must wait for missing predecessors.
 
-    This applies even to the first event received in a channel, because earlier events may still arrive.
+    This applies even to the first event received in a channel, because earlier events may still arrive. It also applies
+    to numbers that the recorded events skip: a late direct event may have one, and would be dropped as stale.
     """
-    return on_gap == "wait" and not gap_timed_out and _lacks_predecessor(sequence, checkpoint, previous)
+    return on_gap == "wait" and not gap_timed_out and sequence > checkpoint + 1
 
 
 def is_done(outcome: str | None, replayed: bool) -> bool:
@@ -120,4 +119,5 @@ def checkpoint_after_ignored(checkpoint: int, sequence: int, *, previous: int | 
 
 
 def _lacks_predecessor(sequence: int, checkpoint: int, previous: int | None) -> bool:
+    """``previous`` is the sequence number of the event's predecessor. None means ``sequence - 1``."""
     return (sequence - 1 if previous is None else previous) > checkpoint
