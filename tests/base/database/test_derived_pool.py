@@ -5,6 +5,7 @@ isolation level.
 """
 
 import asyncio
+import gc
 import secrets
 import ssl
 from collections.abc import Callable, Iterator
@@ -15,15 +16,16 @@ from typing import Any
 import pymysql
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import MissingGreenlet, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only
 
-from tests.support.databases import change_user, create_user
+from tests.support.databases import ON_ONE_DATABASE, change_user, create_user
 from tests.support.outbox import execute, record
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
 from tests.support.tls import Authority
-from zzol_relay import ConfigurationError, Event, RecordingError, Relay, Stream
+from zzol_relay import ConfigurationError, Event, RecordingError, Relay, Stream, migrate
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer
 
@@ -216,6 +218,49 @@ def test_an_asyncio_engine_with_an_async_creator_is_refused_at_once():
     engine = create_async_engine("mysql+aiomysql://", async_creator=connect)
     with pytest.raises(ConfigurationError, match="synchronous engine"):
         Relay(engine, [Stream(name="room")])
+
+
+@ON_ONE_DATABASE
+@pytest.mark.filterwarnings("ignore:coroutine '_connect' was never awaited")
+@pytest.mark.parametrize("step", ["connects", "awaits", "password_creator"])
+def test_a_login_that_needs_the_event_loop_gets_advice(step, database_url):
+    engine = create_async_engine(database_url.replace("pymysql", "aiomysql"))
+
+    def fetch_password():
+        return await_only(asyncio.sleep(0, "token"))
+
+    @event.listens_for(engine.sync_engine, "do_connect")
+    def log_in(dialect, entry, arguments, keywords):
+        if step == "connects":
+            return dialect.connect(*arguments, **keywords)
+        if step == "awaits":
+            keywords["password"] = fetch_password()
+        keywords["password_creator"] = fetch_password
+        return None
+
+    with pytest.raises(MissingGreenlet, match="give the relay a synchronous engine"):
+        migrate(engine)
+    # Collect the driver's abandoned coroutine while its warning is still ignored.
+    gc.collect()
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_two_engines_with_creators_need_the_same_url(engine, make_engine, make_relay):
+    url = engine.url
+
+    def connect():
+        login = url.translate_connect_args(username="user")
+        return pymysql.connect(**login)
+
+    relay = make_relay(make_engine("mysql+pymysql://", creator=connect), start=False)
+    with pytest.raises(RecordingError, match=r"creator.*same host, port and database"):
+        record(relay, make_engine("mysql+pymysql://", creator=lambda: connect()))
+
+    named = URL.create(url.drivername, host=url.host, port=url.port, database=url.database)
+    relay = make_relay(make_engine(named, creator=connect), start=False)
+    record(relay, make_engine(named, creator=lambda: connect()))
+    assert len(outbox_rows(engine)) == 1
 
 
 @pytest.fixture(scope="module")

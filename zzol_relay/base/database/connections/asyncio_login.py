@@ -19,6 +19,9 @@ from zzol_relay.base.database.driver_private import EncryptedConnection, asyncmy
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.private_access import is_mock
 
+USE_SYNCHRONOUS_ENGINE = "give the relay a synchronous engine, with the same host, port and database in both URLs"
+"""Advice for an ``AsyncEngine`` that can't log in without its event loop."""
+
 _TLS_ARGUMENTS = ("ssl", "read_default_file", "read_default_group")
 """Connect arguments that can enable TLS, either directly or through a MySQL option file."""
 _SHARED_ARGUMENTS = (
@@ -70,7 +73,7 @@ def _for_pymysql(keywords: dict[str, Any]) -> dict[str, Any]:
         if inspect.isawaitable(given["password"]):
             raise ConfigurationError(
                 "password_creator of this AsyncEngine is asynchronous, which the relay's threads cannot wait for;"
-                " give the relay a synchronous engine"
+                f" {USE_SYNCHRONOUS_ENGINE}"
             )
     return {name: given[name] for name in _SHARED_ARGUMENTS if given.get(name) is not None}
 

@@ -19,12 +19,16 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine, Executable, create_engine, event, select
 from sqlalchemy.engine import URL, ExceptionContext
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, MissingGreenlet, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry, NullPool, PoolResetState
 
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.connections.asyncio_login import check_asyncmy, like_asyncio_driver
+from zzol_relay.base.database.connections.asyncio_login import (
+    USE_SYNCHRONOUS_ENGINE,
+    check_asyncmy,
+    like_asyncio_driver,
+)
 from zzol_relay.base.database.connections.autocommit import TwoModePool, install_mode_switching, preferring
 from zzol_relay.base.database.connections.errors import (
     StaysLockedError,
@@ -332,7 +336,13 @@ def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     open_connection = _opener(engine, timeout)
 
     def connect(entry: Any) -> Any:
-        connection = open_fork_safe(lambda: open_connection(entry))
+        try:
+            connection = open_fork_safe(lambda: open_connection(entry))
+        except MissingGreenlet as error:
+            raise MissingGreenlet(
+                "a do_connect listener or password_creator of this engine awaits something or opens an asyncio"
+                f" connection, which the relay's threads cannot do; {USE_SYNCHRONOUS_ENGINE}"
+            ) from error
         # Replace the shorter timeouts used during login.
         set_timeouts(connection, timeout)
         found = socket_of(connection)
@@ -352,8 +362,8 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     if custom_creator(engine) is not None:
         if dialect.is_async:
             raise ConfigurationError(
-                "an AsyncEngine with a creator of its own cannot lend the relay's threads connections; give the relay a"
-                " synchronous engine on the same database"
+                "an AsyncEngine with a creator of its own cannot lend the relay's threads connections;"
+                f" {USE_SYNCHRONOUS_ENGINE}"
             )
         return creator_call(engine)
     engine_arguments, engine_keywords = connect_arguments(engine)
@@ -371,7 +381,7 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
             if connection is not None and dialect.is_async:
                 raise ConfigurationError(
                     "a do_connect listener of this AsyncEngine opens connections itself, which the relay's threads"
-                    " cannot use; give the relay a synchronous engine"
+                    f" cannot use; {USE_SYNCHRONOUS_ENGINE}"
                 )
             if connection is not None:
                 return connection
