@@ -38,6 +38,9 @@ def migrate(
     must commit it yourself. With an ``AsyncConnection``, use ``await connection.run_sync(migrate)``. Raises
     ``SchemaError`` after waiting 60 seconds for another process to finish migrating.
 
+    On MySQL and MariaDB, call this first in its transaction. Applying a revision commits any earlier work, and an
+    earlier query's snapshot would hide another process's migration.
+
     If the legacy ``zzol_outbox_aggregate`` table exists, this converts the old tables and their Redis streams. The
     conversion requires ``redis_url`` and commits its own changes. See ``zzol_relay/compat/UPGRADING.md``.
     """

@@ -124,6 +124,24 @@ def test_on_a_connection_the_caller_commits_and_the_session_does_not_change(engi
 
 
 @pytest.mark.extended
+def test_the_next_process_sees_the_revisions_before_the_caller_commits(engine):
+    with engine.begin() as connection:
+        assert zzol_relay.migrate(connection, settings=settings()) == REVISIONS
+        assert migrate.pending_revisions(engine, settings()) == ()
+        assert connection.in_transaction()
+        connection.execute(text("DELETE FROM zzol_alembic_version"))
+        connection.rollback()
+    assert migrate.pending_revisions(engine, settings()) == ()
+
+    with engine.connect() as connection:
+        connection.execute(text("CREATE TABLE player (id INT PRIMARY KEY)"))
+        connection.execute(text("INSERT INTO player VALUES (1)"))
+        assert zzol_relay.migrate(connection, settings=settings()) == ()
+        connection.rollback()
+    assert column(engine, "SELECT id FROM player") == [], "with nothing to apply, nothing is committed"
+
+
+@pytest.mark.extended
 async def test_on_an_async_connection(database_url, engine):
     async_engine = create_async_engine(database_url.replace("pymysql", "asyncmy"))
     async with async_engine.begin() as connection:

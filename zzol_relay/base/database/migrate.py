@@ -55,7 +55,12 @@ def upgrade(
     """
     if isinstance(database, Connection):
         with schema_lock(database, settings):
-            return _upgrade(database, settings, to, progress, empty_redis)
+            applied = _upgrade(database, settings, to, progress, empty_redis)
+            if applied and database.dialect.name != "sqlite":
+                # The next process to get the lock must see the new revision. The DDL has already committed the caller's
+                # earlier work. Use SQL, because commit() would end the caller's ``begin()`` block.
+                database.exec_driver_sql("COMMIT")
+            return applied
     with_long_timeout = msgspec.structs.replace(settings, database_timeout=_STATEMENT_TIMEOUT_SECONDS)
     with _connect(database, with_long_timeout) as connection, schema_lock(connection, settings):
         applied = _upgrade(connection, settings, to, progress, empty_redis)
