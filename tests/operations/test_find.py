@@ -35,6 +35,15 @@ def test_both_kinds_are_found_by_channel_key_type_and_correlation(app, worker, e
             assert (sorted(event.event_type for event in found.events), found.further) == (list(types), ""), text
 
 
+@ON_ONE_DATABASE
+def test_a_search_with_a_limit_of_zero_finds_nothing(app, engine):
+    record(app, engine, [Event("room:A", "a")])
+    app.publish_sync(Event("room:A", "a"))
+    for search in (app.events.search, app.events.search_direct):
+        found = search("A", limit=0)
+        assert (found.events, found.further) == ([], "")
+
+
 @pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("text", ["t", "7"])

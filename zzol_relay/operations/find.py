@@ -77,6 +77,8 @@ class Events:
         If ``text`` is empty, return the newest events. Only channels and keys are indexed. To match the other fields,
         the search scans the table until it has found ``limit`` events or ``seconds`` have elapsed.
         """
+        if limit == 0:
+            return Found([])
         # The indexed channel lookup can reach much older rows than the table scan, so each needs its own cursor.
         cursors = re.fullmatch("([0-9]{1,18})-([0-9]{1,18})", after)
         below = int(cursors[1]) if cursors else _MAX_ROW_ID
@@ -97,6 +99,8 @@ class Events:
 
         Raises ``BrokerUnavailableError`` if Redis is unavailable.
         """
+        if limit <= 0:
+            return Found([])
         is_entry_id = re.fullmatch("[1-9][0-9]{0,17}-[0-9]{1,18}", after)
         before = after if is_entry_id else ""
         return self._search_streams(text, limit=limit, before=before, seconds=seconds)
