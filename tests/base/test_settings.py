@@ -135,3 +135,7 @@ def test_passwords_are_masked_even_if_the_url_cannot_be_parsed(url, masked):
 def test_a_stream_is_checked_when_it_is_made(fields):
     with pytest.raises(ConfigurationError, match="stream"):
         Stream(**fields)
+
+
+def test_a_line_end_is_not_part_of_a_stream_name():
+    assert Stream(name="room\n").name == "room"

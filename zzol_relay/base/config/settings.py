@@ -79,7 +79,7 @@ SchemaName = Annotated[
     str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_$-]{0,63}$", extra={"example": "up to 64 letters, digits, _, $ and -"})
 ]
 StreamName = Annotated[
-    str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$", extra={"example": f"up to 64 {_NAME}, like room"})
+    str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z", extra={"example": f"up to 64 {_NAME}, like room"})
 ]
 TimeOfDay = Annotated[
     str, Meta(pattern=r"^([01][0-9]|2[0-3]):[0-5][0-9]$", extra={"example": "00:00 to 23:59", "time_of_day": True})
