@@ -209,3 +209,25 @@ def test_ignored_entries_are_named_only_in_the_lag_of_their_consumer():
     assert "separate stream" in behind.advice
     (behind,) = findings(redis=lag(90.0), instances=(instance(ignoring=["mail"]),))
     assert "separate stream" not in behind.advice
+
+
+@pytest.mark.parametrize(
+    ("server", "error", "is_login"),
+    [
+        ("redis", "Redis cannot be reached: WRONGPASS invalid username-password pair or user is disabled.", True),
+        ("redis", "NOAUTH Authentication required.", True),
+        ("redis", "ERR AUTH <password> called without any password configured for the default user.", True),
+        ("redis", "no Sentinel knows a primary of 'main' (a:1: it refuses the login; add ?sentinel_password=)", True),
+        ("redis", "Error 111 connecting to 127.0.0.1:1. Connection refused.", False),
+        ("database", "Access denied for user 'app'@'localhost' (using password: YES) (1045)", True),
+        ("database", "Access denied, this account is locked (4151)", True),
+        ("database", "Can't connect to MySQL server on 'db-1045' (2003)", False),
+    ],
+)
+def test_a_refused_login_is_not_called_an_outage(server, error, is_login):
+    missing = "redis" if server == "redis" else "overview"
+    (found,) = findings(**{f"{server}_error": error, missing: None})
+    assert (found.name, found.level) == (server, "critical")
+    assert error.rstrip(".") in found.problem
+    assert ("does not answer" not in found.problem) is is_login
+    assert (f"{server}_url" in found.advice) is is_login

@@ -15,21 +15,26 @@ if TYPE_CHECKING:
 
 _MEMORY_WARNING_RATIO = 0.9
 _CLIENTS_WARNING_RATIO = 0.9
+_DATABASE_LOGIN_ERRORS = (
+    "(1044)", "(1045)", "(1698)",  # access denied
+    "(1130)",  # no account for this host
+    "(1820)", "(1862)",  # the password has expired
+    "(3118)", "(3955)", "(4150)", "(4151)",  # the account is locked
+)  # fmt: skip
+"""The error numbers of a refused login, as they appear at the end of ``Sample.database_error``."""
+_REDIS_LOGIN_ERRORS = (
+    "WRONGPASS",
+    "NOAUTH",
+    "without any password configured",
+    "it refuses the login",  # a Sentinel
+)
 
 
 def check_servers(sample: Sample) -> Iterator[Finding]:
     if sample.database_error is not None:
-        yield Finding(
-            "database", "critical", f"The database does not answer: {sample.database_error.rstrip('.')}.",
-            "Bring MySQL back. Until then, your application cannot commit either. Committed events are safe, and the"
-            " relay continues without a restart.",
-        )  # fmt: skip
+        yield _database_finding(sample.database_error.rstrip("."))
     if sample.redis_error is not None and not is_client_limit(sample.redis_error):
-        yield Finding(
-            "redis", "critical", f"Redis does not answer: {sample.redis_error.rstrip('.')}.",
-            "Bring Redis back. Do not restart anything else. Events wait in the outbox and are then sent in order; none"
-            " is lost. Until then, direct events are refused.",
-        )  # fmt: skip
+        yield _redis_finding(sample.redis_error.rstrip("."))
     redis = sample.redis
     if redis is not None and redis.policy not in ("", "noeviction"):
         yield Finding(
@@ -63,6 +68,36 @@ def check_procedures(sample: Sample) -> Iterator[Finding]:
     if calls is not None:
         level: Level = "critical" if calls.is_certain else "warning"
         yield Finding("procedures", level, _as_sentence(calls.found), _as_sentence(calls.steps))
+
+
+def _database_finding(error: str) -> Finding:
+    if error.endswith(_DATABASE_LOGIN_ERRORS):
+        return Finding(
+            "database", "critical", f"The database refuses the login: {error}.",
+            "Check the user and password in database_url or your engine, and that the account is unlocked and may use"
+            " this database from this host. Restart the processes whose settings you change. Committed events are"
+            " safe.",
+        )  # fmt: skip
+    return Finding(
+        "database", "critical", f"The database does not answer: {error}.",
+        "Bring MySQL back. Until then, your application cannot commit either. Committed events are safe, and the"
+        " relay continues without a restart.",
+    )  # fmt: skip
+
+
+def _redis_finding(error: str) -> Finding:
+    if any(mark in error for mark in _REDIS_LOGIN_ERRORS):
+        return Finding(
+            "redis", "critical", f"Redis refuses the login: {error}.",
+            "Check the user and password in redis_url, and that the user is enabled in Redis. Restart the processes"
+            " whose settings you change. While a process cannot log in, its recorded events wait in the outbox and its"
+            " direct events are refused.",
+        )  # fmt: skip
+    return Finding(
+        "redis", "critical", f"Redis does not answer: {error}.",
+        "Bring Redis back. Do not restart anything else. Events wait in the outbox and are then sent in order; none"
+        " is lost. Until then, direct events are refused.",
+    )  # fmt: skip
 
 
 def _as_sentence(text: str) -> str:
