@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import ipaddress
 import socket
-import ssl
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import redis.asyncio
 from hiredis import Reader, pack_command
@@ -37,16 +35,12 @@ from zzol_relay.base.redis.connections.errors import (
 from zzol_relay.base.redis.connections.failovers import FailoverWatch
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import Primary, primary_of
+from zzol_relay.base.redis.connections.sockets import connect_to
 from zzol_relay.base.redis.connections.url import Address, read_url
 from zzol_relay.base.redis.formats import FORMAT_ERROR_CODE, UnknownFormatError
 
 Command = tuple[Any, ...]
 """The name and arguments of a Redis command: str, bytes or int."""
-
-ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
-
-_lookup_threads = ThreadPool("lookup", 8)
-"""Threads for DNS lookups. By default, asyncio would use the loop's executor, which belongs to the application."""
 
 
 class Connector:
@@ -91,7 +85,7 @@ class Connector:
             else:
                 host, port = address or (options.host, options.port)
                 tls = options.ssl_context.get() if hasattr(options, "ssl_context") else None
-                transport, connection = await _connect_to(host, port, protocol, tls)
+                transport, connection = await connect_to(host, port, protocol, tls, self._timeout)
                 if self._primary is not None:
                     connection.replaced = functools.partial(self._primary.has_moved_from, (host, port))
                 if options.socket_keepalive:
@@ -394,30 +388,3 @@ def checked(replies: list[Any]) -> list[Any]:
                 raise reply
             replies[index] = None
     return replies
-
-
-async def _connect_to(
-    host: str, port: int, protocol: Callable[[], ProtocolT], tls: ssl.SSLContext | None
-) -> tuple[asyncio.Transport, ProtocolT]:
-    """Try ``loop.create_connection`` on each of the host's addresses. If all fail, raise the last ``OSError``."""
-    loop = asyncio.get_running_loop()
-    failure = OSError(f"{host} has no address")
-    for address in await _addresses(host, port):
-        try:
-            return await loop.create_connection(protocol, address, port, ssl=tls, server_hostname=host if tls else None)
-        except ssl.SSLError:
-            # We reached the server. Don't try more addresses, since their errors would hide the TLS problem.
-            raise
-        except OSError as error:
-            failure = error
-    raise failure
-
-
-async def _addresses(host: str, port: int) -> list[str]:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        found = await _lookup_threads.run(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
-        # getnameinfo() preserves the scope ID (interface) of a link-local address.
-        return [socket.getnameinfo(address, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0] for *_, address in found]
-    return [host]
