@@ -1,6 +1,7 @@
 """Redis URLs as other tools write them. Sentinel with TLS and with passwords."""
 
 import asyncio
+from contextlib import suppress
 from urllib.parse import quote
 
 import pytest
@@ -10,7 +11,7 @@ from loadtest.harness.sentinel import SentinelServer
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay
 from zzol_relay.base.config.parsing.urls import warn
 from zzol_relay.base.redis.connections.async_client import AsyncClient
-from zzol_relay.base.redis.connections.sync_client import connect
+from zzol_relay.base.redis.connections.sync_client import OpenConnections, connect
 from zzol_relay.embedded import RedisServer, free_port
 
 PASSWORD = "Sale50%Dec"
@@ -160,3 +161,17 @@ def test_mistakes_are_named_before_anything_connects(url, said, sqlite_url):
     with pytest.raises(ConfigurationError, match=said) as caught:
         Relay(sqlite_url, redis_url=url)
     assert "hunter2" not in str(caught.value)
+
+
+def test_a_small_pool_in_the_url_leaves_connections_for_the_poller(redis_server):
+    with connect(f"{redis_server.url}?max_connections=5", timeout=20) as client:
+        reserved = OpenConnections(client)
+        for _ in range(20):
+            with suppress(redis.RedisError):
+                reserved.open()
+        assert client.ping()
+
+
+def test_a_large_pool_in_the_url_is_kept(redis_server):
+    with connect(f"{redis_server.url}?max_connections=50", timeout=20) as client:
+        assert client.connection_pool.max_connections == 50

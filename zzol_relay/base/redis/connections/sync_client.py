@@ -40,6 +40,7 @@ MAX_CONNECTIONS = 8
 """How many threads may talk to a server at a time."""
 _MAX_OPEN = 8
 """Maximum number of additional connections that ``OpenConnections`` keeps."""
+_MIN_POOL_SIZE = MAX_CONNECTIONS + _MAX_OPEN
 _PIPELINE_SLICE = 50
 """Number of commands per socket write. Redis runs one slice while the next is being encoded."""
 
@@ -68,7 +69,7 @@ def connect(
         "socket_connect_timeout": timeout,
         "retry": Retry(NoBackoff(), 0),
         "decode_responses": True,
-        "max_connections": MAX_CONNECTIONS + _MAX_OPEN,
+        "max_connections": _MIN_POOL_SIZE,
         "protocol": 2,
         "redis_connect_func": handshake if on_connect is None else _after_handshake(on_connect),
     }
@@ -77,8 +78,11 @@ def connect(
         kind = SentinelTlsConnection if parts.login.tls else SentinelConnection
         options |= {"connection_class": kind, "primary": primary_of(parts, timeout)}
     client = UntracedRedis.from_url(parts.node(), **client_options(), **options)
-    normalize_tls_options(client.connection_pool)
-    follow_failovers(client.connection_pool, url, on_lost)
+    pool = client.connection_pool
+    # The URL's max_connections overrides ours. With a smaller pool, ``OpenConnections`` could keep every connection.
+    pool.max_connections = max(pool.max_connections, _MIN_POOL_SIZE)
+    normalize_tls_options(pool)
+    follow_failovers(pool, url, on_lost)
     return client
 
 
