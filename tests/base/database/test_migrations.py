@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import Engine, create_engine, inspect, text
+from sqlalchemy import URL, Engine, create_engine, inspect, text
 from sqlalchemy.pool import NullPool
 
 from tests.base.database.schemas import REVISIONS, differences, settings, table_names
@@ -11,7 +11,7 @@ from tests.support.cli import run_cli_process
 from tests.support.outbox import execute, record
 from zzol_relay.base.database import migrate
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.base.errors import SchemaError
+from zzol_relay.base.errors import ConfigurationError, SchemaError
 
 PREFIXES = ["zzol_", "", "other_"]
 
@@ -63,6 +63,16 @@ def test_tables_may_be_in_another_schema(engine, make_relay, redis_client):
         relay.stop()
     finally:
         execute(engine, f"DROP DATABASE `{other}`")
+
+
+@pytest.mark.extended
+def test_a_url_without_a_database_needs_a_schema(engine):
+    url = engine.url
+    server = URL.create(url.drivername, url.username, url.password, url.host, url.port).render_as_string(False)
+    for call in (migrate.upgrade, migrate.pending_revisions):
+        with pytest.raises(ConfigurationError, match="names no database"):
+            call(server, settings())
+    assert migrate.upgrade(server, settings(schema=url.database)) == REVISIONS
 
 
 def migrate_twice_at_once(url: str) -> None:

@@ -28,7 +28,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.early_tables import EARLY, has_early_tables
 from zzol_relay.base.database.identity import assign_deployment_id
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.base.errors import SchemaError
+from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.private_access import is_mock, require
 
 _IN_ALEMBIC = threading.RLock()
@@ -142,6 +142,10 @@ def _read_revision(connection: Connection, settings: Settings) -> str | None:
 
     if has_early_tables(connection, settings.table_prefix, settings.schema):  # compat
         return EARLY
+    if connection.dialect.name != "sqlite" and not (settings.schema or connection.dialect.default_schema_name):
+        raise ConfigurationError(
+            "the database URL names no database; add its name at the end, as in mysql://user@host:3306/database"
+        )
     options: dict[str, Any] = {"version_table": _version_table(settings), "version_table_schema": settings.schema}
     return MigrationContext.configure(connection, opts=options).get_current_revision()
 
