@@ -14,6 +14,7 @@ from django.core.signals import request_started
 from django.db import connection, connections, transaction
 from django.test.utils import _TestState
 from sqlalchemy import inspect, text
+from sqlalchemy.exc import OperationalError
 
 from loadtest.harness.django_setup import database_entry
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
@@ -24,6 +25,7 @@ from zzol_relay import ConfigurationError, RecordingError, Settings, Stream
 from zzol_relay.base.database.migrate import pending_revisions, upgrade
 from zzol_relay.django import get_relay, record
 from zzol_relay.django.config import configs
+from zzol_relay.django.databases import engine_of
 from zzol_relay.embedded import DatabaseServer
 from zzol_relay.testing import run_relay_once, stream_entries
 
@@ -271,3 +273,23 @@ def test_the_relay_connects_as_django_does(engine_driver, tls_server, authority,
     socket = str(tls_server.directory / "data" / "server.sock")
     configure({"default": entry | {"HOST": socket, "PORT": "", "USER": "local", "PASSWORD": "", "NAME": ""}})
     assert ask("SELECT CURRENT_USER()") == "local@localhost"
+
+
+@ON_MYSQLDB_TOO
+@pytest.mark.parametrize("overrides", [False, True])
+def test_a_refused_login_says_where_a_backend_must_set_its_password(
+    overrides, configure, default_database, monkeypatch
+):
+    configure({"default": default_database | {"PASSWORD": "outdated"}})
+    backend = type(connections["default"])
+    connect = backend.get_new_connection
+    password = {"password": default_database["PASSWORD"]}
+    if overrides:
+        monkeypatch.setattr(backend, "get_new_connection", lambda self, given: connect(self, given | password))
+    with pytest.raises(OperationalError, match="Access denied") as refused:
+        upgrade(engine_of("default"), Settings())
+    assert ("get_connection_params()" in str(refused.value)) == overrides
+
+    parameters = backend.get_connection_params
+    monkeypatch.setattr(backend, "get_connection_params", lambda self: parameters(self) | password)
+    assert pending_revisions(engine_of("default"), Settings())

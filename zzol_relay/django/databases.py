@@ -12,9 +12,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from sqlalchemy import URL, Connection, Engine, create_engine, event
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.pool import NullPool
+from sqlalchemy.pool import ConnectionPoolEntry, NullPool
 
 from zzol_relay.base.database.connections.borrowed import borrow
+from zzol_relay.base.database.connections.connection import LOGIN_ADVICE
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.django.private import in_tests
 
@@ -89,11 +90,18 @@ def _new_engine(alias: str) -> Engine:
     )
     engine = create_engine(url, poolclass=NullPool)
 
-    def as_django(dialect: object, entry: object, arguments: list[Any], keywords: dict[str, Any]) -> None:
+    def as_django(dialect: object, entry: ConnectionPoolEntry, arguments: list[Any], keywords: dict[str, Any]) -> None:
         # Don't cache the parameters, because a backend may generate a new password for each connection.
         django_params = type(wrapper)(values, alias).get_connection_params()
         keywords.clear()
         keywords.update({name: value for name, value in django_params.items() if name not in _ONLY_FOR_DJANGO})
+        # Never call a custom get_new_connection(). It may return a connection from Django's pool, whose session
+        # settings the relay would then change.
+        if getattr(wrapper.get_new_connection, "__module__", None) != "django.db.backends.mysql.base":
+            entry.info[LOGIN_ADVICE] = (
+                f"the relay does not call get_new_connection() of the backend {values['ENGINE']}. If that method"
+                " supplies the credentials, supply them in get_connection_params() instead"
+            )
 
     event.listen(engine, "do_connect", as_django)
     return engine

@@ -33,6 +33,7 @@ from zzol_relay.base.database.connections.autocommit import TwoModePool, install
 from zzol_relay.base.database.connections.errors import (
     StaysLockedError,
     error_code,
+    has_bad_credentials,
     is_denied,
     is_lock_timeout,
     is_missing_column,
@@ -66,6 +67,8 @@ _log = get_logger("zzol_relay.database")
 
 T = TypeVar("T")
 
+LOGIN_ADVICE = "zzol_login_advice"
+"""Key in a pool entry's ``info``, where a ``do_connect`` listener leaves advice for the error of a refused login."""
 _MAX_ATTEMPTS = 5
 _COMMITTED = "zzol_committed"
 """Key in a connection's ``info``, set when the connection has just committed and needs no rollback at check-in."""
@@ -388,7 +391,13 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
         if dialect.is_async:
             return like_asyncio_driver(dialect.driver, _with_timeouts(keywords, "pymysql", timeout))
         login = with_pymysql if dialect.driver == "pymysql" else with_mysqlclient
-        return login(functools.partial(dialect.connect, *arguments), _with_timeouts(keywords, dialect.driver, timeout))
+        keywords = _with_timeouts(keywords, dialect.driver, timeout)
+        try:
+            return login(functools.partial(dialect.connect, *arguments), keywords)
+        except dialect.loaded_dbapi.OperationalError as error:
+            if has_bad_credentials(error) and LOGIN_ADVICE in entry.info:
+                error.args = (error.args[0], f"{error.args[-1]}; {entry.info[LOGIN_ADVICE]}")
+            raise
 
     return connect
 

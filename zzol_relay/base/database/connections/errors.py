@@ -16,6 +16,7 @@ _NO_COLUMN = 1054
 _NO_SAVEPOINT = 1305
 _LOCK_TIMEOUT = 1205
 _DENIED = frozenset({1142, 1143})  # no privilege on a table or on a column
+_BAD_CREDENTIALS = frozenset({1045, 1698})  # wrong or missing password
 _CONFLICT = frozenset({
     1205, 1213,  # lock timeout, deadlock; Galera reports its conflicts as deadlocks
     1020,  # MariaDB: the row has changed since the snapshot
@@ -96,6 +97,11 @@ def is_read_only(error: BaseException) -> bool:
 def is_denied(error: BaseException) -> bool:
     """Return whether a privilege is missing. Open sessions don't see new database-level grants, so reconnect."""
     return _wraps_driver_error(error) and error_code(error) in _DENIED
+
+
+def has_bad_credentials(error: BaseException) -> bool:
+    """Return whether the server refused the user name or password."""
+    return error_code(error) in _BAD_CREDENTIALS
 
 
 def is_outage(error: BaseException) -> bool:
