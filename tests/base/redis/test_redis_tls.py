@@ -4,9 +4,12 @@ import asyncio
 import logging
 import re
 import secrets
+import ssl
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
@@ -15,9 +18,10 @@ from tests.support.outbox import record
 from tests.support.requirements import skip_or_fail
 from tests.support.streams import statuses, values
 from tests.support.tls import Authority
-from tests.support.waiting import until
+from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay
 from zzol_relay.base.errors import EmbeddedServiceError
+from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.embedded import RedisServer, free_port
 
@@ -129,3 +133,31 @@ def test_a_missing_file_is_named_at_once(name, sqlite_engine):
     with pytest.raises(ConfigurationError, match=f"{name} cannot be read: No such file") as caught:
         Relay(sqlite_engine, redis_url=f"rediss://:secret@127.0.0.1/0?{name}=/nowhere.pem")
     assert "secret" not in str(caught.value)
+
+
+async def ping(url: str) -> None:
+    with closing(AsyncClient(url, timeout=MAX_WAIT)) as client:
+        assert await client.execute(("PING",)) == [b"PONG"]
+
+
+async def test_asyncio_connections_load_the_certificates_only_when_they_change(url, authority, tmp_path):
+    ca = tmp_path / "rotated.pem"
+    ca.write_bytes(authority.ca.read_bytes())
+    rotated = url(ca)
+    with mock.patch("ssl.create_default_context", wraps=ssl.create_default_context) as load:
+        for _ in range(3):
+            await ping(rotated)
+    assert load.call_count == 1
+    ca.write_bytes(Authority(tmp_path, "another").ca.read_bytes())
+    with pytest.raises(BrokerUnavailableError, match="CERTIFICATE_VERIFY_FAILED"):
+        await ping(rotated)
+    authority.ca.with_name("next.pem").write_bytes(authority.ca.read_bytes())
+    authority.ca.with_name("next.pem").replace(ca)
+    await ping(rotated)
+
+
+async def test_a_url_does_not_inherit_the_weaker_checks_of_another(url):
+    strict = url(host="localhost")
+    await ping(f"{strict}&ssl_check_hostname=false")
+    with pytest.raises(BrokerUnavailableError, match="Hostname mismatch"):
+        await ping(strict)

@@ -4,7 +4,7 @@
 2. ``errors`` classifies error replies and exceptions.
 3. ``sync_client`` provides synchronous clients, and ``cluster`` picks the right one for a key.
 4. ``async_client`` provides asyncio clients, and ``node_clients`` keeps one per server. ``sockets`` opens their
-   connections.
+   connections, and ``tls_contexts`` caches their certificates.
 5. ``sentinel`` and ``failovers`` find the new primary after a failover.
 6. ``redis_py_versions`` hides the differences between redis-py versions.
 """

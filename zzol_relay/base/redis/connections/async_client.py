@@ -36,6 +36,7 @@ from zzol_relay.base.redis.connections.failovers import FailoverWatch
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import Primary, primary_of
 from zzol_relay.base.redis.connections.sockets import connect_to
+from zzol_relay.base.redis.connections.tls_contexts import shared_context
 from zzol_relay.base.redis.connections.url import Address, read_url
 from zzol_relay.base.redis.formats import FORMAT_ERROR_CODE, UnknownFormatError
 
@@ -84,7 +85,9 @@ class Connector:
                 _, connection = await loop.create_unix_connection(protocol, options.path)
             else:
                 host, port = address or (options.host, options.port)
-                tls = options.ssl_context.get() if hasattr(options, "ssl_context") else None
+                tls = None
+                if hasattr(options, "ssl_context"):
+                    tls = shared_context(self._pool.connection_kwargs, options.ssl_context.get)
                 transport, connection = await connect_to(host, port, protocol, tls, self._timeout)
                 if self._primary is not None:
                     connection.replaced = functools.partial(self._primary.has_moved_from, (host, port))
