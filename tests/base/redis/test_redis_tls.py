@@ -161,3 +161,10 @@ async def test_a_url_does_not_inherit_the_weaker_checks_of_another(url):
     await ping(f"{strict}&ssl_check_hostname=false")
     with pytest.raises(BrokerUnavailableError, match="Hostname mismatch"):
         await ping(strict)
+
+
+async def test_one_file_may_hold_the_certificate_and_its_key(url, authority, tmp_path):
+    issued = authority.issue("combined")
+    both = tmp_path / "both.pem"
+    both.write_bytes(issued.cert.read_bytes() + issued.key.read_bytes())
+    await ping(url().partition("&ssl_certfile")[0] + f"&ssl_certfile={both}")

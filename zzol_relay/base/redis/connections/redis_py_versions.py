@@ -110,6 +110,9 @@ def normalize_tls_options(pool: Any) -> None:
     else:
         # By default, redis-py 5.x accepts a certificate for any host.
         options.setdefault("ssl_check_hostname", True)
+    if "ssl_certfile" in options:
+        # Without a key file, older asyncio connections ignore the certificate, even if its file also holds the key.
+        options.setdefault("ssl_keyfile", options["ssl_certfile"])
     if "ssl_min_version" in options:
         # Older versions leave this number as a string.
         options["ssl_min_version"] = ssl.TLSVersion(int(options["ssl_min_version"]))
