@@ -5,6 +5,7 @@
 3. ``sync_client`` provides synchronous clients, and ``cluster`` picks the right one for a key.
 4. ``async_client`` provides asyncio clients, and ``node_clients`` keeps one per server. ``sockets`` opens their
    connections, and ``tls_contexts`` caches their certificates.
-5. ``sentinel`` and ``failovers`` find the new primary after a failover.
+5. ``sentinel`` and ``failovers`` find the new primary after a failover. ``lookups`` shares the queries for a
+   server's address between asyncio connections.
 6. ``redis_py_versions`` hides the differences between redis-py versions.
 """

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 import redis.asyncio
@@ -20,10 +20,8 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
 from zzol_relay.base.background.loop_timer import LoopTimer, loop_timeout
-from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.client_limit import is_client_limit
-from zzol_relay.base.redis.connections.cluster import ClusterNodes
 from zzol_relay.base.redis.connections.errors import (
     describe,
     error_code,
@@ -33,6 +31,7 @@ from zzol_relay.base.redis.connections.errors import (
     is_outage,
 )
 from zzol_relay.base.redis.connections.failovers import FailoverWatch
+from zzol_relay.base.redis.connections.lookups import node_of, primary_query, slot_query
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import Primary, primary_of
 from zzol_relay.base.redis.connections.sockets import connect_to
@@ -54,21 +53,14 @@ class Connector:
     def __init__(self, url: str, *, timeout: float, key: str = "") -> None:
         self._url = url
         self._timeout = timeout
-        self._locate: Callable[[], Address] | None = None
-        self._thread = ThreadPool("locate")
+        self._locate: Callable[[], Awaitable[Address]] | None = None
         self._primary: Primary | None = None
         parts = read_url(url)
         if parts.kind == "sentinel":
             self._primary = primary_of(parts, timeout)
-            self._locate = self._primary.discover
+            self._locate = primary_query(self._primary).run
         elif parts.kind == "cluster":
-            nodes = ClusterNodes(parts, timeout)
-
-            def locate() -> Address:
-                nodes.refresh()
-                return nodes.primary(key)
-
-            self._locate = locate
+            self._locate = functools.partial(node_of, key, slot_query(parts, timeout))
         # Let redis-py interpret the URL, so that it means the same here as in ``sync_client``.
         self._pool = redis.asyncio.ConnectionPool.from_url(parts.node())
         normalize_tls_options(self._pool)
@@ -76,7 +68,7 @@ class Connector:
     async def open(self) -> Connection:
         """Connect and log in. Raises ``OSError`` (also on timeout) or ``RedisError``."""
         async with loop_timeout(self._timeout):
-            address = None if self._locate is None else await self._thread.run(self._locate)
+            address = None if self._locate is None else await self._locate()
             # This redis-py connection is never opened. It only provides the parsed URL options.
             options: Any = self._pool.make_connection()
             loop = asyncio.get_running_loop()
