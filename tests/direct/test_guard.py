@@ -1,7 +1,9 @@
 """``relay.guard()``: an effect runs once, whatever happens to its process or to Redis."""
 
 import asyncio
+import gc
 import uuid
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -217,3 +219,39 @@ def test_after_a_kill_the_next_caller_runs_the_effect(redis_client, run_child, r
     follower.wait_for_line("first")
     follower.wait_for_line("end")
     assert redis_client.exists(f"{keys}:done")
+
+
+def test_guards_on_several_event_loops_share_no_connection_and_leave_none(own_redis, own_client):
+    made = Guards(relaxed_settings(redis_url=own_redis.url), Facts())
+
+    def connections() -> set[str]:
+        return {client["id"] for client in own_client.client_list()}
+
+    before = connections()
+
+    async def main() -> None:
+        assert await is_first(made.guard("email", "a"))
+        kept = connections()
+        for name in "bc":
+            assert await asyncio.to_thread(asyncio.run, is_first(made.guard("email", name)))
+        assert await is_first(made.guard("email", "d"))
+        await until(lambda: connections() == kept)
+
+    asyncio.run(main())
+    wait_until(lambda: connections() == before)
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("closes", [True, False])
+def test_guards_do_not_keep_event_loops_that_were_never_shut_down(redis_server, closes):
+    made = Guards(relaxed_settings(redis_url=redis_server.url), Facts())
+    loop = asyncio.new_event_loop()
+    assert loop.run_until_complete(is_first(made.guard("email", "a")))
+    if closes:
+        loop.close()
+    found = weakref.ref(loop)
+    del loop
+    assert asyncio.run(is_first(made.guard("email", "b")))
+    gc.collect()
+    gc.collect()
+    assert found() is None

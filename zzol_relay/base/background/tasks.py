@@ -59,7 +59,8 @@ class TaskSet:
         return len(self._tasks)
 
     def __iter__(self) -> Iterator[asyncio.Task[Any]]:
-        return iter(self._tasks)
+        # Iterate over a copy, because event loops on other threads may change the set.
+        return iter(self._tasks.copy())
 
     def start(self, work: Coroutine[Any, Any, T], *, name: str) -> asyncio.Task[T]:
         """Run ``work`` in a new task and track it."""

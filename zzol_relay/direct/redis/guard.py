@@ -20,6 +20,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from redis.exceptions import RedisError
 
 from zzol_relay.base.background.loop_timer import loop_timeout
+from zzol_relay.base.background.per_loop import PerLoop
 from zzol_relay.base.background.tasks import TaskSet, start_task
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
@@ -59,7 +60,7 @@ class _Reply(enum.Enum):
 
 
 class Guards:
-    """Creates a relay's guards and owns their Redis connections."""
+    """Creates a relay's guards and owns their Redis connections. Any number of event loops may use it at once."""
 
     def __init__(self, settings: Settings, observe: Observer) -> None:
         self._prefix = settings.key_prefix
@@ -71,7 +72,7 @@ class Guards:
         self._cluster = cluster_url(settings.redis_url)
         self._nodes = None if self._cluster is None else ClusterNodes(self._cluster, settings.redis_timeout)
         self._thread = ThreadPool("cluster")
-        self._clients: dict[str, AsyncClient] = {}
+        self._clients: PerLoop[dict[str, AsyncClient]] = PerLoop(dict, _close_clients)
         self._random = random.Random()
         self._cleanup_tasks = TaskSet()
 
@@ -87,16 +88,17 @@ class Guards:
         return self._guard(name, text, self._lease + 1.0 if wait is None else wait)
 
     async def close(self, deadline: float = math.inf) -> None:
-        """Wait for pending completion markers and lock releases, then close every connection.
+        """Wait for this event loop's pending completion markers and lock releases, then close every connection.
 
         The wait ends after ``guard_lease`` seconds or at ``deadline`` (a ``time.monotonic()`` value), whichever comes
         first.
         """
-        if self._cleanup_tasks:
+        loop = asyncio.get_running_loop()
+        pending = [task for task in self._cleanup_tasks if task.get_loop() is loop]
+        if pending:
             seconds = min(self._lease, deadline - time.monotonic())
-            await asyncio.wait(list(self._cleanup_tasks), timeout=max(0.0, seconds))
-        for client in self._clients.values():
-            client.close()
+            await asyncio.wait(pending, timeout=max(0.0, seconds))
+        await self._clients.close()
 
     @asynccontextmanager
     async def _guard(self, name: str, event_id: str, wait: float) -> AsyncIterator[bool]:
@@ -205,8 +207,8 @@ class Guards:
             retention_ms,
         )
         try:
-            async with loop_timeout(self._timeout):
-                client = await self._client(base_key)
+            async with self._clients.use() as clients, loop_timeout(self._timeout):
+                client = await self._client(clients, base_key)
                 (reply,) = await client.execute(command)
         except (BrokerUnavailableError, RedisError, OSError) as error:
             if self._nodes is not None:
@@ -216,10 +218,15 @@ class Guards:
             ) from error
         return _Reply(reply.decode())
 
-    async def _client(self, key: str) -> AsyncClient:
+    async def _client(self, clients: dict[str, AsyncClient], key: str) -> AsyncClient:
         url = self._url
         if self._cluster is not None and self._nodes is not None:
             url = self._cluster.node(await self._thread.run(self._nodes.primary, key))
-        if url not in self._clients:
-            self._clients[url] = AsyncClient(url, timeout=self._timeout)
-        return self._clients[url]
+        if url not in clients:
+            clients[url] = AsyncClient(url, timeout=self._timeout)
+        return clients[url]
+
+
+def _close_clients(clients: dict[str, AsyncClient]) -> None:
+    for client in clients.values():
+        client.close()
