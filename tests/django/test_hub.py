@@ -3,11 +3,13 @@
 # ruff: noqa: F811
 
 import asyncio
+import gc
 import threading
 from contextlib import suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from channels.testing import WebsocketCommunicator
 from django.contrib import auth
 from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.models import User
@@ -390,3 +392,24 @@ async def test_runserver_with_daphne_sends_a_message_to_one_user(site, run_child
     assert bob.data == []
     for peer in server.peers:
         await peer.cut()
+
+
+# Nothing can close the sockets of a hub whose event loop has closed.
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_each_test_of_an_application_gets_events_on_its_own_event_loop(site):
+    application = with_hub(ASGIHandler(), "room", anonymous=True, subscribe=lambda user, member: True)
+
+    async def receive_event(number):
+        client = WebsocketCommunicator(application, "/connection/websocket", headers=[(b"host", b"127.0.0.1")])
+        assert (await client.connect(MAX_WAIT))[0]
+        for name, request in (("connect", {}), ("subscribe", {"channel": "room:A"})):
+            await client.send_json_to({"id": 1, name: request})
+            assert name in await client.receive_json_from(MAX_WAIT)
+        await orm(publish, "room:A", "scored", number)
+        assert (await client.receive_json_from(MAX_WAIT))["push"]["pub"]["data"] == number
+        await client.disconnect()
+
+    for number in range(3):
+        asyncio.run(receive_event(number))
+    get_relay().stop()
+    gc.collect()

@@ -195,12 +195,26 @@ class HubApplication:
             await hub.http(checked_scope, receive, send_and_wait, identify=Login(users, session_key, socket=None))
 
     async def _running(self) -> tuple[Hub, Users]:
+        if self._starting is not None and self._starting.get_loop().is_closed():
+            self._forget_hub(self._starting)
         task = self._starting
-        if task is None or (task.done() and (task.cancelled() or task.exception())):
+        if task is None or _has_failed(task):
             # The hub's tasks must not inherit a request's context, such as its language and sync_to_async() thread.
             task = self._starting = start_task(self._start(), name="zzol-relay-hub-start", context=Context())
         # Keep starting even if the client that triggered startup disconnects.
         return await asyncio.shield(task)
+
+    def _forget_hub(self, starting: asyncio.Task[tuple[Hub, Users]]) -> None:
+        """Discard a hub whose event loop has closed, as happens after each async test. It can no longer be stopped."""
+        self._starting = None
+        self._checking = []
+        if starting.done() and not _has_failed(starting):
+            _, users = starting.result()
+            users.close()
+        process = process_of(get_relay(self._alias))
+        # Drop the dead hub's readers, or the next hub would share them. A stopped relay does this when it restarts.
+        if process.is_new or process.is_running():
+            process.realtime.reopen(process.deployment.pauses)
 
     async def _start(self) -> tuple[Hub, Users]:
         relay = await run_to_completion("start", lambda: running_relay(self._alias))
@@ -256,6 +270,10 @@ class HubApplication:
         if not begun:
             for _ in ("startup", "shutdown"):
                 await sending({"type": f"{(await receiving())['type']}.complete"})
+
+
+def _has_failed(task: asyncio.Task[Any]) -> bool:
+    return task.done() and (task.cancelled() or task.exception() is not None)
 
 
 def _http_paths(websocket_path: str) -> frozenset[str]:
