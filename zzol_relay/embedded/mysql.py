@@ -23,6 +23,7 @@ from sqlalchemy.pool import NullPool
 from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.database import sqlalchemy_versions
 from zzol_relay.base.errors import EmbeddedServiceError
+from zzol_relay.embedded.files import contents_of, delete, foreign_error, redis_file_names, text_of
 from zzol_relay.embedded.process import HOST, find_program, output_of, tail
 from zzol_relay.embedded.server import Server
 
@@ -37,6 +38,8 @@ _MINIMUM = {"mariadb": (10, 6), "mysql": (8, 0)}
 _PRODUCT = {"mariadb": "MariaDB", "mysql": "MySQL"}
 _USER = "zzol"
 _DATABASE = "zzol"
+_FIRST_FILES = frozenset(("mysql", "ibdata1", "aria_log_control", "auto.cnf"))
+"""Setting up a data directory begins by creating one of these."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -80,6 +83,9 @@ class DatabaseServer(Server):
     If ``kind`` is omitted, MariaDB is used if it is installed, and MySQL otherwise. ``options`` are extra command-line
     options for the server, such as ``"max_connections=500"``. Each server gets a random password, which is included in
     ``url``.
+
+    The database lives in the ``data`` folder of ``directory``. The first start raises ``EmbeddedServiceError`` if that
+    folder holds other files. Don't add any later, because ``restart(empty=True)`` spares only those of Redis.
     """
 
     name = "database"
@@ -130,8 +136,8 @@ class DatabaseServer(Server):
         data = self.directory / "data"
         initialised = self.directory / "initialised"
         if not initialised.exists():
-            shutil.rmtree(data, ignore_errors=True)
-            self._initialise(data)
+            self._delete_data()
+            self._create_data(data)
             initialised.touch()
         setup = self.directory / "setup.sql"
         setup.touch(mode=0o600)
@@ -163,6 +169,16 @@ class DatabaseServer(Server):
         ]
         # Both servers refuse to run as root unless this option allows it.
         return [*arguments, "--user=root"] if os.geteuid() == 0 else arguments
+
+    def _create_data(self, data: Path) -> None:
+        # MySQL can only set up an empty folder, and ``data`` may hold the files of a Redis server.
+        with tempfile.TemporaryDirectory(prefix="initialise-", dir=self.directory) as staging:
+            fresh = Path(staging, "data")
+            self._initialise(fresh)
+            data.mkdir(mode=0o700, exist_ok=True)
+            # If this is interrupted, the next start must recognize the files that have been moved.
+            for path in sorted(fresh.iterdir(), key=lambda path: path.name not in _FIRST_FILES):
+                shutil.move(path, data / path.name)
 
     def _initialise(self, data: Path) -> None:
         if self._program.installer is not None:
@@ -208,8 +224,23 @@ class DatabaseServer(Server):
         """Do nothing, because every commit is on disk already."""
 
     def _delete_data(self) -> None:
-        (self.directory / "initialised").unlink(missing_ok=True)
-        shutil.rmtree(self.directory / "data", ignore_errors=True)
+        spared = redis_file_names(self.directory) | {"dump.rdb.original", "lost+found", ".gitkeep", ".gitignore"}
+        files = [path for path in contents_of(self.directory / "data") if path.name not in spared]
+        initialised = self.directory / "initialised"
+        if not initialised.exists():
+            self._refuse_foreign_files(files)
+        initialised.unlink(missing_ok=True)
+        delete(files)
+
+    def _refuse_foreign_files(self, files: list[Path]) -> None:
+        """In a directory without a complete database, accept only what an earlier run has left behind."""
+        has_run = (self.directory / "initialise.log").exists()
+        if files and not (has_run and any(path.name in _FIRST_FILES for path in files)):
+            raise foreign_error(self.name, self.directory / "data")
+        setup = self.directory / "setup.sql"
+        script = text_of(setup)
+        if script and not script.startswith(f"CREATE USER IF NOT EXISTS '{_USER}'@"):
+            raise foreign_error(self.name, setup)
 
     def _is_ready(self) -> bool:
         try:

@@ -12,6 +12,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from zzol_relay.base.errors import EmbeddedServiceError
+from zzol_relay.embedded.files import REDIS_FILE_DEFAULTS, contents_of, delete, foreign_error, redis_file_names, text_of
 from zzol_relay.embedded.process import HOST, find_program, output_of
 from zzol_relay.embedded.server import Server
 
@@ -54,6 +55,7 @@ class RedisServer(Server):
     """
 
     name = "Redis"
+    _needs_port_check = True
 
     def __init__(
         self,
@@ -68,6 +70,7 @@ class RedisServer(Server):
         self._config = dict(config or {})
         self._password = self._config.get("requirepass")
         self._persists = self._config.get("appendonly") == "yes" or bool(self._config.get("save", "").strip('"'))
+        self._earlier_file_names: set[str] = set()
 
     @property
     def url(self) -> str:
@@ -79,8 +82,15 @@ class RedisServer(Server):
         return find_redis(binary)
 
     def _prepare(self) -> list[str]:
+        self._check_config_file()
+        self._earlier_file_names |= redis_file_names(self.directory)
+        file = self.directory / "redis.conf"
         data = self.directory / "data"
         data.mkdir(mode=0o700, exist_ok=True)
+        dump = data / "dump.rdb"
+        if dump.exists() and not file.exists() and not self._persists:
+            # No earlier run wrote this dump, and it's deleted once Redis has loaded it.
+            shutil.copy2(dump, data / "dump.rdb.original")
         lines = {
             "bind": HOST,
             "protected-mode": "yes",
@@ -94,10 +104,16 @@ class RedisServer(Server):
         }
         lines |= {name: value or '""' for name, value in self._config.items()}
         lines |= {"port": str(self.port), "dir": f'"{self._path_for_server(data)}"'}
-        file = self.directory / "redis.conf"
         file.touch(mode=0o600)
         file.write_text("".join(f"{name} {value}\n" for name, value in lines.items()), encoding="utf-8")
         return self._command([self._binary, self._path_for_server(file)])
+
+    def _check_config_file(self) -> None:
+        """Refuse a ``redis.conf`` that lacks the first and last directives that ``_prepare`` writes."""
+        file = self.directory / "redis.conf"
+        text = text_of(file)
+        if text and not (text.startswith("bind ") and '\ndir "' in text):
+            raise foreign_error(self.name, file)
 
     def _is_ready(self) -> bool:
         try:
@@ -124,7 +140,10 @@ class RedisServer(Server):
             raise EmbeddedServiceError(f"Redis could not save its data: {reply.decode(errors='replace').strip()}")
 
     def _delete_data(self) -> None:
-        shutil.rmtree(self.directory / "data", ignore_errors=True)
+        self._check_config_file()
+        names = self._earlier_file_names | redis_file_names(self.directory)
+        names.update(self._config.get(name, "") for name in REDIS_FILE_DEFAULTS)
+        delete(path for path in contents_of(self.directory / "data") if path.name in names)
 
     def _send_commands(self, *commands: list[str], timeout: float) -> bytes:
         """Send commands and return their concatenated replies. Each reply must be a single line."""
