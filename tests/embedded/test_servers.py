@@ -259,3 +259,62 @@ def test_a_free_port_is_not_chosen_twice(monkeypatch):
     draws = iter([first, *range(first - 1, first - 50, -1)])
     monkeypatch.setattr("random.SystemRandom.randrange", lambda *arguments: next(draws))
     assert free_port() != first
+
+
+def test_another_redis_on_the_port_is_never_adopted():
+    server = RedisServer()
+    with RedisServer(port=server.port) as other:
+        with pytest.raises(EmbeddedServiceError, match="in use"):
+            RedisServer(port=other.port).start()
+        with server, connect(server) as client:
+            assert client.info("server")["process_id"] == server.pid
+
+
+@pytest.mark.parametrize(
+    ("make", "name"), [(mariadb, "data/cards.csv"), (mariadb, "setup.sql"), (RedisServer, "redis.conf")]
+)
+def test_a_server_refuses_to_replace_foreign_files(make, name, tmp_path):
+    file = tmp_path / name
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("mine")
+    server = make(tmp_path)
+    for start in (server.start, lambda: server.restart(empty=True)):
+        with pytest.raises(EmbeddedServiceError, match="choose another directory"):
+            start()
+    assert file.read_text() == "mine"
+
+
+def test_redis_deletes_only_its_own_files_including_those_of_an_earlier_run(tmp_path):
+    config = {"appendonly": "yes", "dbfilename": "old.rdb"}
+    with RedisServer(tmp_path, config=config) as server, connect(server) as client:
+        client.save()
+    (tmp_path / "data" / "cards.csv").write_text("mine")
+    with RedisServer(tmp_path) as server:
+        server.restart(empty=True)
+    assert os.listdir(tmp_path / "data") == ["cards.csv"]
+
+
+def test_redis_loads_a_foreign_dump_and_keeps_a_copy(own_redis, own_client, tmp_path):
+    own_client.set("key", "value")
+    own_client.save()
+    dump = (own_redis.directory / "data" / "dump.rdb").read_bytes()
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / "dump.rdb").write_bytes(dump)
+    with RedisServer(tmp_path) as server, connect(server) as client:
+        assert client.get("key") == "value"
+    assert (tmp_path / "data" / "dump.rdb.original").read_bytes() == dump
+
+
+@pytest.mark.extended
+def test_a_database_replaces_an_interrupted_setup_and_spares_redis(tmp_path):
+    (tmp_path / "data" / "mysql").mkdir(parents=True)
+    (tmp_path / "initialise.log").touch()
+    with RedisServer(tmp_path, config={"appendonly": "yes"}) as cache, connect(cache) as client:
+        client.set("key", "value")
+        with mariadb(tmp_path) as database:
+            cache.restart()
+            assert client.get("key") == "value"
+            cache.restart(empty=True)
+            assert client.get("key") is None
+            assert (tmp_path / "data" / "ibdata1").exists()
+            assert query(database.url, "SELECT 1") == [(1,)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import IO, Self
 
 from zzol_relay.base.errors import EmbeddedServiceError
-from zzol_relay.embedded.process import ChildProcess, Watchdog, free_port, tail
+from zzol_relay.embedded.process import HOST, ChildProcess, Watchdog, free_port, tail
 
 _STOP_TIMEOUT_SECONDS = 20.0
 
@@ -63,6 +64,8 @@ class Server(ABC):
     """The server's name in error messages."""
     start_timeout = 40.0
     """How many seconds ``start()`` waits for the server to respond."""
+    _needs_port_check = False
+    """Whether ``_is_ready`` could mistake another server on the same port for this one."""
 
     def __init__(self, directory: str | os.PathLike[str] | None = None, *, port: int | None = None) -> None:
         if os.name != "posix":
@@ -198,6 +201,8 @@ class Server(ABC):
         for attempt in range(5):
             if self._port_may_change and attempt:
                 self._port = free_port()
+            if self._needs_port_check:
+                self._avoid_used_port()
             argv = self._prepare()
             with self.log.open("wb") as log:
                 try:
@@ -219,6 +224,19 @@ class Server(ABC):
         raise EmbeddedServiceError(
             f"{self.name} ended while it started ({' '.join(argv[:2])}); its log ends:\n{tail(self.log)}{self._hint()}"
         )
+
+    def _avoid_used_port(self) -> None:
+        """If another program listens on the port, choose a new port if that is allowed, and fail otherwise."""
+        try:
+            socket.create_connection((HOST, self._port), timeout=1.0).close()
+        except OSError:
+            return
+        if not self._port_may_change:
+            raise EmbeddedServiceError(
+                f"{self.name} cannot start, because port {self._port} is already in use; stop the program that listens"
+                " there, or choose another port"
+            )
+        self._port = free_port()
 
     def _run(self, argv: list[str], log: IO[bytes]) -> ChildProcess:
         return ChildProcess(argv, watchdog=self._resources.watchdog, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
