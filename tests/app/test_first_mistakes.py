@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay import ConfigurationError, Entry, Event, InvalidEventError, Relay, SchemaError, Stream
 from zzol_relay.embedded import sqlite_url
+from zzol_relay.hub import Tokens
 from zzol_relay.hub.drain import DrainSignal
 from zzol_relay.metrics import Metrics
 
@@ -101,3 +102,9 @@ def test_a_secret_in_place_of_tokens(tokens, tmp_path):
     with pytest.raises(ConfigurationError, match="tokens=Tokens") as refused:
         Relay(sqlite_url(tmp_path), STREAMS).hub("room", tokens=tokens)
     assert "hunter2" not in str(refused.value)
+
+
+def test_a_bare_secret_for_tokens():
+    with pytest.raises(AttributeError, match="Tokens needs a dict") as refused:
+        Tokens("hush" * 10)
+    assert "hush" not in str(refused.value)

@@ -248,6 +248,10 @@ class Tokens:
             raise ConfigurationError("Tokens needs a key: Tokens({'2026-01': secret})")
         if not math.isfinite(leeway):
             raise ConfigurationError(f"leeway must be a number of seconds, not {leeway!r}")
+        if not hasattr(keys, "items"):
+            raise AttributeError(
+                f"Tokens needs a dict of named keys, not {type(keys).__name__}: Tokens({{'2026-01': secret}})"
+            )
         self._keys = {name: _forms(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}
         self._audience = audience or None
         self._issuer = issuer or None
