@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from zzol_relay.base.background.event_loop import new_event_loop
 from zzol_relay.base.background.executors import are_new_threads_refused, keep_default_executor_working
 from zzol_relay.base.background.liveness import LivenessTracker
+from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import wait_for_event
 from zzol_relay.base.context import ProcessContext
 from zzol_relay.base.database.connections.connection import connector
@@ -264,7 +265,8 @@ class Consumers(Part):
             yield
         finally:
             self._runs_for_test = False
-            await self.stop(time.monotonic() + self._settings.shutdown_timeout)
+            with shield_from_cancel_scopes():
+                await self.stop(time.monotonic() + self._settings.shutdown_timeout)
             self._stopping = asyncio.Event()
             self._isolation = CrashIsolation()
             self._started = False

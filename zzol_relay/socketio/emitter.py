@@ -15,6 +15,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.adapters import log, log_loss
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.executors import run_to_completion
+from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.connection import is_in_memory
@@ -158,7 +159,8 @@ class AsyncEmitter:
         running = self._running
         self._running = None
         if running is not None:
-            await running.aclose()
+            with shield_from_cancel_scopes():
+                await running.aclose()
 
     async def _listener(self) -> Listener:
         read_backlog = functools.partial(without_backlog, self._relay, self._stream, self._forward)
