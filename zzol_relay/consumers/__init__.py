@@ -29,6 +29,7 @@ Supporting modules:
 - ``failures``: retries, dead letters and replays.
 - ``data_loss``: recovers after the database or Redis has lost data. On a first reading, skip this package, the calls to
   ``safeguards``, and anything that mentions a shard's generation.
+- ``restarts``: restarts a loop that has failed.
 - ``monitoring``: timings, spans and warnings.
 - ``webhooks``: consumers that send their events to a URL.
 - ``sql``: stores the inbox and dead letters.

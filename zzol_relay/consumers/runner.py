@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
-from zzol_relay.base.background.loops import LoopHealth, restart
+from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.tasks import end_tasks, start_task, wait_for_event
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.background.user_code import raise_if_cancelled, run_owned, was_uncancelled
@@ -30,6 +30,7 @@ from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.monitoring.handler_checks import SkippedVersions
 from zzol_relay.consumers.monitoring.stalls import HeldLanes, Progress
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
+from zzol_relay.consumers.restarts import keep_running
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger, TakenBatch
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
@@ -262,7 +263,7 @@ class ConsumerRunner:
             await wait_for_event(self._batch_done, _POLL_SECONDS)
 
     def _spawn(self, name: str, run: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        loop = restart(run, self._health(name))
+        loop = keep_running(run, self._health(name))
         return self._supervisor.start_task(loop, name=f"zzol-relay-{name}", is_needed=lambda task: not self._stopping)
 
     def _health(self, loop: str) -> LoopHealth:
