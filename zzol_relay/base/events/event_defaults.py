@@ -15,6 +15,8 @@ RANDOM_BITS = 74
 _VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 """Maps a random hex digit to a UUID variant digit (the first of the fourth group), which has only two random bits."""
 _unused_digits: list[str] = []
+_digits_pid = os.getpid()
+"""The process that may use ``_unused_digits``. Some servers, such as uWSGI, fork without running Python's hooks."""
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_unused_digits.clear)
@@ -46,7 +48,13 @@ def id_and_time() -> tuple[str, str]:
 
 
 def _random_digits() -> str:
-    """Return 20 random hex digits. They are buffered because a system call would dominate the cost of each ID."""
+    """Return 20 random hex digits. They are buffered because ``os.urandom`` would dominate the cost of each ID."""
+    global _digits_pid
+    pid = os.getpid()
+    if pid != _digits_pid:
+        # Clear the buffer first, so that no other thread can take the parent's digits.
+        _unused_digits.clear()
+        _digits_pid = pid
     while True:
         try:
             return _unused_digits.pop()
