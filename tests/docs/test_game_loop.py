@@ -210,6 +210,15 @@ async def test_a_late_tick_causes_no_burst(start):
     assert times[5] - times[0] > 0.19
 
 
+async def test_a_loop_takes_its_id_when_it_starts(engine, relay_tables, make_relay):
+    """Processes that are forked after the loop was created must not own rooms under one ID."""
+    async with make_relay(engine, STREAMS, start=False) as relay:
+        loop = game_loop.GameLoop(relay, sessionmaker(engine), GAME, frames="room", inputs="inputs")
+        inherited = loop.id
+        async with loop.running():
+            assert loop.id != inherited
+
+
 async def test_new_rooms_spread_over_the_loops(start, monkeypatch):
     # After a stall that is longer than the jitter, all claims are due at once, and one loop wins them.
     monkeypatch.setattr(game_loop, "CLAIM_JITTER_SECONDS", 2)

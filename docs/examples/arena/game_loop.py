@@ -225,6 +225,7 @@ class GameLoop(Generic[State, Input]):
     async def running(self) -> AsyncIterator[None]:
         """Run rooms until the block exits, then hand them over. Enter this after the relay and before the hub."""
         async with self._reserve_streams(), self.rooms, self._relay.subscribe(self._inputs, self._receive_inputs):
+            self.id = uuid.uuid4().hex[:16]  # Processes that were forked after __init__ must not share an ID.
             ticking = asyncio.create_task(self._run())
             try:
                 yield

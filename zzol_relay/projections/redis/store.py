@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import secrets
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -86,13 +87,15 @@ class ProjectionStore:
     def __init__(self, settings: Settings, name: str, version: int) -> None:
         self._settings = settings
         self._suffix = f":projection:{name}:{version}"
-        self._process = secrets.token_hex(8)
+        self._token = secrets.token_hex(8)
         self._one_per_shard = cluster_url(settings.redis_url) is not None
         self._clients: dict[str, AsyncClient] = {}
 
     async def lease(self, shard: str, seconds: float, *, used: bool) -> Lease:
         """Take or renew the lease if possible. A process that uses the shard itself (``used``) has priority."""
-        arguments = (shard + self._suffix, self._process, int(used), round(seconds * 1000))
+        # Include the process ID, because forked processes share the token.
+        holder = f"{self._token}-{os.getpid()}"
+        arguments = (shard + self._suffix, holder, int(used), round(seconds * 1000))
         ((owner, now, header),) = await self._client(shard).execute(("EVAL", _PROJECTION_LEASE, 1, *arguments))
         return Lease(bool(owner), now, _header(header))
 
