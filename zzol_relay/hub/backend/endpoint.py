@@ -82,6 +82,8 @@ class BackendEndpoint(Generic[R]):
         self._closed = False
 
     def open(self) -> None:
+        # A semaphore binds to one event loop, and the hub may restart on another.
+        self._slots = asyncio.Semaphore(self._in_flight)
         self._closed = False
 
     async def close(self) -> None:

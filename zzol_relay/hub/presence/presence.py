@@ -99,6 +99,7 @@ class Presence:
         await self._registry.stop()
         self._rosters.clear()
         self._reported_at = 0.0
+        self._wake = asyncio.Event()  # The hub may restart on another event loop.
 
     def changed(self, member: Member) -> None:
         member_key = member.client.id, member.channel

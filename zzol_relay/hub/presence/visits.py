@@ -111,6 +111,7 @@ class Visits:
             self._holder = b""
             self._lease = ""
             self._lease_lost = False
+            self._wake = asyncio.Event()  # The hub may restart on another event loop.
             if self._thread is not None:
                 self._thread.shutdown(wait=False, cancel_futures=True)
                 self._thread = None

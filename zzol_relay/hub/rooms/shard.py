@@ -9,7 +9,7 @@ import operator
 import time
 from collections.abc import Callable
 
-from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.background.tasks import LoopLocal, TaskSet
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError
@@ -58,7 +58,7 @@ class HubShard:
         self._incomplete_until = "0-0"
         self._gap_noticed_at = ""
         self._clock_offset = -math.inf
-        self._epoch_lock = asyncio.Lock()
+        self._epoch_lock = LoopLocal(asyncio.Lock)
         self._cached_epoch = ""
         self._read_stored_epoch = stored_epoch
         self._thread = ThreadPool("hub-epoch")
@@ -105,7 +105,7 @@ class HubShard:
 
         The query result is cached until the next call to ``close_if_unused``.
         """
-        async with self._epoch_lock:
+        async with self._epoch_lock.get():
             if not self.known_epoch:
                 self._cached_epoch = await self._history.epoch()
             return self.known_epoch
@@ -134,7 +134,7 @@ class HubShard:
     def close_if_unused(self) -> None:
         if not self.ref_count:
             self._subscription.close(self.key)
-            if not self._cached_epoch and not self._epoch_lock.locked():
+            if not self._cached_epoch and not self._epoch_lock.get().locked():
                 self._history.disconnect()
         self._cached_epoch = ""
 
