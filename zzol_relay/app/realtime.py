@@ -6,13 +6,15 @@ import asyncio
 import dataclasses
 import functools
 import math
+import os
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
 from zzol_relay import hub as hubs
+from zzol_relay.app.forks import detect_fork
 from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
@@ -35,7 +37,7 @@ from zzol_relay.projections import Projection
 from zzol_relay.projections.projection import ProjectionDefinition
 from zzol_relay.recovery.losses.sql.epochs import stored_epoch
 from zzol_relay.subscriptions.redis.reader import LiveReaders
-from zzol_relay.subscriptions.shard import LiveShard, SubscriptionState
+from zzol_relay.subscriptions.shard import SubscriptionState
 from zzol_relay.subscriptions.subscription import Feed, Listener, Loss, Subscription
 from zzol_relay.typed.declarations import EventTypes
 from zzol_relay.typed.private_names import MissedFieldError, warning_may_clear
@@ -47,6 +49,20 @@ _SECOND_LOOP = (
     "a hub has run on another event loop; call relay.hub() in your lifespan, so that each start has a new hub. Or put"
     ' "with TestClient(app)" into a fixture with scope="session"'
 )
+
+_inherited_connections: list[object] = []
+
+
+class _CurrentDatabase:
+    """Forwards to the relay's current ``Database``. A fork replaces that, but hubs and projections outlive the fork."""
+
+    def __init__(self, database: Database) -> None:
+        self.current = database
+        # Keep the first table objects. In one statement, SQLAlchemy would treat two copies as different tables.
+        self.tables = database.tables
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.current, name)
 
 
 @dataclasses.dataclass(slots=True)
@@ -68,17 +84,20 @@ class _HubLifecycle:
 
     per_user: Mapping[str, str]
     on_hub_state_change: Callable[[object, Mapping[str, str], bool], None]
+    running: dict[_HubLifecycle, int]
     draining: set[_HubLifecycle]
     loops: _HubLoops
     _first_loop: asyncio.AbstractEventLoop | None = None
 
     def on_start(self) -> None:
+        detect_fork()
         loop = asyncio.get_running_loop()
         self._first_loop = self._first_loop or loop
         if loop is not self._first_loop:
             if self.loops.has_relay_restarted:
                 raise ConfigurationError(_SECOND_LOOP)
             self.loops.on_second_loop.add(self)
+        self.running[self] = os.getpid()
         self.on_hub_state_change(self, self.per_user, True)
 
     def on_drain(self) -> None:
@@ -86,6 +105,7 @@ class _HubLifecycle:
 
     def on_stop(self) -> None:
         self.loops.on_second_loop.discard(self)
+        self.running.pop(self, None)
         self.draining.discard(self)
         self.on_hub_state_change(self, self.per_user, False)
 
@@ -93,7 +113,7 @@ class _HubLifecycle:
 class RealTime(Part):
     """Direct publishing, requests, guards, subscriptions and hubs. Each connects when it is first used.
 
-    This part survives a relay restart, because the application still holds its subscriptions, hubs and projections.
+    This part survives restarts and forks, because the application still holds its subscriptions, hubs and projections.
     """
 
     def __init__(
@@ -108,25 +128,43 @@ class RealTime(Part):
         event_types: EventTypes,
         on_hub_state_change: Callable[[object, Mapping[str, str], bool], None],
         supervisor: Supervisor,
+        relay_name: Callable[[], str],
     ) -> None:
-        def admit(stream: str) -> None:
-            # A direct event has no outbox row, so it can't be held until the pause ends.
-            if self._pauses.current and (pause := self._pauses.of("stream", stream)):
-                raise PausedError(f"{pause}. The event was not published; '{pause.resume_command}' lifts the pause")
-
+        self._relay_name = relay_name
         self._observe = observe
         self._supervisor = supervisor
         self._pauses = pauses
         self._streams = streams
         self._settings = settings
-        self._database = database
+        self._current_database = _CurrentDatabase(database)
+        self._database = cast(Database, self._current_database)
         self._declare = declare
         self._event_types = event_types
         self._on_hub_state_change = on_hub_state_change
         self._complete = complete
+        self.callback_durations: dict[str, Histogram] = {}
+        self._running_hubs: dict[_HubLifecycle, int] = {}
+        """The ID of the process that started each running hub."""
+        self.draining_hubs: set[_HubLifecycle] = set()
+        """Hubs that have started draining but haven't stopped yet. Any thread may check whether the set is empty."""
+        self._build_readers()
+        self._build_for_process()
+
+    def _build_for_process(self) -> None:
+        """Build the objects that a forked child can't share with its parent."""
+
+        def admit(stream: str) -> None:
+            # A direct event has no outbox row, so it can't be held until the pause ends.
+            if self._pauses.current and (pause := self._pauses.of("stream", stream)):
+                raise PausedError(f"{pause}. The event was not published; '{pause.resume_command}' lifts the pause")
+
+        settings = self._settings
+        streams = self._streams
+        complete = self._complete
+        observe = self._observe
+        event_types = self._event_types
         self.hub_loops = _HubLoops()
         self._is_closed = False
-        self.callback_durations: dict[str, Histogram] = {}
         self.direct = DirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.direct_sync = SyncDirectPublisher(settings, streams, complete, observe, admit, event_types.check)
         self.direct_stall_tolerant = SyncDirectPublisher(
@@ -134,11 +172,8 @@ class RealTime(Part):
         )
         """The channel layer's publisher. It keeps waiting when Redis stalls, so it needs its own connections."""
         self.guards = Guards(settings, observe)
-        self._build_readers()
         self._build_requests()
         streams.watch(lambda name: self._feeds[name].reshard(streams[name].shards))
-        self.draining_hubs: set[_HubLifecycle] = set()
-        """Hubs that have started draining but haven't stopped yet. Any thread may check whether the set is empty."""
 
     def _build_readers(self) -> None:
         self._readers = LiveReaders(self._settings, self._supervisor)
@@ -175,9 +210,13 @@ class RealTime(Part):
     def projection(self, name: str, stream: str, **options: Any) -> Projection[Any]:
         feed = self._feed(stream)
         definition: ProjectionDefinition[Any] = ProjectionDefinition(name=name, **options)
-        projection = Projection(definition, self._streams[stream], feed, self.direct.publish, self._database)
+        projection = Projection(definition, self._streams[stream], feed, self._publish, self._database)
         self._projection_refs = [weakref.ref(each) for each in (*self._projections, projection)]
         return projection
+
+    async def _publish(self, event: Event, **options: Any) -> str:
+        """Publish for a projection. Look up the publisher on each call, because a fork replaces it."""
+        return await self.direct.publish(event, **options)
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
         suspicions = [each for hub in tuple(self._hubs) for each in hubs.per_user_validator_of(hub).suspicions()]
@@ -206,10 +245,14 @@ class RealTime(Part):
     def subscription_states(self) -> tuple[SubscriptionState, ...]:
         return self._readers.states()
 
-    def loop_bound_objects(self) -> tuple[object, ...]:
-        """Return every object that may hold connections registered with an event loop."""
+    def keep_inherited_connections(self) -> None:
+        """In a forked child, keep every object that may hold connections from being garbage collected.
+
+        The child shares the event loop's epoll descriptor with its parent, so closing these connections here would stop
+        the parent's I/O notifications too.
+        """
         readers = (*self._feeds.values(), *self._subscriptions, *self._hubs, *self._projections)
-        return (self.direct, self.requests, self.guards, *readers)
+        _inherited_connections.append((self.direct, self.requests, self.guards, *readers))
 
     def hub(
         self,
@@ -217,7 +260,6 @@ class RealTime(Part):
         callbacks: hubs.Callbacks,
         inputs: Mapping[str, Any],
         *,
-        name: str,
         forward: PublishJson,
         **options: Any,
     ) -> hubs.Hub:
@@ -230,7 +272,7 @@ class RealTime(Part):
         callbacks = with_timers(callbacks, self.callback_durations)
         per_user = {feed.stream: private.get(feed.stream, "") for feed in feeds}
         context = hubs.HubContext(
-            relay_name=name,
+            relay_name=self._relay_name,
             observe=self._observe,
             supervisor=self._supervisor,
             forward=forward,
@@ -239,7 +281,9 @@ class RealTime(Part):
             channel_log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
             durable_streams=durable,
             visits=hubs.Visits(VisitStore(self._database, self._key_of)),
-            lifecycle=_HubLifecycle(per_user, self._on_hub_state_change, self.draining_hubs, self.hub_loops),
+            lifecycle=_HubLifecycle(
+                per_user, self._on_hub_state_change, self._running_hubs, self.draining_hubs, self.hub_loops
+            ),
         )
         hub = hubs.Hub(feeds, authenticator, callbacks, context=context, **options)
         for stream, warning in warnings.items():
@@ -308,26 +352,39 @@ class RealTime(Part):
         """Prepare for a restart, possibly on a different event loop."""
         self._pauses = pauses
         # The synchronous stop() leaves readers running. Drop those whose event loop has closed, as they can't deliver.
-        dead = self._readers.forget_closed_loops()
         has_closed_loop = any(feed.shards and feed.loop and feed.loop.is_closed() for feed in self._feeds.values())
-        if dead or has_closed_loop:
-            self._forget_readers(dead)
-        if dead or has_closed_loop or self._is_closed:
+        had_dead_readers = self._forget_dead_readers()
+        if had_dead_readers or has_closed_loop or self._is_closed:
             self._build_requests()
         self._is_closed = False
         self.direct.reopen()
         self.direct_sync.reopen()
         self.direct_stall_tolerant.reopen()
 
-    def _forget_readers(self, dead: set[LiveShard]) -> None:
-        """Drop dead readers but keep their feeds, which the application's subscriptions and projections refer to."""
-        for feed in self._feeds.values():
-            feed.forget(dead)
-        # Also drop hubs and projections left running on a closed loop, since they can't be stopped from another loop.
-        self._hubs = weakref.WeakSet(hub for hub in self._hubs if not _has_closed_loop(hub._tasks))
-        self._projection_refs = [
-            weakref.ref(each) for each in self._projections if not _has_closed_loop(each._tasks.values())
-        ]
+    def after_fork(self, streams: KnownLayouts, pauses: KnownPauses, database: Database) -> None:
+        """Switch to the new process's parts. Whatever was started in this process keeps running."""
+        self._streams = streams
+        self._pauses = pauses
+        self._current_database.current = database
+        self._forget_dead_readers()
+        self._build_for_process()
+        for lifecycle, pid in self._running_hubs.copy().items():
+            if pid == os.getpid():
+                self._on_hub_state_change(lifecycle, lifecycle.per_user, True)
+            else:
+                del self._running_hubs[lifecycle]
+                self.draining_hubs.discard(lifecycle)
+
+    def _forget_dead_readers(self) -> bool:
+        """Drop the readers of closed event loops and parent processes. Return True if there were any.
+
+        Keep their feeds, which the application's subscriptions and projections refer to.
+        """
+        were_dead = [feed.forget_dead() for feed in self._feeds.values()]
+        # Also drop the hubs and projections that were left running there, since they can't be stopped from here.
+        self._hubs = weakref.WeakSet(hub for hub in self._hubs if not _is_stranded(hub))
+        self._projection_refs = [weakref.ref(each) for each in self._projections if not _is_stranded(each)]
+        return any(were_dead)
 
     def _key_of(self, channel: str) -> str:
         return key_among(self._streams.keys_of(channel.partition(":")[0]), channel)
@@ -338,5 +395,6 @@ class RealTime(Part):
         return self._feeds[stream]
 
 
-def _has_closed_loop(tasks: Iterable[asyncio.Task[Any]]) -> bool:
-    return any(task.get_loop().is_closed() for task in tasks)
+def _is_stranded(reader: hubs.Hub | Projection[Any]) -> bool:
+    """Return whether a hub or projection was left running on a closed event loop or in a parent process."""
+    return bool(reader._tasks) and reader._origin is not None and reader._origin.is_gone

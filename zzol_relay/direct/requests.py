@@ -133,7 +133,7 @@ class Requests:
     async def _subscribe(self, event_id: str, stream: str) -> None:
         # Subscribe before sending the request, so that the reply can't be missed.
         start = self._starts.get(stream)
-        if start is None or _has_failed(start):
+        if start is None or _has_failed(start) or start.get_loop().is_closed():
             subscription = self._subscriptions.get(stream)
             if subscription is None:
                 subscription = self._new_subscription(stream, [self._on_entries], self._on_loss)

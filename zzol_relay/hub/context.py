@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 from zzol_relay.base.background.supervisor import Supervisor
@@ -31,7 +31,8 @@ class LifecycleListener(Protocol):
 class HubContext:
     """The relay's services for one hub."""
 
-    relay_name: str
+    relay_name: Callable[[], str]
+    """Returns the relay's name, which changes in a forked process."""
     observe: Observer
     supervisor: Supervisor
     forward: PublishJson

@@ -20,6 +20,7 @@ from websockets.asyncio.server import ServerConnection
 
 from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
+from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.database.connections.errors import outage_text
@@ -213,6 +214,7 @@ class Hub:
         )
         self._overload = Overload(limits.max_delay, self._rooms.reader_is_behind)
         self._running = False
+        self._origin: LoopOrigin | None = None
         self._loop = OwnerLoop()
         self._tasks: list[asyncio.Task[None]] = []
         self._signals: list[DrainSignal] = []
@@ -237,9 +239,11 @@ class Hub:
 
         This works even if Redis is unavailable: clients can connect, and retry their subscriptions until Redis is back.
         """
-        if self._running:
+        if self._running and self._origin:
+            self._origin.check_repeated_start("the hub")
             return self
         self._lifecycle.on_start()
+        self._origin = LoopOrigin()
         self._loop = OwnerLoop()
         self._authenticator.log_warnings()
         allow_long_header_lines()
@@ -291,6 +295,9 @@ class Hub:
         To close the connections gradually, call ``drain`` first.
         """
         if not self._running:
+            return
+        if self._origin and self._origin.runs_in_another_thread:
+            await self._origin.run(self.stop)
             return
         self._running = False
         self.draining = True

@@ -24,7 +24,7 @@ class Statistics:
 
     def __init__(
         self,
-        name: str,
+        name: Callable[[], str],
         streams: Callable[[], dict[str, int]],
         counts: Callable[[], tuple[int, int]],
         clients: Mapping[str, Client],
@@ -58,7 +58,7 @@ class Statistics:
         slow = [SlowClient(each.id, each.user, each.unsent) for each in clients if each.unsent > self._lag_bytes]
         users, channels = self._counts()
         return HubReport(
-            name=self._name,
+            name=self._name(),
             streams=self._streams(),
             connections=len(clients),
             subscriptions=sum(len(each.members) for each in clients),

@@ -15,6 +15,7 @@ from types import CoroutineType
 from typing import Any, Generic, Self, TypeVar
 
 from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Stream
@@ -140,6 +141,7 @@ class Projection(Mapping[str, S]):
         self._own_event_keys: dict[str, str] = {}
         self._watchers: dict[str, set[asyncio.Event]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._origin: LoopOrigin | None = None
         self._retiring = TaskSet()
         self._apply_reshard()
 
@@ -154,8 +156,10 @@ class Projection(Mapping[str, S]):
         Raises:
             ConfigurationError: A snapshot was saved with a different state type.
         """
-        if self._tasks:
+        if self._tasks and self._origin:
+            self._origin.check_repeated_start(f"the projection {self.name!r}")
             return self
+        self._origin = LoopOrigin()
         await self._subscription.start()
         self._apply_reshard()
         shards = tuple(self._shards.values())
@@ -182,6 +186,9 @@ class Projection(Mapping[str, S]):
 
     async def stop(self) -> None:
         """Stop the projection and save its snapshots. It is safe to call this more than once."""
+        if self._tasks and self._origin and self._origin.runs_in_another_thread:
+            await self._origin.run(self.stop)
+            return
         tasks = self._tasks
         self._tasks = {}
         if not tasks:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Self
 
 from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Settings, Stream
@@ -119,17 +120,24 @@ class Feed:
         if not self.shards:
             self._recent = RecentEvents()
 
-    def forget(self, dead: set[LiveShard]) -> None:
-        """Drop shards whose reader is gone. Their subscriptions are marked as stopped and can be restarted."""
-        for subscription in self.subscriptions:
-            if not dead.isdisjoint(subscription._open.values()):
-                subscription._abandon()
+    def forget_dead(self) -> bool:
+        """Drop the shards and subscriptions of closed event loops and parent processes. Return True if there were any.
+
+        The subscriptions are marked as stopped and can be restarted.
+        """
+        dead = {shard for shard in tuple(self.shards.values()) if self.readers.forget_if_dead(shard)}
+        abandoned = [each for each in self.subscriptions if each._is_cut_off(dead)]
+        if not dead and not abandoned:
+            return False
+        for subscription in abandoned:
+            subscription._abandon()
         for key, shard in tuple(self.shards.items()):
             if shard in dead:
                 del self.shards[key]
                 del self._holds[key]
         if not self.shards:
             self._recent = RecentEvents()
+        return True
 
     def _apply_reshard(self) -> None:
         # The first subscription to open a shard decides where reading starts. Notify on-demand subscriptions last,
@@ -199,6 +207,7 @@ class Subscription:
         self._min_positions: dict[str, str] = {}
         self._started = False
         self._started_at = 0.0
+        self._origin: LoopOrigin | None = None
 
     def add(self, listener: Listener) -> None:
         """Add a listener, which receives every entry delivered from now on."""
@@ -276,7 +285,10 @@ class Subscription:
         method still returns. Once Redis is back, the subscription delivers the entries added since this call, as
         measured by Redis's clock.
         """
+        self._feed.forget_dead()
         if not self._started:
+            self._origin = LoopOrigin()
+            self._warn_of_other_loops()
             self._started = True
             self._started_at = time.monotonic()
             _running.add(self)
@@ -307,8 +319,23 @@ class Subscription:
             await end_tasks(checks)
             await self._feed.readers.wait_closed()
 
+    def _warn_of_other_loops(self) -> None:
+        loop = asyncio.get_running_loop()
+        if any(each._origin and each._origin.loop is not loop for each in self._feed.subscriptions):
+            _log.warning(
+                "this relay already reads the stream on another event loop, so listeners may run in that loop's thread"
+                " and stop when it closes; make one relay per loop",
+                extra={"stream": self.stream},
+            )
+
+    def _is_cut_off(self, dead: set[LiveShard]) -> bool:
+        """Return whether one of the subscription's shards is ``dead``, or it has none and its event loop is gone."""
+        if self._open:
+            return not dead.isdisjoint(self._open.values())
+        return self._origin is not None and self._origin.is_gone
+
     def _abandon(self) -> None:
-        """Mark the subscription as stopped without using its event loop, which is already closed."""
+        """Mark the subscription as stopped without using its event loop, which is gone."""
         _running.discard(self)
         self._started = False
         self._feed.leave(self)

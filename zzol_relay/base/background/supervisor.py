@@ -105,6 +105,10 @@ class Supervisor:
             if ended.event_loop is not None and not ended.event_loop.is_running():
                 self._ended.pop(is_needed, None)
 
+    def forget_all(self) -> None:
+        """Forget every ended task and thread. Call this in a forked child, which isn't affected by them."""
+        self._ended = {}
+
     def _report(
         self,
         name: str,

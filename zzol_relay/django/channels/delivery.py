@@ -62,8 +62,8 @@ class Delivery:
 
     def _subscribe(self) -> None:
         process = process_of(running_relay(self._config.alias))
-        # After a fork or a relay replacement, process.realtime is a new object that lacks our subscription.
-        if process.realtime is self._subscribed_with:
+        # After a fork or a relay replacement, the process has a new generation, which lacks our subscription.
+        if process.generation is self._subscribed_with:
             return
         if not process.is_running():
             raise ConfigurationError(
@@ -74,7 +74,7 @@ class Delivery:
         self._arrivals = Arrivals(direct_channel(self._config))
         process.adapter_streams.add_adapter(self._config.stream, LAYER_BACKEND)
         process.subscribe_in_background(self._config.stream, self._forward, log_loss)
-        self._subscribed_with = process.realtime
+        self._subscribed_with = process.generation
         self._subscribed_pid = os.getpid()
 
     def _forward(self, stream: str, entries: Sequence[Entry]) -> None:

@@ -21,6 +21,7 @@ from typing import Any
 
 from redis.exceptions import RedisError
 
+from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
@@ -54,6 +55,9 @@ _RECONNECT_JITTER_SECONDS = 0.01
 """Average spacing between a process's readers when they all reconnect at once."""
 _ERRORS_OF_ONE_SHARD = ("WRONGTYPE", "NOPERM", FORMAT_ERROR_CODE)
 _WAKE = "redis.call('XADD', KEYS[1], '*', 'wake', '') redis.call('PEXPIRE', KEYS[1], 10000)"
+
+_inherited_readers: set[_Reader] = set()
+"""A parent process's readers. Collecting them would remove their sockets from the epoll descriptor that it shares."""
 
 
 class LiveReaders:
@@ -92,13 +96,16 @@ class LiveReaders:
             for task in reader.stop():
                 self._ending.add(task)
 
-    def forget_closed_loops(self) -> set[LiveShard]:
-        """Drop the readers whose event loop is closed, and return their shards."""
-        dead = {shard for shard, reader in self._readers.copy().items() if reader.loop.is_closed()}
-        for shard in dead:
-            reader = self._readers.pop(shard)
-            self._shared.pop(reader.loop, None)
-        return dead
+    def forget_if_dead(self, shard: LiveShard) -> bool:
+        """Drop ``shard`` and return True if its reader's event loop is closed or belongs to a parent process."""
+        reader = self._readers.get(shard)
+        if reader is None or not reader.origin.is_gone:
+            return False
+        if reader.origin.is_inherited:
+            _inherited_readers.add(reader)
+        self._readers.pop(shard, None)
+        self._shared.pop(reader.origin.loop, None)
+        return True
 
     def check_soon(self, shard: LiveShard) -> None:
         """Check the shard ahead of schedule. In a cluster, the check waits for the current blocking read to finish."""
@@ -141,7 +148,7 @@ class _Reader:
         self.refused: set[LiveShard] = set()
         """Shards for which Redis returns an error. They are only checked, because they would fail the whole XREAD."""
         self.read_at = 0.0
-        self.loop = asyncio.get_running_loop()
+        self.origin = LoopOrigin()
         self._readers = readers
         self._key = key
         self._timeout = readers.settings.redis_timeout
@@ -161,7 +168,7 @@ class _Reader:
         self._task = readers.supervisor.start_task(
             self._run(),
             name=f"zzol-relay-subscription-{key or 'all'}",
-            is_needed=lambda task: bool(self.shards) and not self.loop.is_closed(),
+            is_needed=lambda task: bool(self.shards) and not self.origin.is_gone,
         )
 
     def add(self, shard: LiveShard) -> None:

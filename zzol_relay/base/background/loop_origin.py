@@ -1,0 +1,60 @@
+"""Tell whether the event loop that an object was started on can still run the object's tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.log import get_logger
+
+_log = get_logger("zzol_relay")
+
+
+class LoopOrigin:
+    """The running event loop and the process, as they were when this object was created."""
+
+    __slots__ = ("_pid", "loop")
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self._pid = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the loop belongs to a parent process. In a forked child, it still appears to be running."""
+        return self._pid != os.getpid()
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the loop will never run again in this process."""
+        return self.is_inherited or self.loop.is_closed()
+
+    @property
+    def runs_in_another_thread(self) -> bool:
+        """Whether the loop is running in this process, but isn't the caller's loop."""
+        return self.loop is not asyncio.get_running_loop() and self.loop.is_running() and not self.is_inherited
+
+    async def run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run ``work`` on the loop, and wait for it on the caller's loop."""
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), self.loop))
+
+    def check_repeated_start(self, subject: str) -> None:
+        """Report an attempt to start ``subject`` while it's marked as running on a loop other than the caller's."""
+        if self.is_inherited:
+            raise ConfigurationError(
+                f"{subject} was running when the process forked, so it can't run here; start it only after the fork"
+            )
+        if self.loop.is_closed():
+            # Don't raise: a test suite may start its application repeatedly without needing any events.
+            _log.error(
+                "%s was left running on an event loop that has closed, so it receives no events; stop it before its"
+                " loop ends, or create a new one",
+                subject,
+            )
+        elif self.runs_in_another_thread:
+            _log.warning(
+                "%s already runs on another event loop; use it only there, or make one relay per loop", subject
+            )
