@@ -7,6 +7,7 @@ import time
 import weakref
 from typing import Any
 
+import anyio
 import pytest
 from sqlalchemy import event as sql_event
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -124,3 +125,46 @@ async def test_a_stop_lets_the_search_for_replays_give_its_connection_back(engin
         await asyncio.wait_for(returning.wait(), 30)
     assert theirs.pool.checkedout() == 0
     await theirs.dispose()
+
+
+async def test_everything_stops_in_a_canceled_anyio_scope(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, streams=[ORDERS], start=False)
+    hub = relay.hub("orders", tokens=None)
+    projection = relay.projection("count", stream="orders", state=int, apply=lambda state, entry: (1, None))
+    with anyio.CancelScope() as outer:
+        async with relay:
+            for reader in (hub, projection, relay.subscribe("orders")):
+                before = asyncio.all_tasks()
+                with anyio.CancelScope() as inner:
+                    async with reader:
+                        inner.cancel()
+                        await anyio.sleep_forever()
+                assert inner.cancelled_caught
+                assert asyncio.all_tasks() <= before
+                assert relay.subscriptions() == ()
+            await relay.publish(order("A", 1))
+            outer.cancel()
+            await anyio.sleep_forever()
+    assert outer.cancelled_caught
+    async with relay:
+        pass
+
+
+async def test_a_relay_finishes_stopping_after_its_task_is_canceled(sqlite_engine, make_relay, monkeypatch):
+    relay = make_relay(sqlite_engine, start=False)
+    closing, go_on = asyncio.Event(), asyncio.Event()
+
+    async def close(deadline) -> None:
+        closing.set()
+        await go_on.wait()
+
+    before = relay_threads()
+    await relay.__aenter__()
+    monkeypatch.setattr(relay._process.realtime, "close", close)
+    stopping = asyncio.create_task(relay.__aexit__())
+    await closing.wait()
+    stopping.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await stopping
+    go_on.set()
+    await until(lambda: relay_threads() <= before)

@@ -22,6 +22,7 @@ from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
 from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth, repeat
+from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.early.lazy_adapters import with_old_names
@@ -302,7 +303,8 @@ class Hub:
         self._running = False
         self.draining = True
         try:
-            await self._stop()
+            with shield_from_cancel_scopes():
+                await self._stop()
         finally:
             self._lifecycle.on_stop()
 

@@ -16,6 +16,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.loop_origin import LoopOrigin
+from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Stream
@@ -186,6 +187,10 @@ class Projection(Mapping[str, S]):
 
     async def stop(self) -> None:
         """Stop the projection and save its snapshots. It is safe to call this more than once."""
+        with shield_from_cancel_scopes():
+            await self._stop()
+
+    async def _stop(self) -> None:
         if self._tasks and self._origin and self._origin.runs_in_another_thread:
             await self._origin.run(self.stop)
             return

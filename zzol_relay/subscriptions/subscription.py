@@ -16,6 +16,7 @@ from typing import NamedTuple, Self
 
 from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.background.loop_origin import LoopOrigin
+from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Settings, Stream
@@ -316,8 +317,9 @@ class Subscription:
             self._min_positions = ended
             checks = list(self._checks.values())
             self._checks = {}
-            await end_tasks(checks)
-            await self._feed.readers.wait_closed()
+            with shield_from_cancel_scopes():
+                await end_tasks(checks)
+                await self._feed.readers.wait_closed()
 
     def _warn_of_other_loops(self) -> None:
         loop = asyncio.get_running_loop()
