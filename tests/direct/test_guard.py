@@ -15,6 +15,7 @@ from tests.support.timeouts import SHORT, relaxed_settings
 from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import BrokerUnavailableError, GuardBusyError, InvalidEventError
+from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.core.telemetry import GuardFinished
 from zzol_relay.direct.redis.guard import Guards
 
@@ -255,3 +256,11 @@ def test_guards_do_not_keep_event_loops_that_were_never_shut_down(redis_server, 
     gc.collect()
     gc.collect()
     assert found() is None
+
+
+async def test_a_call_from_another_event_loop_leaves_a_clients_connection_alone(redis_server):
+    client = AsyncClient(redis_server.url, timeout=MAX_WAIT)
+    own = await client.run(("CLIENT", "ID"))
+    assert await asyncio.to_thread(asyncio.run, client.run(("CLIENT", "ID"))) != own
+    assert await client.run(("CLIENT", "ID")) == own
+    client.close()

@@ -12,6 +12,7 @@ import asyncio
 import functools
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 import redis.asyncio
@@ -291,6 +292,7 @@ class AsyncClient:
 
     def __init__(self, url: str, *, timeout: float, key: str = "") -> None:
         self._connector = Connector(url, timeout=timeout, key=key)
+        self._new_client = functools.partial(AsyncClient, url, timeout=timeout, key=key)
         self._timeout = timeout
         self._connection: Connection | None = None
         self._lock = asyncio.Lock()
@@ -302,6 +304,11 @@ class AsyncClient:
         ``wait`` extends the timeout by that many seconds. Raises ``BrokerUnavailableError`` if Redis doesn't respond or
         reports an outage. Otherwise, the first error reply is raised as ``ResponseError``.
         """
+        owner = self._loop
+        if owner is not None and owner is not asyncio.get_running_loop() and owner.is_running():
+            # Another thread's event loop owns the connection, as when a def handler calls the hub in asyncio.run().
+            with closing(self._new_client()) as client:
+                return await client.execute(*commands, wait=wait)
         self._reset_if_loop_changed()
         async with self._lock:
             try:
