@@ -108,3 +108,28 @@ def test_a_bare_secret_for_tokens():
     with pytest.raises(AttributeError, match="Tokens needs a dict") as refused:
         Tokens("hush" * 10)
     assert "hush" not in str(refused.value)
+
+
+@pytest.mark.parametrize("method", ["record", "record_at_commit"])
+@pytest.mark.parametrize("rest", [("won",), ("won", {})])
+def test_recording_without_a_session(method, rest, tmp_path):
+    relay = Relay(sqlite_url(tmp_path), STREAMS)
+    with pytest.raises(InvalidEventError, match="pass your session first"):
+        getattr(relay, method)("room:A", *rest)
+
+
+def test_a_list_instead_of_a_stream_name(tmp_path):
+    relay = Relay(sqlite_url(tmp_path), STREAMS)
+    for call in (
+        lambda: relay.hub(["room"], tokens=None),
+        lambda: relay.subscribe(["room"]),
+        lambda: relay.consumer("scores", stream=["room"])(print),
+        lambda: relay.projection("scores", stream=["room"], state=int, apply=print),
+    ):
+        with pytest.raises(TypeError, match="stream name as a string"):
+            call()
+
+
+def test_a_positional_stream_name_is_refused_with_an_example():
+    with pytest.raises(TypeError, match=re.escape("Stream(name='room')")):
+        Stream("room")
