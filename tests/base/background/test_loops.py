@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from zzol_relay.base.background import loops
-from zzol_relay.base.background.loops import LoopHealth, repeat, restart
+from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded
@@ -71,18 +71,3 @@ async def test_a_repeated_step_goes_on_after_a_failure(health, facts):
     with pytest.raises(asyncio.CancelledError):
         await repeat(mock.AsyncMock(side_effect=[None, ValueError, None, asyncio.CancelledError]), 0.0, health)
     assert [type(event) for event in facts.all()] == [LoopSucceeded, LoopFailed, LoopSucceeded]
-
-
-async def test_a_restarted_loop_that_has_run_for_long_counts_its_failures_anew(health, clock):
-    durations, failures_before = [0, 0, 1, 0], []
-
-    async def run():
-        failures_before.append(health.failures)
-        if not durations:
-            raise asyncio.CancelledError
-        clock.now += durations.pop(0)
-        raise ConnectionError
-
-    with pytest.raises(asyncio.CancelledError):
-        await restart(run, health)
-    assert failures_before == [0, 1, 2, 1, 2]

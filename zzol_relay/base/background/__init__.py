@@ -13,6 +13,7 @@
 10. ``user_code``: keeps errors in the application's callbacks from ending our tasks.
 11. ``supervisor``: fails the liveness probe if a long-lived task or thread ends unexpectedly.
 12. ``callables``: tells whether an application's handler is async, and warns about callbacks that mustn't be.
+13. ``loop_origin``: tells whether an object's event loop has closed or belongs to a parent process.
 14. ``per_loop``: gives each event loop its own connections, and closes them when the loop ends.
 15. ``stopping``: lets shutdown code finish although its caller is canceled.
 

@@ -13,7 +13,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 
-from zzol_relay.base.background.user_code import raise_if_cancelled
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.retry_policy import backoff
 from zzol_relay.base.telemetry import LoopFailed, LoopSucceeded, Observer
@@ -115,19 +114,3 @@ async def repeat(step: Callable[[], Awaitable[None]], interval: float, health: L
             await asyncio.sleep(health.failed(error))
         else:
             health.succeeded(time.monotonic() - started)
-
-
-async def restart(run: Callable[[], Awaitable[None]], health: LoopHealth) -> None:
-    """Restart the long-running function ``run`` whenever it ends, until canceled.
-
-    Because ``run`` doesn't report successes, the backoff is reset when a run lasts longer than the maximum delay.
-    """
-    while True:
-        started = time.monotonic()
-        try:
-            await run()
-        except Exception as error:
-            raise_if_cancelled()
-            if time.monotonic() - started > health.max_delay:
-                health.failures = 0
-            await asyncio.sleep(health.failed(error))
