@@ -170,8 +170,4 @@ def test_a_small_pool_in_the_url_leaves_connections_for_the_poller(redis_server)
             with suppress(redis.RedisError):
                 reserved.open()
         assert client.ping()
-
-
-def test_a_large_pool_in_the_url_is_kept(redis_server):
-    with connect(f"{redis_server.url}?max_connections=50", timeout=20) as client:
-        assert client.connection_pool.max_connections == 50
+        assert client.connection_pool.max_connections == 5

@@ -40,7 +40,6 @@ MAX_CONNECTIONS = 8
 """How many threads may talk to a server at a time."""
 _MAX_OPEN = 8
 """Maximum number of additional connections that ``OpenConnections`` keeps."""
-_MIN_POOL_SIZE = MAX_CONNECTIONS + _MAX_OPEN
 _PIPELINE_SLICE = 50
 """Number of commands per socket write. Redis runs one slice while the next is being encoded."""
 
@@ -69,7 +68,7 @@ def connect(
         "socket_connect_timeout": timeout,
         "retry": Retry(NoBackoff(), 0),
         "decode_responses": True,
-        "max_connections": _MIN_POOL_SIZE,
+        "max_connections": MAX_CONNECTIONS + _MAX_OPEN,
         "protocol": 2,
         "redis_connect_func": handshake if on_connect is None else _after_handshake(on_connect),
     }
@@ -78,11 +77,8 @@ def connect(
         kind = SentinelTlsConnection if parts.login.tls else SentinelConnection
         options |= {"connection_class": kind, "primary": primary_of(parts, timeout)}
     client = UntracedRedis.from_url(parts.node(), **client_options(), **options)
-    pool = client.connection_pool
-    # The URL's max_connections overrides ours. With a smaller pool, ``OpenConnections`` could keep every connection.
-    pool.max_connections = max(pool.max_connections, _MIN_POOL_SIZE)
-    normalize_tls_options(pool)
-    follow_failovers(pool, url, on_lost)
+    normalize_tls_options(client.connection_pool)
+    follow_failovers(client.connection_pool, url, on_lost)
     return client
 
 
@@ -112,13 +108,15 @@ class OpenConnections:
         self._free: deque[Any] = deque()
         self._closed: deque[Any] = deque()
         self._count = 0
+        # The URL's max_connections can make the pool small. Leave half of it to the poller and the other threads.
+        self._max_count = min(_MAX_OPEN, self._pool.max_connections // 2)
 
     def open(self) -> None:
         """Open another connection unless the pool is full. May exceed ``redis_timeout``. Raises ``RedisError``."""
         if self._closed:
             self._closed[0].connect()
             self._free.append(self._closed.popleft())
-        elif self._count < _MAX_OPEN:
+        elif self._count < self._max_count:
             self._free.append(get_connection(self._pool))
             self._count += 1
 
