@@ -264,3 +264,17 @@ async def test_a_call_from_another_event_loop_leaves_a_clients_connection_alone(
     assert await asyncio.to_thread(asyncio.run, client.run(("CLIENT", "ID"))) != own
     assert await client.run(("CLIENT", "ID")) == own
     client.close()
+
+
+async def test_a_closed_client_moves_to_another_event_loop_while_the_first_still_runs(redis_server):
+    client = AsyncClient(redis_server.url, timeout=MAX_WAIT)
+    await client.run(("PING",))
+    client.close()
+
+    async def connection_ids():
+        ids = [await client.run(("CLIENT", "ID")) for _ in range(2)]
+        client.close()
+        return ids
+
+    first, second = await asyncio.to_thread(asyncio.run, connection_ids())
+    assert first == second

@@ -297,6 +297,8 @@ class AsyncClient:
         self._connection: Connection | None = None
         self._lock = asyncio.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._calls = 0
+        """How many calls hold or wait for the lock."""
 
     async def execute(self, *commands: Command, wait: float = 0.0) -> list[Any]:
         """Run the commands as one pipeline and return their replies. A "no such key" error becomes None.
@@ -305,11 +307,19 @@ class AsyncClient:
         reports an outage. Otherwise, the first error reply is raised as ``ResponseError``.
         """
         owner = self._loop
-        if owner is not None and owner is not asyncio.get_running_loop() and owner.is_running():
+        is_in_use = self._calls > 0 or self._connection is not None
+        if is_in_use and owner is not None and owner is not asyncio.get_running_loop() and owner.is_running():
             # Another thread's event loop owns the connection, as when a def handler calls the hub in asyncio.run().
             with closing(self._new_client()) as client:
                 return await client.execute(*commands, wait=wait)
-        self._reset_if_loop_changed()
+        self._calls += 1
+        try:
+            self._reset_if_loop_changed()
+            return await self._execute(commands, wait)
+        finally:
+            self._calls -= 1
+
+    async def _execute(self, commands: Sequence[Command], wait: float) -> list[Any]:
         async with self._lock:
             try:
                 if self._connection is None or self._connection.failed:
