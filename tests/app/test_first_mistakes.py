@@ -128,8 +128,3 @@ def test_a_list_instead_of_a_stream_name(tmp_path):
     ):
         with pytest.raises(TypeError, match="stream name as a string"):
             call()
-
-
-def test_a_positional_stream_name_is_refused_with_an_example():
-    with pytest.raises(TypeError, match=re.escape("Stream(name='room')")):
-        Stream("room")

@@ -1,5 +1,8 @@
 """Settings: their sources, what is refused, and that secrets do not show."""
 
+import abc
+
+import msgspec
 import pytest
 
 from zzol_relay.base.config.settings import Settings, Stream, value_sources
@@ -139,3 +142,18 @@ def test_a_stream_is_checked_when_it_is_made(fields):
 
 def test_a_line_end_is_not_part_of_a_stream_name():
     assert Stream(name="room\n").name == "room"
+
+
+def test_a_stream_subclass_can_be_defined_at_run_time():
+    owned = msgspec.defstruct("Owned", [("owner", str, "games")], bases=(Stream,))
+    assert owned(name="room").owner == "games"
+
+
+def test_a_stream_subclass_can_have_its_own_metaclass():
+    class AbstractStructMeta(msgspec.StructMeta, abc.ABCMeta):
+        pass
+
+    class Abstract(Stream, metaclass=AbstractStructMeta):
+        pass
+
+    assert Abstract(name="room").name == "room"

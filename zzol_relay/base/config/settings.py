@@ -86,20 +86,7 @@ TimeOfDay = Annotated[
 ]
 
 
-class _StreamMeta(msgspec.StructMeta):
-    """Explains a positional argument, for which msgspec only reports "Extra positional arguments provided"."""
-
-    # Type checkers would use this signature instead of the constructor's.
-    if not TYPE_CHECKING:
-
-        def __call__(self, /, *args: Any, **fields: Any) -> Any:
-            # A subclass may add positional fields.
-            if args and not self.__match_args__:
-                raise TypeError("Stream takes only keyword arguments, as in Stream(name='room')")
-            return super().__call__(*args, **fields)
-
-
-class Stream(msgspec.Struct, frozen=True, kw_only=True, metaclass=_StreamMeta):
+class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """A named log of events. The stream ``room`` holds the events of every ``room:...`` channel.
 
     ::
