@@ -23,6 +23,8 @@ pytestmark = pytest.mark.load
         ("'P99.9<2 seconds'", "p99.9 < 2,000 ms"),
         ("answer.p99<250ms", "answer.p99 < 250 ms"),
         ("buy v1.2: p(99.5)<1s", "buy v1.2.p99.5 < 1,000 ms"),
+        ("/rooms/<id>.p95<2s", "/rooms/<id>.p95 < 2,000 ms"),
+        ("GET /<int:room>/<seat> max<=1s", "GET /<int:room>/<seat>.max <= 1,000 ms"),
         ("median<5MS", "p50 < 5 ms"),
         ("come back.max<3s", "come back.max < 3,000 ms"),
     ],
@@ -36,6 +38,7 @@ def test_ordinary_spellings_are_accepted(text, meaning):
     [
         *("", "p95", "p95>1s", "p95<100", "p95<1%", "p95<-1s", "p95<nanms", "p101<1s", "p(0.95)<1s", "avg<1s"),
         *("errors<1", "errors<0%", "errors<5ms", "errors<101%", "errors<1%, p95<1s"),
+        *("/rooms/<id>.p95>2s", "/rooms/<id>.p95<2s, p99<3s", "p95<<1s"),
         pytest.param("x " * 100_000, id="long"),
     ],
 )

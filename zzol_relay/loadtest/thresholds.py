@@ -16,6 +16,8 @@ from zzol_relay.loadtest.meter import Latencies
 _MAX_LENGTH = 300
 _NUMBER = r"\d+(?:\.\d*)?|\.\d+"
 _THRESHOLD = re.compile(rf"(?P<subject>.+?) ?(?P<operator><=|<|≤) ?(?P<limit>{_NUMBER}) ?(?P<unit>[^\d\s]*)")
+_LIMIT = re.compile(rf"(?:<=|<|≤) ?(?:{_NUMBER})")
+"""An operator with its number. A bare "<" can be part of a step's name, as in ``/rooms/<id>``."""
 _ERRORS = re.compile(r"errors?(?:[ _.-]?rate)?", re.IGNORECASE)
 _LATENCY = re.compile(
     r"(?:(?P<row>.+?) ?[.: ] ?)?"
@@ -151,9 +153,10 @@ def parse_threshold(text: str) -> Threshold:
 
 
 def _parse(text: str) -> Threshold:
-    if text.count("<") + text.count("≤") > 1:
+    limits = _LIMIT.findall(text)
+    if len(limits) > 1:
         raise ValueError("give each limit its own --threshold")
-    if ">" in text and "<" not in text:
+    if ">" in text and not limits:
         raise ValueError("a threshold says what must hold, so write it with '<', as in 'p95<100ms'")
     parts = _THRESHOLD.fullmatch(text)
     if parts is None:
