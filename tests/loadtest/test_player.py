@@ -7,12 +7,14 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from centrifuge import StreamPosition
 
 from tests.support.waiting import until
 from zzol_relay.loadtest.game.browser import Browser
 from zzol_relay.loadtest.game.check import run_check
 from zzol_relay.loadtest.game.player import Device, Player
-from zzol_relay.loadtest.game.shared import Shared
+from zzol_relay.loadtest.game.room import _drop_out
+from zzol_relay.loadtest.game.shared import Shared, UnansweredError
 
 pytestmark = pytest.mark.load
 
@@ -86,3 +88,40 @@ async def test_each_handshake_has_the_newest_cookies():
         finally:
             entering.cancel()
             await device.close()
+
+
+@pytest.mark.parametrize(
+    ("recovered", "was_cut_off", "is_timeout"), [(True, False, True), (False, False, False), (True, True, False)]
+)
+async def test_a_wait_times_out_as_usual_after_a_recovered_drop(recovered, was_cut_off, is_timeout, monkeypatch):
+    async def connect():
+        context = Mock(recovered=recovered, data=None, stream_position=StreamPosition(0, "1"))
+        device.connection.on_subscribed("room:A", context)
+
+    client = Mock(connect=connect, disconnect=AsyncMock(), new_subscription=Mock(return_value=AsyncMock()))
+    monkeypatch.setattr("zzol_relay.loadtest.game.connection.new_client", Mock(return_value=client))
+    monkeypatch.setattr("random.uniform", lambda low, high: 0)
+    device = Device("", Mock())
+    player = Player(Shared(0.01, None), device, "ann", 0, {})
+    await player.enter("room:A")
+    if was_cut_off:
+        device.connection.on_interrupted("room:A")
+        await connect()
+    await _drop_out(device, Mock())
+
+    # A message sent during the drop is gone, so the wait must not count as unanswered.
+    with pytest.raises(ConnectionError) as raised:
+        await player.wait_for(None)
+    assert not isinstance(raised.value, UnansweredError)
+    assert isinstance(raised.value, TimeoutError) == is_timeout
+    with pytest.raises(UnansweredError):
+        await player.wait_for(None)
+
+
+def test_watching_with_an_async_object_logs_a_warning(caplog):
+    class Watcher:
+        async def __call__(self, data):
+            pass
+
+    player_on(Mock()).watch(Watcher())
+    assert "never awaited" in caplog.text

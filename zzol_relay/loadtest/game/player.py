@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any
 
+from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.browser import Browser, HandshakeHeaders
 from zzol_relay.loadtest.game.connection import Connection
@@ -21,6 +22,8 @@ STEP = "step "
 """Prefix of the ``Meter`` keys for steps."""
 ACTIVE_TURN = "active turn"
 """``Meter`` key for the latency of turns in which the player waited for a reply, an event or a connection."""
+BUILT_IN_STEPS = ("join", "play")
+"""The rows that time whole calls to the script's functions."""
 
 _MAX_STEPS = 50
 _READING_METHODS = ("GET", "HEAD")
@@ -54,6 +57,7 @@ class Device:
     was_refused: bool = False
     """Whether the game refused an input during this turn, even if the script caught the exception."""
     is_joining: bool = False
+    next_input_begins_step: bool = False
     counted_errors: list[BaseException] = dataclasses.field(default_factory=list)
     """Input errors already counted during this turn, so that one that also ends the turn isn't counted twice."""
     cancelled_inputs: int = 0
@@ -63,6 +67,26 @@ class Device:
         if self.connection:
             await self.connection.close()
         await self.browser.close()
+
+
+@contextlib.contextmanager
+def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
+    """Time a block under this row of the report, and count it as failed if it raises an exception."""
+    key = f"{STEP}{row}"
+    # Count the step on entry, so that the report lists steps in the order they start.
+    shared.meter.counts[key] += 1
+    shared.meter.counts[f"in a turn {key}"] += not device.is_joining
+    device.next_input_begins_step = True
+    began = time.monotonic()
+    try:
+        yield
+    except Exception:
+        shared.meter.counts[f"failed {key}"] += 1
+        raise
+    seconds = time.monotonic() - began
+    shared.meter.took[key].add(seconds)
+    if row == "play" and device.has_waited:
+        shared.meter.took[ACTIVE_TURN].add(seconds)
 
 
 class Player:
@@ -95,7 +119,6 @@ class Player:
         self.headers = {}
         self._shared = shared
         self._device = device
-        self._next_input_begins_step = False
         self._watcher: Callable[[Any], object] | None = None
         self._own_cookies: dict[str, str] | None = None
 
@@ -291,6 +314,7 @@ class Player:
         """
         if not callable(function) or inspect.iscoroutinefunction(function):
             raise TypeError(_NOT_ASYNC)
+        warn_if_async(function=function)
         self._watcher = function
 
     @contextlib.contextmanager
@@ -303,25 +327,13 @@ class Player:
         Raises:
             ValueError: More than 50 different names were used. Don't include room or player IDs in step names.
         """
-        shared = self._shared
-        shared.steps.add(name)
-        if len(shared.steps) > _MAX_STEPS:
+        steps = self._shared.steps
+        steps.add(name)
+        if len(steps) > _MAX_STEPS:
             raise ValueError(f"there are over {_MAX_STEPS} names of steps; leave rooms and players out of {name!r}")
-        key = f"{STEP}{name}"
-        # Count the step on entry, so that the report lists steps in the order they start.
-        shared.meter.counts[key] += 1
-        shared.meter.counts[f"in a turn {key}"] += not self._device.is_joining
-        self._next_input_begins_step = True
-        began = time.monotonic()
-        try:
+        row = f"{name} (step)" if name in BUILT_IN_STEPS else name
+        with timed_step(self._shared, self._device, row):
             yield
-        except Exception:
-            shared.meter.counts[f"failed {key}"] += 1
-            raise
-        seconds = time.monotonic() - began
-        shared.meter.took[key].add(seconds)
-        if name == "play" and self._device.has_waited:
-            shared.meter.took[ACTIVE_TURN].add(seconds)
 
     def _notify_watcher(self, data: Any) -> None:
         if self._watcher is None:
@@ -352,9 +364,9 @@ class Player:
 
     def _begin_input(self) -> None:
         # Discard earlier events. They can't be the response to this input, and would make the step look too fast.
-        if self._device.connection and self._next_input_begins_step:
+        if self._device.connection and self._device.next_input_begins_step:
             self._device.connection.clear_inbox()
-        self._next_input_begins_step = False
+        self._device.next_input_begins_step = False
 
     async def _send(self, answer: Awaitable[Any], *, is_move: bool = True) -> Any:
         self._device.has_waited = True
