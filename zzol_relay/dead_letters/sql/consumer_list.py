@@ -67,7 +67,7 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         # A consumer starts on each batch as soon as it commits. Sort the IDs so that a later batch never contains an
         # older dead letter from the same channel.
         if action == "replay" and len(ids) > BATCH:
-            ids = sorted(ids, key=int)
+            ids = sorted(ids)
         return super()._batches(action, ids)
 
     def _payload_column(self) -> Any:

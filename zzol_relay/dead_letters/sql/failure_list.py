@@ -45,6 +45,7 @@ from zzol_relay.base.database.tables import in_stream
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.log import get_logger
+from zzol_relay.dead_letters.sql import row_ids
 from zzol_relay.dead_letters.sql.error_causes import CauseSummary, cause_id, describe_cause, read_causes
 from zzol_relay.dead_letters.sql.error_groups import (
     ErrorGroup,
@@ -328,7 +329,8 @@ class FailureList(Generic[Letter, Id]):
 
     def position(self, id: int) -> ListCursor:
         """Return the cursor for a row. Raise ``DeadLetterError`` if the row is no longer a dead letter."""
-        chosen = select(self._t.c.id, self._sorted_by.label("sorted_by")).where(self._t.c.id == id, self._is_listed)
+        has_number = self._t.c.id.in_(row_ids.row_numbers([id]))
+        chosen = select(self._t.c.id, self._sorted_by.label("sorted_by")).where(has_number, self._is_listed)
         row = self._db.run("dead_letters", lambda connection: connection.execute(chosen).one_or_none())
         if row is None:
             raise DeadLetterError(f"row {id} is no longer a dead letter; list them from the beginning")
@@ -519,7 +521,11 @@ class FailureList(Generic[Letter, Id]):
         return [getattr(letter, self._id.name) for letter in letters]
 
     def _has_id(self, ids: Sequence[Id]) -> Any:
-        return self._id.in_([id.bytes if isinstance(id, uuid.UUID) else id for id in ids])
+        return self._id.in_([id.bytes if isinstance(id, uuid.UUID) else id for id in self._valid_ids(ids)])
+
+    def _valid_ids(self, ids: Sequence[Id]) -> list[Any]:
+        """Leave out the IDs that can't identify a row of this list."""
+        return row_ids.row_numbers(ids) if self._id is self._t.c.id else row_ids.event_ids(ids)
 
     def move(
         self,
@@ -536,7 +542,7 @@ class FailureList(Generic[Letter, Id]):
         """
         detail: dict[str, Any] = {} if tag is None else {"tag": tag}
         if not isinstance(which, DeadLetterFilter):
-            for ids in self._batches(action, which):
+            for ids in self._batches(action, self._valid_ids(which)):
                 dead = self._skip_exhausted(action, self._find_open(ids))
                 yield self._move(action, ids, dead, actor, detail)
             return
