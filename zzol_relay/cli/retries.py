@@ -17,7 +17,7 @@ from zzol_relay.operations.formatting import format_relative
 
 _DISCARD_HELP = (
     "Discard events permanently. Asks for confirmation.\n\n"
-    "--all skips events that are waiting for a newer release or for an outage to end."
+    "--all skips events that are waiting for a newer release, or for an outage or a pause to end."
 )
 
 app = typer.Typer(
@@ -109,7 +109,7 @@ def move(
             moved = relay.retries.discard(ids or row_filter, limit=total)
             print(f"discarded {moved}")
             if spared:
-                why = "wait for a release or through an outage; to discard them, give their numbers"
+                why = "wait for a release or through an outage or a pause; to discard them, give their numbers"
                 typer.echo(f"zzol-relay: spared {spared} event(s) that {why}", err=True)
             if moved < total:
                 why = "have ended, are being tried right now, or wait behind an unpublished event"

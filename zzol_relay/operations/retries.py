@@ -53,15 +53,17 @@ class Retries(FailedEvents[Retry, int]):
         """Permanently discard events, and return how many were discarded.
 
         A filter skips events that are waiting for a newer release of their consumer, and events that a consumer
-        couldn't handle because of a lost database connection, a Redis outage or a webhook backend outage. The number of
-        skipped events is logged as a warning. To discard them, pass their row IDs instead of a filter.
+        couldn't handle because of a lost database connection, a Redis outage, a webhook backend outage or a paused
+        stream. The number of skipped events is logged as a warning. To discard them, pass their row IDs instead of a
+        filter.
 
         The parameters are the same as for ``DeadLetters.replay``.
         """
         spared = self.store.count_spared(which) if isinstance(which, DeadLetterFilter) else 0
         if spared:
             _log.warning(
-                "the discard spares events that wait for a release or through an outage; discard them by their ids",
+                "the discard spares events that wait for a release or through an outage or a pause;"
+                " discard them by their ids",
                 extra={"spared": spared},
             )
         return super().discard(which, limit=limit, actor=actor, progress=progress, tag=tag)

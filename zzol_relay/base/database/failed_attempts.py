@@ -136,14 +136,15 @@ def is_retrying(tables: Tables) -> ColumnElement[bool]:
 
 
 def waits_for_release_or_outage(tables: Tables) -> ColumnElement[bool]:
-    """Build a ``relay_failure`` condition that matches events waiting for a newer release or for an outage to end."""
+    """Build a ``relay_failure`` condition that matches events waiting for a newer release, an outage or a pause."""
     c = tables.failure.c
     # Use wildcards because release 1.2 masks "unknown" and "leave" as <data> if they also occur in the event's data.
     for_release = c.last_error.like(Wait.ASKED.prefix('with %="%", it waits for a %'))
     for_database = c.last_error.startswith(Wait.INTERRUPTED.prefix(""))
     for_redis = [c.last_error.startswith(f"{name}: ") for name in ("BrokerUnavailableError", "UnknownFormatError")]
     for_backend = c.last_error.endswith(BACKEND_OUTAGE)
-    return and_(c.consumer != "", or_(for_release, for_database, for_backend, *for_redis))
+    for_pause = c.last_error.startswith("PausedError: ")
+    return and_(c.consumer != "", or_(for_release, for_database, for_backend, for_pause, *for_redis))
 
 
 def _is_replay(tables: Tables) -> ColumnElement[bool]:
@@ -243,7 +244,6 @@ class FailedAttempts:
         c = self._t.c
         only_waited = or_(
             c.last_error.startswith(Wait.ASKED.prefix("")),
-            c.last_error.startswith("PausedError: "),
             waits_for_release_or_outage(self._db.tables),
         )
         chosen = select(c.last_error).where(c.consumer == consumer, c.event_id == event_id.bytes)

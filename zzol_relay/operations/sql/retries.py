@@ -1,7 +1,7 @@
 """Queries and operator actions for failed events that will be retried.
 
 ``FailureList`` calls each listed row a *letter*. Discarding by filter *spares* (skips) retries that are waiting for a
-newer release or for an outage to end.
+newer release, or for an outage or a pause to end.
 """
 
 from __future__ import annotations
