@@ -114,8 +114,7 @@ def list_(
         found = letters.list(row_filter, limit=limit + 1, after=after)
     if len(found) > limit:
         del found[limit:]
-        if not json:
-            print_note(f"more dead letters match. Add --after {found[-1].id} for the next page, or --count.")
+        print_note(f"more dead letters match. Add --after {found[-1].id} for the next page, or --count.")
     if json:
         print_json([_fields(letter, payload, json=True) for letter in found])
         return
@@ -283,7 +282,10 @@ def audit(
 ) -> None:
     """Show the audit log, newest first. It lists who replayed, discarded, paused or republished what."""
     with open_relay(options_of(context)) as relay:
-        found = relay.dead_letters.audit(limit)
+        found = relay.dead_letters.audit(limit + 1)
+    if len(found) > limit:
+        del found[limit:]
+        print_note(f"these are the newest {limit:,} audit entries. Raise --limit to see older ones.")
     if json:
         print_json(found)
     else:

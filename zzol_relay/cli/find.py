@@ -76,8 +76,8 @@ def find(
             ("No", "Event id", "Type", "Stream key", "Channel", "Sequence", "Status", "Attempts", "Recorded", "Took"),
             [_row(record) for record in records],
         )
-        if len(records) == limit:
-            print_note(f"these are the newest {limit:,} events. Raise --limit to look for older ones.")
+    if len(records) == limit:
+        print_note(f"these are the newest {limit:,} events. Raise --limit to look for older ones.")
     if not records:
         typer.echo("zzol-relay: no such event was found; it may have been cleaned up", err=True)
         raise typer.Exit(Exit.FAILED)
@@ -139,7 +139,7 @@ def _print_dead_letters(relay: Relay, letters: Sequence[ConsumerDeadLetter], jso
 def _print_history(history: EventHistory, json: bool, payload: bool) -> None:
     if not history.audit_complete:
         print_note("only the newest audit entries were searched, so older actions of operators may be missing.")
-    if not history.complete and not json:
+    if not history.complete:
         print_note("not all events were searched, so this one may have caused more than are shown.")
     fields = record_fields(history.record, payload=payload, json=json)
     fields |= {"entry": history.entry, "waiting_behind": history.waiting_behind}

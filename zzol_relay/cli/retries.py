@@ -46,8 +46,7 @@ def list_(
         found = relay.retries.list(row_filter, limit=limit + 1)
     if len(found) > limit:
         del found[limit:]
-        if not json:
-            print_note(f"more than {limit:,} retries match. Raise --limit, or run 'zzol-relay retries errors'.")
+        print_note(f"more than {limit:,} retries match. Raise --limit, or run 'zzol-relay retries errors'.")
     if json:
         print_json(found)
         return

@@ -28,7 +28,7 @@ from zzol_relay.cli.filters import (
     WithError,
 )
 from zzol_relay.cli.find import find as find_today
-from zzol_relay.cli.output import print_json, print_pairs, print_table, record_fields
+from zzol_relay.cli.output import print_json, print_note, print_pairs, print_table, record_fields
 from zzol_relay.cli.settings import settings as settings_today
 from zzol_relay.compat import json_keys
 from zzol_relay.compat.dead_letters import InboxDeadLetters
@@ -88,7 +88,7 @@ def list_outbox(
         if count:
             print(relay.dead_letters.count(wanted))
             return
-        found = relay.dead_letters.list(wanted, limit=limit, after=after)
+        found = _first_page(relay.dead_letters.list(wanted, limit=limit + 1, after=after), limit)
     if json:
         print_json([record_fields(each, json=True) for each in found])
     else:
@@ -144,7 +144,7 @@ def list_inbox(
         if count:
             print(letters.count(wanted))
             return
-        found = letters.list(wanted, limit=limit, after=after)
+        found = _first_page(letters.list(wanted, limit=limit + 1, after=after), limit)
     if json:
         print_json([_fields(each) for each in found])
         return
@@ -224,6 +224,8 @@ def find(
             ("No", "Event id", "Type", "Stream key", "Aggregate", "Sequence", "Status", "Attempts", "Recorded", "Took"),
             [(*_row(each), each.status, each.retry_count, format_time(each.created_at), _took(each)) for each in found],
         )
+    if len(found) == limit:
+        print_note(f"the list stops at {limit:,} events. Raise --limit to look for more.")
     if not found:
         raise typer.Exit(Exit.FAILED)
 
@@ -240,6 +242,12 @@ def settings(
         print(settings_table(), end="")
     else:
         settings_today(context, json)
+
+
+def _first_page(letters: list[Any], limit: int) -> list[Any]:
+    if len(letters) > limit:
+        print_note(f"more dead letters match. Add --after {letters[limit - 1].id} for the next page, or --count.")
+    return letters[:limit]
 
 
 def _warn(old: str, advice: str) -> None:
