@@ -94,3 +94,9 @@ def test_neither_idle_turns_nor_fast_steps_hide_a_slow_one_and_joins_count_only_
     )
     assert not unknown.passed
     assert unknown.measured == "anwser.p95 had no sample (these rows have some: login, play, answer)"
+
+
+def test_a_step_named_return_is_not_the_time_to_come_back():
+    result = GameResult(plan_with("return.max<1s", "come back.max<1s"), "here")
+    result.add(0, meter_with({"step return": [0.1], "return": [5]}, **{"step return": 1}))
+    assert [each.value for each in result.evaluations] == pytest.approx([100, 5000], rel=0.01)

@@ -1,6 +1,7 @@
 """Each planned turn has one outcome: it went well, had errors, was refused, or was never begun."""
 
 import asyncio
+import contextlib
 import random
 from unittest.mock import Mock
 
@@ -10,9 +11,10 @@ from aiohttp.test_utils import TestServer
 
 from tests.loadtest.measurements import plan_with
 from zzol_relay.hub import RefusedError
-from zzol_relay.loadtest.game.room import Room
+from zzol_relay.loadtest.game.result import GameResult
+from zzol_relay.loadtest.game.room import Room, ScriptError
 from zzol_relay.loadtest.game.schedule import Schedule
-from zzol_relay.loadtest.game.shared import Shared, is_error
+from zzol_relay.loadtest.game.shared import ServerError, Shared, is_error
 
 pytestmark = pytest.mark.load
 
@@ -76,3 +78,38 @@ async def test_the_outcome_of_a_turn_with_http_requests(statuses, catches, outco
         found = await room._turn(room._players[0], room.devices[0], load_began=0)
         await room.devices[0].close()
     assert (found, shared.meter.counts["errors"]) == (outcome, errors)
+
+
+async def play_one_turn(play):
+    shared = Shared(50, Mock(), load_has_begun=True)
+    room = Room(plan_with(players=1, patience=50, targets=("ws://127.0.0.1/ws",)), shared, Mock(play=play), 0)
+    try:
+        await room._turn(room._players[0], room.devices[0], load_began=0)
+    finally:
+        await room.devices[0].close()
+    return shared
+
+
+@pytest.mark.parametrize("name", ["play", "join"])
+async def test_a_step_may_have_the_name_of_a_built_in_row(name):
+    async def play(player):
+        with contextlib.suppress(RefusedError), player.step(name):
+            raise RefusedError("not this card", 409)
+
+    shared = await play_one_turn(play)
+    shared.meter.counts.update(sent=1, acknowledged=1, delivered=1)
+    result = GameResult(plan_with(), "here")
+    result.add(0, shared.meter)
+    assert {label: row.failed for label, row in result.steps.items()} == {"play": 0, f"{name} (step)": 1}
+    assert result.untested == f"the step '{name} (step)' never succeeded"
+
+
+async def test_a_refusal_does_not_hide_a_bug_in_another_task():
+    with pytest.raises(ScriptError):
+        await play_one_turn(Mock(side_effect=ExceptionGroup("", [RefusedError("a rule", 409), KeyError("hand")])))
+
+
+@pytest.mark.parametrize(("second", "broken"), [(ServerError("it failed", 500), True), (TimeoutError(), False)])
+async def test_a_refusal_explains_a_timeout_in_another_task_but_not_an_internal_error(second, broken):
+    shared = await play_one_turn(Mock(side_effect=ExceptionGroup("", [RefusedError("a rule", 409), second])))
+    assert [turn.broken for turn in shared.turns] == [broken]

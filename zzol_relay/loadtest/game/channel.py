@@ -25,6 +25,8 @@ class Channel:
         self.inbox: deque[tuple[str | None, Any]] = deque(maxlen=_MAX_INBOX_EVENTS)
         self.was_disconnected = False
         """Whether the player was disconnected since the inbox was last cleared."""
+        self.was_dropped = False
+        """Whether the player recovered from a simulated disconnect since then, which ``was_disconnected`` excludes."""
         self.snapshot: Any = None
         """The snapshot of the first subscription."""
         self.reloads = 0
@@ -38,6 +40,7 @@ class Channel:
 
     def clear_inbox(self) -> None:
         self.inbox.clear()
+        self.was_dropped = False
         self.was_disconnected = self.membership.state != "inside"
 
     def mark_disconnected(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any
 
@@ -16,7 +16,7 @@ from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
 from zzol_relay.loadtest.game.outages import Outages
-from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, UnansweredError
+from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, TimeoutAfterDropError, UnansweredError
 from zzol_relay.loadtest.plan import redact_url
 from zzol_relay.loadtest.sdk import (
     MAX_BACKOFF_SECONDS,
@@ -109,6 +109,16 @@ class Connection:
             channel.mark_disconnected()
         await self._client.disconnect()
 
+    @contextlib.contextmanager
+    def simulating_drop(self) -> Iterator[None]:
+        """Don't treat a disconnect in this block as a lost connection, in the channels that recover from it."""
+        undisturbed = {channel: channel.reloads for channel in self._channels.values() if not channel.was_disconnected}
+        yield
+        for channel, reloads in undisturbed.items():
+            if channel.membership.state == "inside" and channel.reloads == reloads:
+                channel.was_disconnected = False
+                channel.was_dropped = True
+
     async def connect(self) -> None:
         """Connect, and wait until the player is in its channels, is rejected, or times out."""
         self._connect_started_at = time.monotonic()
@@ -197,8 +207,13 @@ class Connection:
             raise UnansweredError(f"{text}: the player is not in that channel")
         channel = self._channels[name]
         was_disconnected = channel.was_disconnected
+        was_dropped = channel.was_dropped
         channel.clear_inbox()
-        raise ConnectionError(f"{text}, but the player was away") if was_disconnected else UnansweredError(text)
+        if was_disconnected:
+            raise ConnectionError(f"{text}, but the player was away")
+        if was_dropped:
+            raise TimeoutAfterDropError(f"{text}, but the player was away")
+        raise UnansweredError(text)
 
     def explain_absence(self) -> RefusedError | ConnectionError:
         """Return an exception that explains why the player couldn't connect or subscribe."""

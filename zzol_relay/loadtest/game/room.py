@@ -25,7 +25,7 @@ from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.browser import Browser
 from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, LONG_DISCONNECTION_SECONDS, SILENCE
-from zzol_relay.loadtest.game.player import Device, Player
+from zzol_relay.loadtest.game.player import Device, Player, timed_step
 from zzol_relay.loadtest.game.schedule import Schedule
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError, is_error
@@ -47,6 +47,7 @@ class Room:
         self.last_success: float | None = None
         """When the latest successful turn began, in seconds into the load. Success requires an accepted move."""
         self._plan = plan
+        self._shared = shared
         self._meter = shared.meter
         self._turns = shared.turns
         self._script = script
@@ -71,7 +72,7 @@ class Room:
         for player, device in zip(self._players, self.devices, strict=True):
             device.is_joining = True
             try:
-                await self._call("join", self._script.join, player)
+                await self._call("join", self._script.join, player, device)
             except (Exception, SystemExit) as error:
                 kind = UnreachableError if isinstance(error, ConnectionError) else _kind_of_join_error(error)
                 raise kind(f"{player.name} could not join:\n{self._script.traceback(error)}") from None
@@ -179,16 +180,16 @@ class Room:
         uncaught: list[BaseException] = []
         cause = None
         try:
-            await self._call("play", self._script.play, player)
+            await self._call("play", self._script.play, player, device)
         except (Exception, SystemExit) as error:
             uncaught = _flattened(error)
-            cause = uncaught[0]
+            cause = _cause_among(uncaught)
             if not isinstance(cause, RefusedError | ConnectionError | TimeoutError):
                 raise ScriptError(self._script.traceback(error)) from None
             self._meter.record_error(f"{self._script.location(cause)}: {str(cause) or type(cause).__name__}")
         finally:
             del self._turn_began[player.seat]
-        new_errors = self._count_errors(device, uncaught)
+        new_errors = self._count_errors(device, cause, uncaught)
         # In a turn-based game, most calls to play() send nothing. Including them would mask the moves that fail.
         is_idle = cause is None and not device.has_waited and not device.has_called_send
         if is_idle:
@@ -213,9 +214,8 @@ class Room:
             return "errors"
         return "refused" if turn.refused or device.was_refused else "ok"
 
-    def _count_errors(self, device: Device, uncaught: list[BaseException]) -> int:
+    def _count_errors(self, device: Device, cause: BaseException | None, uncaught: list[BaseException]) -> int:
         """Count the turn's errors that ``Player`` hasn't already counted, and return how many there were."""
-        cause = uncaught[0] if uncaught else None
         # Canceled inputs count as timeouts, unless a different error ended the turn and made a TaskGroup cancel them.
         timeouts = device.cancelled_inputs if cause is None or isinstance(cause, TimeoutError) else 0
         is_new_error = cause is not None and is_error(cause) and cause not in device.counted_errors
@@ -225,11 +225,13 @@ class Room:
         self._meter.counts["errors"] += errors
         return errors
 
-    async def _call(self, name: str, function: Callable[[Player], Awaitable[object]], player: Player) -> None:
+    async def _call(
+        self, name: str, function: Callable[[Player], Awaitable[object]], player: Player, device: Device
+    ) -> None:
         """Run a script function as a timed step, with a time limit."""
         seconds = MAX_WAIT_FACTOR * self._plan.patience
         limit = asyncio.timeout(seconds)
-        with player.step(name):
+        with timed_step(self._shared, device, name):
             try:
                 with containing_cancellations(limit):
                     async with limit:
@@ -247,7 +249,20 @@ class Room:
 
 def _kind_of_join_error(error: BaseException) -> type[PlanError]:
     """Classify a join error: a refusal or timeout may be the game's capacity limit; anything else is a script bug."""
-    return JoinError if isinstance(_flattened(error)[0], RefusedError | TimeoutError) else PlanError
+    return JoinError if isinstance(_cause_among(_flattened(error)), RefusedError | TimeoutError) else PlanError
+
+
+def _cause_among(errors: list[BaseException]) -> BaseException:
+    """Return the exception that decides the outcome, which is the first unless that would hide a bug.
+
+    A later timeout never decides, because the first exception can explain it: the event of a refused move never comes.
+    """
+    for error in errors:
+        if not isinstance(error, RefusedError | ConnectionError | TimeoutError):
+            return error
+    if isinstance(errors[0], RefusedError):
+        return next((error for error in errors if isinstance(error, ServerError)), errors[0])
+    return errors[0]
 
 
 def _flattened(error: BaseException) -> list[BaseException]:
@@ -260,8 +275,9 @@ def _flattened(error: BaseException) -> list[BaseException]:
 async def _drop_out(device: Device, schedule: Schedule) -> None:
     connection = device.connection
     if connection and connection.is_subscribed:
-        await connection.drop()
-        seconds = random.uniform(0.1, 0.5)
-        schedule.pause(time.monotonic(), seconds)
-        await asyncio.sleep(seconds)
-        await connection.connect()
+        with connection.simulating_drop():
+            await connection.drop()
+            seconds = random.uniform(0.1, 0.5)
+            schedule.pause(time.monotonic(), seconds)
+            await asyncio.sleep(seconds)
+            await connection.connect()

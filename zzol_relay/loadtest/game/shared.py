@@ -17,6 +17,14 @@ class UnansweredError(TimeoutError):
     """An expected event didn't arrive, even though the player was subscribed the whole time."""
 
 
+class TimeoutAfterDropError(TimeoutError, ConnectionError):
+    """An expected event didn't arrive after one of the test's own disconnects, from which the player recovered.
+
+    Scripts can catch either base class. This isn't an ``UnansweredError``, because recovery doesn't restore messages
+    or every direct event.
+    """
+
+
 class ServerError(RefusedError):
     """The hub's internal error (code 100) or an HTTP 5xx response, as opposed to a refusal under the game's rules."""
 
