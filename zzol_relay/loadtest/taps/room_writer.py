@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import random
 import threading
 import time
 from collections.abc import Mapping
@@ -56,6 +57,7 @@ class RoomWriter:
         self._call = RecordCall(self._database)
         self._relay: Relay | None = None
         self._meter, self._lock = Meter(), threading.Lock()
+        self._until_rollback = _ROLL_BACK_EVERY
         self._stopping = threading.Event()
         self._threads: list[threading.Thread] = []
 
@@ -138,13 +140,23 @@ class RoomWriter:
     def _run(self, first: int, step: int, began: float) -> None:
         plan, interval = self.plan, step / self.plan.transactions
         due, end = began + first / plan.transactions, began + plan.duration
-        for count, room in enumerate(itertools.cycle(range(first, plan.rooms, step)), first + 1):
+        for room in itertools.cycle(range(first, plan.rooms, step)):
             if due >= end or self._stopping.wait(max(0.0, due - time.monotonic())):
                 return
             if room in self.joined_rooms:
-                self._transact(room, commit=count % _ROLL_BACK_EVERY != 0)
+                self._transact(room, commit=not self._is_rollback_due())
             # After a delay, shift the schedule instead of catching up in a burst.
             due = max(due + interval, time.monotonic() - interval)
+
+    def _is_rollback_due(self) -> bool:
+        """Count a transaction across all threads, and return whether it should roll back."""
+        with self._lock:
+            self._until_rollback -= 1
+            if self._until_rollback:
+                return False
+            # Vary the interval. The rooms take turns, so a fixed one could hit the same room every time.
+            self._until_rollback = _ROLL_BACK_EVERY + random.randint(-5, 5)
+            return True
 
     def _transact(self, room: int, *, commit: bool) -> None:
         plan, sent, now = self.plan, self.sent[room], time.monotonic()
