@@ -8,6 +8,7 @@ A *row number* is the primary key of a failed event's row.
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -18,6 +19,8 @@ from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, FailureLi
 
 _PREVIEW_CHARACTERS = 160
 _MAX_SEARCHED_BYTES = 16 * 2**20
+_ESCAPED_SLASH = re.compile(r"(\\\\)|\\(/)")
+"""Also matches an escaped backslash, so that its second half isn't taken for the start of an escape."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -79,6 +82,9 @@ def _text(payload: bytes) -> str:
 
 
 def _normalize(text: str) -> str:
+    if "\\/" in text:
+        # PHP's json_encode() escapes slashes.
+        text = _ESCAPED_SLASH.sub(r"\1\2", text)
     # Ignore the space after a JSON key, because people copy search text from the pretty-printed event page.
     return text.casefold().replace('": ', '":')
 
