@@ -59,9 +59,22 @@ async function fetchPage() {
   return null;
 }
 
-let silence;
+let source, silence, retry;
+function disconnect() {
+  source?.close();
+  clearTimeout(silence);
+  clearTimeout(retry);
+}
+
+// Only visible tabs stay connected. A browser opens at most six connections to an HTTP/1.1 server, so six streams
+// would block every other request.
 function connect() {
-  const source = new EventSource(live.dataset.live);
+  disconnect();
+  if (document.hidden) {
+    showConnection("paused", "paused");
+    return;
+  }
+  source = new EventSource(live.dataset.live);
   const late = () => showConnection("no update for 15 s", "lost");
   source.onmessage = (event) => {
     mayReload = true;
@@ -71,8 +84,7 @@ function connect() {
     showConnection("live", "live");
   };
   source.addEventListener("over", () => {
-    source.close();
-    clearTimeout(silence);
+    disconnect();
     location.reload();
   });
   // Servers that can't stream end the response after one update, and EventSource reconnects automatically.
@@ -86,10 +98,13 @@ function connect() {
     // EventSource gives up on any status but 200 without exposing it, so fetch the page to detect an ended session.
     source.close();
     showConnection("connection lost, trying again", "lost");
-    setTimeout(() => fetchPage().then(connect), 3000);
+    retry = setTimeout(() => fetchPage().then(connect), 3000);
   };
 }
-if (live) connect();
+if (live) {
+  document.addEventListener("visibilitychange", connect);
+  connect();
+}
 
 const list = document.querySelector("#letters");
 if (list) {
