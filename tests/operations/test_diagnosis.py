@@ -231,3 +231,22 @@ def test_a_refused_login_is_not_called_an_outage(server, error, is_login):
     assert error.rstrip(".") in found.problem
     assert ("does not answer" not in found.problem) is is_login
     assert (f"{server}_url" in found.advice) is is_login
+
+
+def declaring(policy, age):
+    declared = {"on_dead_letter": policy, "consumers": {"billing": {"on_dead_letter": policy}}}
+    return instance(f"{policy}:1", age=age, declared=declared)
+
+
+@pytest.mark.parametrize(
+    ("instances", "is_blocked"),
+    [
+        ((declaring("block", 900.0), declaring("skip", 1.0)), False),
+        ((declaring("block", 1.0), declaring("skip", 1.0)), True),
+        ((declaring("block", 900.0), instance()), True),
+    ],
+)
+def test_the_policy_of_a_dead_process_counts_only_if_no_live_process_declares_one(instances, is_blocked):
+    stuck = overview(blocked=2, backlog={"consumer_dead_letters": {"billing": 2}})
+    names = {finding.name for finding in findings(overview=stuck, instances=instances)}
+    assert ("blocked" in names, "consumer-blocked:billing" in names) == (is_blocked, is_blocked)

@@ -14,7 +14,7 @@ The dashboard, ``zzol-relay status`` and ``relay.diagnose()`` all show these fin
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from zzol_relay.base.config.settings import Settings
@@ -68,6 +68,11 @@ def process_state(instance: Instance, settings: Settings) -> ProcessState:
     if not health.ready:
         return "not ready"
     return "live"
+
+
+def running_or_all(instances: Sequence[Instance], settings: Settings) -> Sequence[Instance]:
+    """Return the running processes, or all of them if none is running. Their declarations are the ones in effect."""
+    return [each for each in instances if not is_silent(each, settings)] or instances
 
 
 def is_silent(instance: Instance, settings: Settings) -> bool:

@@ -67,7 +67,7 @@ def check_consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             link="consumer-dead-letters",
         )  # fmt: skip
     for name, number in sorted(dead.items()):
-        if consumer_blocks(sample, name):
+        if consumer_blocks(sample, settings, name):
             yield Finding(
                 f"consumer-blocked:{name}", "critical",
                 f"Consumer dead letters that block channels: {format_count(number)} ({name}).",
@@ -108,7 +108,7 @@ def _lag_advice(sample: Sample, settings: Settings, name: str) -> str:
     if any(name in each.heartbeat.slow for each in running):
         return "Look at its slow handler first: a call has not returned, and later events wait for it."
     retries = repeatedly_interrupted(sample).get(name, []) + waiting_by_consumer(sample, Wait.ASKED).get(name, [])
-    if holds_live_events(sample, name, retries):
+    if holds_live_events(sample, settings, name, retries):
         return "Look at its retries first: some of them hold up their channels."
     if any(consumer == name for consumer, _ in sample.held_by_replays):
         return "Wait for its replay first: it holds up the live events of some channels."
@@ -120,7 +120,7 @@ def _lag_advice(sample: Sample, settings: Settings, name: str) -> str:
             " error, or discard the event if nobody needs it."
         )
     dead = sample.overview.backlog.consumer_dead_letters if sample.overview is not None else {}
-    if name in dead and consumer_blocks(sample, name):
+    if name in dead and consumer_blocks(sample, settings, name):
         return "Replay or discard its dead letters first: they block their channels."
     if any(name in each.heartbeat.held for each in running):
         return "Look for the open transaction first: it holds up some of this consumer's channels."

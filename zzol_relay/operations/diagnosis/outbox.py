@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.operations.diagnosis import Finding
+from zzol_relay.operations.diagnosis import Finding, running_or_all
 from zzol_relay.operations.diagnosis.thresholds import LATE_CRITICAL_SECONDS, LATE_WARNING_SECONDS
 from zzol_relay.operations.formatting import format_count, format_duration
 
@@ -56,5 +56,6 @@ def check_outbox(sample: Sample, settings: Settings) -> Iterator[Finding]:
 
 
 def outbox_blocks(sample: Sample, settings: Settings) -> bool:
-    declared = (each.heartbeat.declared.on_dead_letter for each in sample.instances)
+    declaring = [each for each in sample.instances if each.heartbeat.declared.on_dead_letter]
+    declared = (each.heartbeat.declared.on_dead_letter for each in running_or_all(declaring, settings))
     return "block" in {settings.on_dead_letter, *declared}

@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.failed_attempts import WAITS_FOR_RELEASE, Wait, WaitingEvent
-from zzol_relay.operations.diagnosis import Finding
+from zzol_relay.operations.diagnosis import Finding, running_or_all
 from zzol_relay.operations.diagnosis.thresholds import CONSUMER_LAG_SECONDS, MIN_REPORTED_FAILURES
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
@@ -57,12 +58,12 @@ def waiting_by_consumer(sample: Sample, why: Wait) -> dict[str, list[WaitingEven
     return found
 
 
-def holds_live_events(sample: Sample, name: str, events: Sequence[WaitingEvent]) -> bool:
+def holds_live_events(sample: Sample, settings: Settings, name: str, events: Sequence[WaitingEvent]) -> bool:
     """Return whether any of ``events`` is blocking live (not replayed) events in its channel.
 
     Live events overtake a replay unless the consumer uses ``on_dead_letter="block"``.
     """
-    blocks = consumer_blocks(sample, name)
+    blocks = consumer_blocks(sample, settings, name)
     return any(blocks or not each.is_replay for each in events)
 
 
@@ -71,7 +72,7 @@ def _retry_later_counts(sample: Sample) -> dict[str, int]:
     return listed | (sample.overview.asked if sample.overview is not None else {})
 
 
-def check_retry_later_waits(sample: Sample) -> Iterator[Finding]:
+def check_retry_later_waits(sample: Sample, settings: Settings) -> Iterator[Finding]:
     counts = _retry_later_counts(sample)
     for name, events in waiting_by_consumer(sample, Wait.ASKED).items():
         longest = events[0]
@@ -85,9 +86,9 @@ def check_retry_later_waits(sample: Sample) -> Iterator[Finding]:
             why = f"for a newer release, or {why}"
             remedy = f"Deploy a release that knows all types and versions. {remedy}"
         held = "the later events of their channels wait too"
-        if not holds_live_events(sample, name, events):
+        if not holds_live_events(sample, settings, name, events):
             held = "the later replays of their channels wait too, but live events go on"
-        elif any(each.is_replay for each in events) and not consumer_blocks(sample, name):
+        elif any(each.is_replay for each in events) and not consumer_blocks(sample, settings, name):
             held += ". A replay holds up only later replays"
         yield Finding(
             f"waiting:{name}", "warning" if longest.seconds > CONSUMER_LAG_SECONDS else "notice",
@@ -106,10 +107,10 @@ def repeatedly_interrupted(sample: Sample) -> dict[str, list[WaitingEvent]]:
     return {name: events for name, events in again.items() if events}
 
 
-def check_interruptions(sample: Sample) -> Iterator[Finding]:
+def check_interruptions(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for name, events in repeatedly_interrupted(sample).items():
         first = events[0]
-        held = "" if holds_live_events(sample, name, events) else "the later replays of "
+        held = "" if holds_live_events(sample, settings, name, events) else "the later replays of "
         cause = f"This event is the cause, and holds up {held}{first.channel}."
         if len(events) > 1:
             cause = f"Events that do this, and hold up {held}their channels: {len(events):,}."
@@ -123,6 +124,7 @@ def check_interruptions(sample: Sample) -> Iterator[Finding]:
         )  # fmt: skip
 
 
-def consumer_blocks(sample: Sample, name: str) -> bool:
-    declared = (each.heartbeat.declared.consumers.get(name) for each in sample.instances)
-    return any(consumer is not None and consumer.on_dead_letter == "block" for consumer in declared)
+def consumer_blocks(sample: Sample, settings: Settings, name: str) -> bool:
+    declaring = [each for each in sample.instances if name in each.heartbeat.declared.consumers]
+    declared = (each.heartbeat.declared.consumers[name] for each in running_or_all(declaring, settings))
+    return any(consumer.on_dead_letter == "block" for consumer in declared)
