@@ -1,15 +1,26 @@
-"""Reads how long replayed dead letters have waited for their consumers, and which channels they keep busy."""
+"""Reads how long replayed dead letters have waited, and which channels they keep busy."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection, func, select
 
 from zzol_relay.base.database.dialect import from_now, seconds_since
 from zzol_relay.base.database.tables import Tables
 
 _RECENT_SECONDS = 30.0
+_MAX_AUDIT_ENTRIES = 1000
+"""Only this many of the newest audit entries are searched for a replay."""
+
+
+def read_outbox_replay_age(connection: Connection, tables: Tables) -> float | None:
+    """Return how many seconds ago outbox dead letters were last replayed, or None if that is unknown."""
+    c = tables.audit.c
+    newest = select(c.at, c.action, c.affected).order_by(c.id.desc()).limit(_MAX_AUDIT_ENTRIES).subquery()
+    replayed = select(seconds_since(func.max(newest.c.at))).where(newest.c.action == "replay", newest.c.affected > 0)
+    age = connection.scalar(replayed)
+    return None if age is None else float(age)
 
 
 def read_replay_ages(connection: Connection, tables: Tables, consumers: Iterable[str]) -> dict[str, float]:

@@ -9,7 +9,7 @@ counted in full, also using an index.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import Any
 
@@ -24,7 +24,7 @@ from zzol_relay.base.deployment.sql.heartbeat import RedisRole
 from zzol_relay.base.deployment.sql.instances import Instance, read_instances
 from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.cleanup.pace import Load, pace_in
-from zzol_relay.operations.sql.replay_activity import is_replaying, read_replay_ages
+from zzol_relay.operations.sql.replay_activity import is_replaying, read_outbox_replay_age, read_replay_ages
 from zzol_relay.operations.sql.undone import UNDONE
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired, read_loss, read_repaired
 
@@ -219,22 +219,16 @@ def _read_last_cleanup(connection: Connection, tables: Tables) -> tuple[float | 
 def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Status]) -> Backlog:
     t = tables.outbox
     counts: dict[str, int] = {}
-    oldest: list[int] = []
+    oldest: dict[Status, int] = {}
     for status in statuses:
         # The subquery's LIMIT bounds the scan, and the covering index avoids reading any table rows.
         some = tables.by_due(select(t.c.id).where(t.c.status == status.value).limit(CAP + 1)).subquery()
         number, lowest = connection.execute(select(func.count(), func.min(some.c.id)).select_from(some)).one()
         counts[status.value] = number
         if lowest is not None and status in UNPUBLISHED:
-            oldest.append(lowest)
-    age = None
+            oldest[status] = lowest
     repaired = read_repaired(connection, tables)
-    if oldest:
-        # created_at isn't indexed, but IDs increase in creation order, so the lowest ID is the oldest row.
-        first = select(seconds_since(t.c.created_at), t.c.former_entry_ids).where(t.c.id.in_(oldest))
-        # For an event that is being resent after Redis data loss, measure the wait from the start of the repair.
-        ages = (repaired.age if former and repaired else since for since, former in connection.execute(first))
-        age = max(ages, default=None)
+    age = max(_read_waits(connection, tables, oldest, repaired), default=None) if oldest else None
     newest = select(t.c.due_at).where(t.c.status == Status.PUBLISHED.value)
     newest = newest.order_by(t.c.status.desc(), t.c.due_at.desc(), t.c.id.desc()).limit(1)
     published_at = connection.execute(newest).scalar()
@@ -252,6 +246,36 @@ def _read_backlog(connection: Connection, tables: Tables, statuses: Iterable[Sta
         _count_undone(connection, tables),
         _count_consumer_dead_letters(connection, tables, "PENDING"),
     )
+
+
+def _read_waits(
+    connection: Connection, tables: Tables, oldest: dict[Status, int], repaired: Repaired | None
+) -> Iterator[float]:
+    """Yield the waiting times of the events that may have waited longest, given the lowest ID of each status.
+
+    ``created_at`` isn't indexed, but IDs increase in creation order, so the lowest ID is the oldest row.
+    """
+    c = tables.outbox.c
+    ages = seconds_since(c.created_at).label("age"), seconds_since(c.due_at).label("overdue")
+    columns = select(*ages, c.status, c.replays, c.former_entry_ids)
+    rows = list(connection.execute(columns.where(c.id.in_(oldest.values()))))
+    behind_replays = {row.status for row in rows if row.replays}
+    replay_age = read_outbox_replay_age(connection, tables) if behind_replays else None
+    for status in behind_replays.intersection(UNPUBLISHED):
+        # A replayed row keeps its low ID, so a row that was recorded later may have waited longer.
+        some = tables.by_due(select(c.id, c.replays).where(c.status == status).limit(CAP + 1)).subquery()
+        lowest = connection.scalar(select(func.min(some.c.id)).where(some.c.replays == 0))
+        rows += connection.execute(columns.where(c.id == lowest))
+    for row in rows:
+        if row.former_entry_ids and repaired:
+            # For an event that is being resent after Redis data loss, measure the wait from the start of the repair.
+            yield repaired.age
+        elif row.replays and replay_age is not None:
+            # No column keeps the time of the replay: due_at has it only until the row is claimed or parked.
+            is_parked = row.overdue > row.age
+            yield max(replay_age, 0.0 if is_parked else float(row.overdue))
+        else:
+            yield float(row.age)
 
 
 def _count_consumer_dead_letters(connection: Connection, tables: Tables, status: str) -> dict[str, int]:
