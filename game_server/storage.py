@@ -24,6 +24,9 @@ __all__ = ["OUTBOX_EVENTS", "create_room", "write_results"]
 OUTBOX_EVENTS = frozenset({"room.created", "minigame.recorded", "roulette.recorded"})
 """The event types recorded here. All others involve no database change, so they are published directly."""
 
+_MAX_SCORE = 2**31 - 1
+"""The limit of the score's column, which a finish time over 35 minutes exceeds. The saved place is still exact."""
+
 _FIND_MINIGAME = select(MinigameRow.room).filter_by(room=bindparam("room"), number=bindparam("number"))
 _FIND_PAYER = select(PayerRow.room).filter_by(room=bindparam("room"))
 
@@ -82,6 +85,7 @@ def _write_minigame(connection: Connection, result: MinigameFinished) -> int | N
     connection.execute(insert(MinigameRow), game | {"game": result.game, "finished_at": _datetime(result.at)})
     standings = [game | msgspec.structs.asdict(each) for each in result.standings]
     for standing in standings:
+        standing["score"] = max(-_MAX_SCORE, min(standing["score"], _MAX_SCORE))
         standing["probability_change"] = standing.pop("change")
     connection.execute(insert(StandingRow), standings)
     return result.number

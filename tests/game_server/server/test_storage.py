@@ -1,11 +1,12 @@
 """The game's engine and its consumer follow the production checklist."""
 
 import pytest
-from sqlalchemy import make_url
+from sqlalchemy import insert, make_url
 
-from game_server.storage import write_results
+from game_server.rules.events import MinigameFinished, Standing
+from game_server.storage import _write_minigame, write_results
 from game_server.streams import streams
-from game_server.tables import create_engine
+from game_server.tables import RoomRow, create_engine, migrate_game
 from tests.support.outbox import column
 from tests.support.waiting import until
 from zzol_relay import Relay, Settings
@@ -31,3 +32,13 @@ def test_the_database_closes_idle_sessions(database_url, query, seconds):
         assert column(engine, "SELECT @@wait_timeout") == [seconds]
     finally:
         engine.dispose()
+
+
+def test_a_score_beyond_the_column_is_saved_as_the_largest_one(engine):
+    migrate_game(engine)
+    slow = Standing(player="a", name="ann", score=3_333_333_333, place=2, probability=6000, change=1000)
+    result = MinigameFinished(room="r", code="ABCD", number=1, game="racing", at=0, standings=(slow,))
+    with engine.begin() as connection:
+        connection.execute(insert(RoomRow), {"id": "r", "code": "ABCD", "host": "ann", "created_at": "2026-01-01"})
+        _write_minigame(connection, result)
+    assert column(engine, "SELECT score FROM game_standing") == [2**31 - 1]
