@@ -83,7 +83,11 @@ async def run_workers(arguments: argparse.Namespace, argv: Sequence[str]) -> int
         raise SystemExit("this platform cannot share a port (SO_REUSEPORT); run several servers behind a proxy instead")
     stopping = stop_on_signals()
     environment = {**os.environ, _PARENT_PIPE: "1"}
-    if not os.environ.get("GAME_TOKEN_KEY") and not os.environ.get("GAME_TOKEN_KEY_FILE"):
+    key_file = os.environ.get("GAME_TOKEN_KEY_FILE")
+    if key_file and os.path.exists(key_file):
+        # The workers run in another directory.
+        environment["GAME_TOKEN_KEY_FILE"] = str(Path.cwd() / key_file)
+    if not os.environ.get("GAME_TOKEN_KEY") and not key_file:
         # Every worker must accept the tokens of the others.
         _log.warning("GAME_TOKEN_KEY is not set: players cannot come back after a restart, or at another machine")
         environment["GAME_TOKEN_KEY"] = new_key()

@@ -34,9 +34,9 @@ def start(
     prepare(engine)
     url = engine.url.render_as_string(hide_password=False)
 
-    def run(*arguments: str, **env: str) -> tuple[Child, str]:
+    def run(*arguments: str, directory: str = ".", **env: str) -> tuple[Child, str]:
         rules = msgspec.json.encode(SHORT).decode()
-        script = "import sys\nfrom game_server.__main__ import main\nmain(sys.argv[1:])"
+        script = f"import os, sys\nfrom game_server.__main__ import main\nos.chdir({directory!r})\nmain(sys.argv[1:])"
         child = run_child(
             script,
             *("--port", "0", "--log-level", "ERROR", "--rules", rules, *arguments),
@@ -170,3 +170,11 @@ def test_wrong_options_are_refused(arguments, variables, said, monkeypatch, caps
     with pytest.raises(SystemExit) as refused:
         main(arguments.split())
     assert said in f"{refused.value} {capsys.readouterr().err}"
+
+
+@pytest.mark.release
+def test_workers_find_a_key_file_with_a_relative_path(start, tmp_path):
+    (tmp_path / "keys").write_text(KEY)
+    server, _ = start("--workers", "2", directory=str(tmp_path), GAME_TOKEN_KEY_FILE="keys")
+    server.kill(signal.SIGTERM)
+    assert server.wait() == 0
