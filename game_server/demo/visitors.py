@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import errno
 import shlex
 import socket
 import sys
@@ -38,8 +39,9 @@ async def serve_visitors(
 ) -> None:
     """Serve until canceled. ``failed_room`` is the join code of the room whose result is a dead letter, if any."""
     options = ("--shards", str(shards), "--host", arguments.host)
+    port = _usable_port(arguments.host, arguments.port, console)
     async with (
-        game_servers(1, variables, *options, port=arguments.port) as (server,),
+        game_servers(1, variables, *options, port=port) as (server,),
         dashboard(variables) if has_dashboard() else contextlib.nullcontext() as dashboard_url,
     ):
         url = server.replace("//0.0.0.0:", f"//{_own_address()}:") if "//0.0.0.0:" in server else server
@@ -50,6 +52,18 @@ async def serve_visitors(
         _show_load_test(console, local_url)
         console.print()
         await _host_rooms(console, local_url, url, arguments.seed)
+
+
+def _usable_port(host: str, port: int, console: Console) -> int:
+    """Return ``port``, or 0 (any free port) if another program listens on it."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        socket.create_server((host, port), family=family).close()
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            console.print(f"\nAnother program uses port {port}, so the game takes a free port.")
+            return 0
+    return port
 
 
 def _show_game(console: Console, url: str, host: str) -> None:
