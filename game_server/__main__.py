@@ -17,6 +17,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from game_server import workers
 from game_server.monitoring import game_metrics, probes
+from game_server.rules.games.registry import GAMES, game_settings
 from game_server.rules.settings import Rules
 from game_server.runtime import event_loop_factory, lower_priority, scheduled_gc
 from game_server.server import GameServer
@@ -95,11 +96,20 @@ def _tokens() -> Tokens:
     return Tokens({f"key-{number}": key for number, key in enumerate(keys.split(","))})
 
 
-def _rules(text: str) -> Rules:
+def _rules(arguments: argparse.Namespace) -> Rules:
     try:
-        return msgspec.json.decode(text, type=Rules)
+        rules = msgspec.json.decode(arguments.rules, type=Rules)
     except msgspec.DecodeError as error:
         raise SystemExit(f"--rules: {error}") from None
+    if arguments.only == "results":
+        # This process opens no rooms.
+        return rules
+    for game in GAMES:
+        try:
+            game_settings(rules, game)
+        except msgspec.ValidationError as error:
+            raise SystemExit(f"--rules: games.{game}: {error}") from None
+    return rules
 
 
 def _settings(arguments: argparse.Namespace) -> Settings:
@@ -116,7 +126,7 @@ def _settings(arguments: argparse.Namespace) -> Settings:
 
 async def _run(arguments: argparse.Namespace) -> None:
     """Run this process until SIGTERM or SIGINT."""
-    settings, rules = _settings(arguments), _rules(arguments.rules)
+    settings, rules = _settings(arguments), _rules(arguments)
     stopping = workers.stop_on_signals()
     workers.stop_with_parent(stopping)
     engine = create_engine(settings.database_url)
@@ -196,7 +206,7 @@ def main(argv: list[str] | None = None) -> None:
     if arguments.workers > 1:
         if _settings(arguments).database_url.startswith("sqlite"):
             raise SystemExit("SQLite serves one process; use MySQL or MariaDB for --workers")
-        _rules(arguments.rules)
+        _rules(arguments)
         sys.exit(asyncio.run(workers.run_workers(arguments, argv if argv is not None else sys.argv[1:])))
     if arguments.only == "results":
         lower_priority()
