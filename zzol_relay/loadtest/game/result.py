@@ -12,7 +12,7 @@ from collections import Counter
 from typing import Any, ClassVar
 
 from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, SILENCE
-from zzol_relay.loadtest.game.player import ACTIVE_TURN, STEP
+from zzol_relay.loadtest.game.player import ACTIVE_TURN, BUILT_IN_STEPS, STEP
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Latencies
 from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, Result, Row, counted
@@ -55,6 +55,8 @@ class GameResult(Result):
     """Why the outbox could not be used for verification. Empty if it was read."""
     without_stream: int = 0
     """The number of channels whose client-side name has no stream prefix, and so can't be matched to the outbox."""
+    new_dead_letters: int = 0
+    """How many dead letters appeared in a shared deployment during the run."""
     turns: Counter[Turn] = dataclasses.field(default_factory=Counter)
 
     @property
@@ -103,6 +105,8 @@ class GameResult(Result):
         counts = self.total.counts
         if counts["redirects"]:
             sentences.append(f"{counts['redirects']:,} of {counts['sent']:,} inputs were redirected.")
+        if count := self.new_dead_letters:
+            sentences.append(f"{count:,} new dead letter{'s' * (count > 1)} appeared.")
         return sentences
 
     @property
@@ -116,7 +120,8 @@ class GameResult(Result):
     @property
     def samples(self) -> Samples:
         in_turns = [name for name in self.steps if self.total.counts[f"in a turn {STEP}{name}"]]
-        rows = {"return": self.measured.took.get("return", Latencies())}
+        return_row = LATENCY_LABELS["return"] if "return" in self.steps else "return"
+        rows = {return_row: self.measured.took.get("return", Latencies())}
         for name in self.steps:
             # Use the totals for steps that only run in join(), because players join before the measured period.
             meter = self.measured if name in in_turns else self.total
@@ -125,11 +130,11 @@ class GameResult(Result):
         rows["play"] = self.measured.took.get(ACTIVE_TURN, Latencies())
         if not self._has_step_named_silence:
             rows[SILENCE] = self.total.took.get(SILENCE, Latencies())
-        return Samples(self.measured.error_percent, rows, in_turns, {LATENCY_LABELS["return"]: "return"})
+        return Samples(self.measured.error_percent, rows, in_turns, {LATENCY_LABELS["return"]: return_row})
 
     @property
     def plotted(self) -> dict[str, str]:
-        named = [name for name in self.steps if name not in ("join", "play")]
+        named = [name for name in self.steps if name not in BUILT_IN_STEPS]
         return {name: f"{STEP}{name}" for name in [*named, "play"][:_MAX_PLOTTED_STEPS]}
 
     @property
@@ -199,6 +204,18 @@ class GameResult(Result):
                 f"{self.hidden.total():,} recorded events of types that no player ever got:"
                 f" {', '.join(sorted(self.hidden))}. That is right only if your render hides them."
             )
+        if unreceived := verdict["unreceived"]:
+            lines.append(
+                f"{unreceived:,} recorded event{'s' * (unreceived > 1)} that reached no player. That is right only for"
+                " events from before the players entered a channel or after they left it, and for those that your"
+                " render hides. To check such an event, let a player wait for it."
+            )
+        if uncertain := verdict["uncertain_subscriptions"]:
+            lines.append(
+                "Whether a player missed events just as it entered or left a channel. In"
+                f" {uncertain:,} subscription{'s' * (uncertain > 1)}, it lacks earlier or later events that other"
+                " players received."
+            )
         if messages := self.total.counts["messages"]:
             lines.append(
                 f"{messages:,} messages of member.send() or hub.send(). They have no id, and may differ by player."
@@ -219,6 +236,8 @@ class GameResult(Result):
             lines.append(
                 "Whether all players of a room missed the same direct event, unless one of them waited for it."
             )
+        if verdict["direct"] and self.durable:
+            lines.append("Whether all players received a durable stream's direct events in the same wrong order.")
         return lines
 
     def _remarks_on_inputs(self) -> list[str]:

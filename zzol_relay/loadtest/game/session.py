@@ -19,6 +19,7 @@ from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.runner import NO_ANSWER, Load, Scenario, Watcher, check_open_files, start_players
+from zzol_relay.loadtest.sql.dead_letters import NewDeadLetters
 from zzol_relay.loadtest.sql.recorded import PublishedRow, RecordedEvents
 
 
@@ -34,17 +35,39 @@ def run(plan: LoadPlan, watcher: Watcher) -> GameResult:
     check_open_files(plan)
     with contextlib.ExitStack() as exits:
         outbox = None
+        dead_letters = None
         if plan.settings:
             database = Database(plan.settings.database_url, plan.settings)
             exits.callback(database.engine.dispose)
             outbox = RecordedEvents(database)
+            # The test's database user may only be allowed to read the outbox.
+            with contextlib.suppress(SQLAlchemyError, RelayError):
+                dead_letters = NewDeadLetters(database)
         result = GameResult(plan, ", ".join(map(redact_url, plan.targets)))
         watcher.say(result.description)
         groups = exits.enter_context(start_scripted_players(plan, watcher))
         if outbox:
             outbox.begin_load()
         Load(result, groups, watcher, Game(result, outbox)).run()
+        if plan.settings:
+            _report_dead_letters(result, dead_letters)
         return result
+
+
+def _report_dead_letters(result: GameResult, dead_letters: NewDeadLetters | None) -> None:
+    """Add the new dead letters to the report. They don't fail the run, because other traffic may have caused them."""
+    count = None
+    if dead_letters:
+        with contextlib.suppress(SQLAlchemyError, RelayError):
+            count = dead_letters.count()
+    if count is None:
+        result.notes.append("The test could not read the dead letters. Check them with 'zzol-relay status'.")
+    elif count:
+        result.new_dead_letters = count
+        result.notes.append(
+            f"The run ended with {count:,} new dead letter{'s' * (count > 1)}. Dead letters don't fail a run with"
+            " --target, because other traffic may have caused them. 'zzol-relay status' shows where they are."
+        )
 
 
 def start_scripted_players(plan: LoadPlan, watcher: Watcher) -> contextlib.AbstractContextManager[Processes]:
