@@ -59,9 +59,10 @@ def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=Fa
         ("BCD BD", {"durable": True, "in_doubt": [(3, 4)]}, {"lost": 1}),
         # Before a player has entered, and after it has left.
         ("abc c", {"start": 2}, {}),
-        ("AB B", {"snapshot": True}, {}),
+        ("AB B", {"snapshot": True}, {"uncertain_subscriptions": 1}),
         ("AB B", {"snapshot": True, "outbox": "AB", "before_load": True}, {"lost": 1}),
-        ("abc a.", {}, {}),
+        ("abc a.", {}, {"uncertain_subscriptions": 1}),
+        ("B. B.", {"outbox": "ABC"}, {"unreceived": 2}),
         ("abc a?", {}, {"unreached": 2}),
         # The server names the position 3 when it tells a player to load again.
         ("abcde a!e", {}, {"announced": 2, "lost": 1}),

@@ -14,6 +14,7 @@ A missing event doesn't count as lost if it is:
 - "replaced": a newer direct event may have superseded it during recovery.
 - "replaced_in_subscribe": a newer direct event may have superseded it while a new subscription was catching up.
 - "unreached": the player never reconnected.
+- "unplaced": it may date from before the player subscribed or after it left.
 """
 
 from __future__ import annotations
@@ -79,6 +80,7 @@ class Verifier:
         self._log = log
         self._knows_outbox = outbox is not None
         self._hidden: set[LoggedEvent] = set()
+        self._before_load: set[LoggedEvent] = set()
         self._during_load: set[LoggedEvent] = set()
         by_sequence: dict[int, LoggedEvent] = {}
         for row in outbox or ():
@@ -91,6 +93,8 @@ class Verifier:
                 self._hidden.add(event)
             if row.during_load:
                 self._during_load.add(event)
+            else:
+                self._before_load.add(event)
         for event in log.events.values():
             # Keep the first event: a direct event may carry the sequence number of the preceding recorded event.
             if event.sequence is not None:
@@ -106,15 +110,26 @@ class Verifier:
         witnesses = sorted((_received(membership, self._direct) for membership in memberships), key=len, reverse=True)
         inverted_before = findings.counts["inverted"]
         withheld: set[LoggedEvent] = set()
+        lost: set[LoggedEvent] = set()
+        unreceived: set[LoggedEvent] = set()
+        received = {event for membership in memberships for segment in membership.segments for event in segment.events}
         for membership in memberships:
+            unplaced: set[LoggedEvent] = set()
             findings.counts["expected"] += len(_received(membership, self._recorded)) + len(
                 _received(membership, self._direct)
             )
             for kind, event in itertools.chain(self._repeated_or_late(membership), self._missed(membership, witnesses)):
-                if event not in self._hidden or kind in ("duplicated", "inverted"):
+                if kind == "unplaced":
+                    unplaced.add(event)
+                elif event not in self._hidden or kind in ("duplicated", "inverted"):
                     self._record(findings, kind, membership, event)
+                    if kind == "lost":
+                        lost.add(event)
                 elif kind == "lost":
                     withheld.add(event)
+            unreceived |= unplaced - received
+            findings.counts["uncertain_subscriptions"] += not unplaced.isdisjoint(received)
+        findings.counts["unreceived"] += len(unreceived - withheld - lost)
         # Direct events on a durable stream have no offsets, so their order can only be checked against other players.
         if findings.counts["inverted"] == inverted_before and witnesses:
             positions = {event: position for position, event in enumerate(witnesses[0])}
@@ -166,7 +181,9 @@ class Verifier:
                         yield kind, gap.event
 
     def _kind_of(self, gap: _Gap, membership: Membership) -> str | None:
-        """Classify a missing event. Return None if it may date from before the player joined or after it left."""
+        """Classify a missing event. Return None if the player wasn't meant to receive it."""
+        if not membership.segments and membership.state == "left":
+            return None
         first = gap.first
         for number, segment in enumerate(membership.segments):
             if first < number <= gap.last and self._began_before(segment, gap.event):
@@ -177,9 +194,9 @@ class Verifier:
         if first == _OUTSIDE and gap.event in self._direct and gap.event.known_since > membership.surely_inside_at:
             first = 0
         if first == _OUTSIDE:
-            return None
+            return None if self._predates(gap.event, membership) else "unplaced"
         if gap.last == len(membership.segments):
-            return None if membership.state == "left" else "unreached"
+            return "unplaced" if membership.state == "left" else "unreached"
         returns = membership.segments[first + 1 : gap.last + 1]
         if any(segment.began == "reloaded" for segment in returns):
             return "announced"
@@ -196,6 +213,17 @@ class Verifier:
         # so assume that any newer direct event may have replaced this one.
         newer = (event for segment in returns for event in segment.events if event.offset >= gap.event.offset)
         return "replaced" if any(event not in self._recorded for event in newer) else "lost"
+
+    def _predates(self, event: LoggedEvent, membership: Membership) -> bool:
+        """Return whether the event is known to be older than the load or than the player's first subscription."""
+        if not membership.segments or event in self._before_load:
+            return True
+        segment = membership.segments[0]
+        if event.known_since < segment.requested_at:
+            return True
+        if self._log.durable:
+            return event in self._recorded and (event.sequence or 0) <= segment.offset
+        return 0 < event.offset <= segment.offset
 
     def _may_be_replaced_in_subscribe(self, event: LoggedEvent, segment: Segment) -> bool:
         """Return whether the hub could have skipped the event because of ``latest``, which clients can't see."""

@@ -1,0 +1,116 @@
+"""Every planted delivery fault fails the run or appears under ``not_judged``. No server is needed."""
+
+import itertools
+from collections import Counter
+from unittest.mock import Mock
+
+import pytest
+from centrifuge import StreamPosition
+
+from tests.loadtest.measurements import plan_with
+from zzol_relay.hub.rooms.positions import offset_of
+from zzol_relay.loadtest.game.channel import Channel
+from zzol_relay.loadtest.game.result import GameResult
+from zzol_relay.loadtest.game.shared import Shared
+from zzol_relay.loadtest.game.verifier import Findings, Verifier
+from zzol_relay.loadtest.sql.recorded import PublishedRow
+
+pytestmark = pytest.mark.load
+
+EVENTS = (1, 2, 3, 4, 5)
+PLACES = {"first": 0, "middle": 2, "last": 4}
+
+
+def planted(fault, place):
+    events = list(EVENTS)
+    index = PLACES[place]
+    if fault == "lose":
+        del events[index]
+    elif fault == "duplicate":
+        events.insert(index, events[index])
+    else:
+        other = index - 1 if index else 1
+        events[index], events[other] = events[other], events[index]
+    return events
+
+
+def judged(deliveries, *, room, stream, kind, snapshot=None, entered_after=(0, 0, 0), hidden=()):
+    """Return the result of a run in which each of three players receives its list of ``deliveries``.
+
+    The players enter the first room before the load. They enter a later one during the load, and may leave it again.
+    """
+
+    def offset(number):
+        if stream == "durable":
+            return number if kind == "recorded" else 0
+        return offset_of(f"1800000000000-{number}")
+
+    shared = Shared(50, None, load_has_begun=room != "first")
+    channels = [Channel(shared, name, "room:A") for name in ("ann", "bob", "cy")]
+    for channel, start in zip(channels, entered_after, strict=True):
+        position = StreamPosition(offset(start), "db-1" if stream == "durable" else "1")
+        channel.begin_segment(position, snapshot, recovered=False, requested_at=0)
+    for channel, events in zip(channels, deliveries, strict=True):
+        for number in events:
+            tags = {"id": str(number), "type": "moved"} | ({"sequence": str(number)} if kind == "recorded" else {})
+            channel.receive(Mock(offset=offset(number), tags=tags), None)
+        if room == "later, then left":
+            channel.membership.state = "left"
+    rows = [PublishedRow(str(each), "secret" if each in hidden else "moved", each, True) for each in EVENTS]
+    findings = Findings()
+    Verifier("room:A", shared.logs["room:A"], rows if kind == "recorded" else [], {"moved"}).add_to(findings)
+    result = GameResult(plan_with(), "here", outbox_unknown="", durable=stream == "durable")
+    result.total.counts.update(Counter(sent=5, acknowledged=5, delivered=15))
+    result.verdict = findings.counts
+    result.hidden = findings.hidden
+    return result
+
+
+def acceptable_phrases(fault, victims, stream, kind):
+    """Return what ``not_judged`` may say about this fault. A line on another subject doesn't count."""
+    if fault == "swap" and (victims, stream, kind) == ("all", "durable", "direct"):
+        return ["same wrong order"]
+    if fault != "lose":
+        return []
+    if victims == "one":
+        return ["entered or left"]
+    return ["reached no player"] if kind == "recorded" else ["missed the same direct event"]
+
+
+@pytest.mark.parametrize("kind", ["recorded", "direct"])
+@pytest.mark.parametrize("stream", ["plain", "durable"])
+@pytest.mark.parametrize("room", ["first", "later", "later, then left"])
+def test_no_planted_fault_goes_unmentioned(room, stream, kind):
+    unnoticed = []
+    cells = itertools.product(("lose", "duplicate", "swap"), PLACES, ("one", "all"), (None, {}))
+    for fault, place, victims, snapshot in cells:
+        wrong = planted(fault, place)
+        deliveries = [wrong] * 3 if victims == "all" else [EVENTS, wrong, EVENTS]
+        result = judged(deliveries, room=room, stream=stream, kind=kind, snapshot=snapshot)
+        phrases = acceptable_phrases(fault, victims, stream, kind)
+        is_provable = kind == "recorded" and (room == "first" or place == "middle")
+        is_listed = any(phrase in line for phrase in phrases for line in result.not_judged)
+        if result.exact and (is_provable or not is_listed):
+            unnoticed.append((fault, place, victims, snapshot))
+    assert not unnoticed
+
+
+@pytest.mark.parametrize("snapshot", [None, {}])
+@pytest.mark.parametrize("stream", ["plain", "durable"])
+@pytest.mark.parametrize("room", ["first", "later", "later, then left"])
+def test_nothing_is_listed_without_a_fault(room, stream, snapshot):
+    result = judged([EVENTS] * 3, room=room, stream=stream, kind="recorded", snapshot=snapshot)
+    assert (result.exact, result.not_judged) == (True, [])
+
+
+@pytest.mark.parametrize("stream", ["plain", "durable"])
+def test_an_event_known_to_predate_a_subscription_is_not_listed(stream):
+    deliveries = [EVENTS, EVENTS[2:], EVENTS]
+    result = judged(deliveries, room="later", stream=stream, kind="recorded", entered_after=(0, 2, 0))
+    assert (result.exact, result.not_judged) == (True, [])
+
+
+def test_a_first_event_with_a_type_of_its_own_is_listed_too():
+    result = judged([EVENTS[1:]] * 3, room="later", stream="plain", kind="recorded", hidden=[1])
+    assert result.exact
+    assert "1 recorded event that reached no player" in result.not_judged[0]
