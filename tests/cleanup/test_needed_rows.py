@@ -145,3 +145,23 @@ def test_an_inbox_row_goes_with_the_first_cleanup_after_its_event(engine, databa
     assert worker.cleanup() == 0
     execute(engine, "DELETE FROM zzol_outbox_event")
     assert worker.cleanup() == 1
+
+
+@pytest.mark.extended
+def test_a_group_under_another_key_prefix_keeps_only_its_own_rows(deploy):
+    """The cleanup lacks the application's prefix, or the application has changed its prefix and left a group behind."""
+    here = deploy(Stream(name="room", groups=True))
+    here.redis.xgroup_create(KEY, "mail", "0", mkstream=True)
+    publish_long_ago(here, "expired", 8)
+    publish_long_ago(here, "unhandled", 3)
+    here.settle()
+    other = here.make([], worker=False, start=False, key_prefix="shop")
+    here.record("moved")
+    moved = "stream_key = 'shop:{room:0}', status = 'PUBLISHED', due_at = due_at - INTERVAL 2 DAY"
+    execute(here.engine, f"UPDATE zzol_outbox_event SET {moved} WHERE channel = 'room:moved'")
+    other.cleanup()
+    assert column(here.engine, "SELECT channel FROM zzol_outbox_event") == ["room:unhandled"]
+    here.redis.xgroup_destroy(KEY, "mail")
+    here.settle()
+    other.cleanup()
+    assert column(here.engine, "SELECT channel FROM zzol_outbox_event") == []

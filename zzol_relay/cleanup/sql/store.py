@@ -18,7 +18,9 @@ from zzol_relay.base.database.row_status import SETTLED
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
+from zzol_relay.base.redis.keys import logical_stream, stream_keys
 from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Cutoffs, Sweep
+from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 from zzol_relay.recovery.losses.sql.verification import CheckProgress, VerificationStore
 
@@ -55,12 +57,17 @@ class CleanupStore:
         self._durable = DurableStore(database)
         self._verification = VerificationStore(database)
         self._has_swept_outbox = False
+        self._cutoffs_of_other_prefixes: dict[str, datetime] = {}
+        """Earlier cutoffs, by shard key, for rows that a consumer group needs under another ``key_prefix``."""
 
     def sweep_outbox(self, keys_of: _KeysOf) -> Iterator[int]:
         """Delete published and discarded rows that are older than both ``retention`` and their stream's ``keep``.
 
         Rows that a consumer group still needs are kept for up to ``max_hold_seconds``. ``keys_of(stream, shard_count)``
-        returns a stream's shard keys.
+        returns a stream's shard keys under this process's ``key_prefix``.
+
+        A group under another prefix protects only the rows with that prefix. This process may lack the application's
+        setting, or the deployment may have changed its prefix and left the group behind.
         """
         c = self._db.tables.outbox.c
         yield from Sweep(
@@ -71,8 +78,20 @@ class CleanupStore:
             parts=[c.status == status for status in _SETTLED],
             read_cutoffs=lambda: self._outbox_cutoffs(keys_of),
             batch=self._settings.cleanup_batch,
+            still_needed=self._unhandled_under_other_prefixes,
         ).batches()
         self._has_swept_outbox = True
+
+    def _unhandled_under_other_prefixes(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
+        cutoffs = self._cutoffs_of_other_prefixes
+        if not cutoffs:
+            return []
+        outbox = self._db.tables.outbox
+        keys: dict[int, str] = {}
+        for some in batched([row.id for row in rows], MAX_KEYS):
+            chosen = select(outbox.c.id, outbox.c.stream_key).where(outbox.c.id.in_(some))
+            keys.update((row.id, row.stream_key) for row in connection.execute(self._db.tables.by_id(chosen)))
+        return [row for row in rows if row.at > cutoffs.get(keys.get(row.id, ""), datetime.max)]
 
     def sweep_inbox(self) -> Iterator[int]:
         """Delete expired inbox rows whose events can no longer be resent from the outbox or replayed."""
@@ -129,10 +148,17 @@ class CleanupStore:
         now = self._db.now()
         keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
         cutoffs = {stream: _before(now, max(self._settings.retention, keep)) for stream, keep in keeps.items()}
-        for stream, since in self._unhandled_since(keys_of).items():
+        of_other_prefixes: dict[str, datetime] = {}
+        for keys, since in self._unhandled_since().items():
+            stream = logical_stream(keys[0])
             usual = cutoffs.get(stream, cutoffs[OTHER_STREAMS])
             at_most = _before(now, max_hold_seconds(self._settings, keeps.get(stream, 0.0)))
-            cutoffs[stream] = min(usual, max(since, at_most))
+            cutoff = min(usual, max(since, at_most))
+            if keys[0] in keys_of(stream, 1):
+                cutoffs[stream] = cutoff
+            else:
+                of_other_prefixes |= dict.fromkeys(keys, cutoff)
+        self._cutoffs_of_other_prefixes = of_other_prefixes
         return cutoffs
 
     def _inbox_cutoffs(self) -> Cutoffs:
@@ -140,8 +166,11 @@ class CleanupStore:
         keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
         return {stream: _before(now, max_hold_seconds(self._settings, keep)) for stream, keep in keeps.items()}
 
-    def _unhandled_since(self, keys_of: _KeysOf) -> dict[str, datetime]:
-        """Return, for each stream, a time that precedes every event that a consumer group may not have handled yet."""
+    def _unhandled_since(self) -> dict[tuple[str, ...], datetime]:
+        """Return a time that precedes every event that a consumer group may not have handled yet.
+
+        The result has an item for each stream and prefix, keyed by the stream's shard keys under that prefix.
+        """
         c = self._db.tables.shard.c
         progress = self._verification.read()
         states = progress.shards
@@ -149,9 +178,11 @@ class CleanupStore:
         unchecked_since = self._unchecked_since(progress) if has_groups else None
         lost_since = dict(self._db.read("cleanup", select(c.stream_key, c.lost_since).where(c.lost_at.is_not(None))))
         shards = LayoutStore(self._db).shards()
+        prefixes = {prefix_of(key) for key in states}
         # Ignore shards left over from resharding, because nothing reads them.
-        in_use = {key: name for name, count in shards.items() for key in keys_of(name, count)}
-        times: dict[str, list[datetime]] = {}
+        streams = [stream_keys(prefix, name, count) for prefix in prefixes for name, count in shards.items()]
+        in_use = {key: keys for keys in streams for key in keys}
+        times: dict[tuple[str, ...], list[datetime]] = {}
         for key in in_use.keys() & states.keys():
             state = states[key]
             needed = state.unhandled_from
@@ -164,7 +195,7 @@ class CleanupStore:
             # A group has read past these lost events, but will receive them when an operator republishes them.
             if state.groups and key in lost_since:
                 times.setdefault(in_use[key], []).append(lost_since[key] - _MAX_CLOCK_SKEW)
-        return {stream: min(each) for stream, each in times.items()}
+        return {keys: min(each) for keys, each in times.items()}
 
     def _unchecked_since(self, progress: CheckProgress) -> datetime | None:
         """Return the time just before the first published row that the loss check hasn't seen, if there is one."""
