@@ -1,5 +1,6 @@
 """The pages for operators: commands run, and lists are those of the code. tests/alerts runs the runbooks."""
 
+import json
 import re
 import shlex
 from datetime import timedelta
@@ -77,10 +78,25 @@ def test_the_close_codes_have_the_names_of_the_metric():
     assert {int(code): name for code, name in rows} == {code.value: code.name.lower() for code in CloseCode}
 
 
+def test_the_erasure_matches_whole_addresses_only(engine, relay_tables):
+    section = Page("running/retention.md").text.partition("\n## Erase one person's data\n")[2]
+    statements = "".join(re.findall(r"```sql\n(.*?)```", section, re.S)).strip().removesuffix(";").split(";")
+    ann = "ann@example.com"
+    hers = [ann, ann.upper(), f"Write to {ann}.", f"From:\n{ann}", f"'{ann}'", f"“{ann}”", "a text " * 100_000 + ann]
+    others = [f"jo{ann}", f"jo.{ann}", f"o'{ann}", f"{ann}.au", f"{ann}pany.org", "ann@example-com"]
+    for number, value in enumerate(hers + others, 1):
+        add_undone(engine, number, payload=json.dumps(value).encode())
+    with engine.begin() as connection:
+        for statement in statements:
+            connection.execute(text(statement))
+        payloads = connection.scalars(text("SELECT payload FROM zzol_outbox_undone ORDER BY id")).all()
+    assert [json.loads(payload) for payload in payloads] == [None] * len(hers) + others
+
+
 @pytest.mark.release
 def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, make_relay, redis_client, visit):
     section = Page("running/retention.md").text.partition("\n## Erase one person's data\n")[2]
-    statements, trim = (re.search(rf"```{kind}\n(.*?)```", section, re.S)[1] for kind in ("sql", "redis"))
+    statements, trim = ("".join(re.findall(rf"```{kind}\n(.*?)```", section, re.S)) for kind in ("sql", "redis"))
     person, handled = "ann@example.com", []
     relay = make_relay(engine, [Stream(name="room", groups=True)], start=False, max_attempts=1)
 
