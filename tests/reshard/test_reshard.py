@@ -14,7 +14,7 @@ from tests.support.grants import PAGE, create_user
 from tests.support.outbox import KEY, column, execute, record
 from tests.support.processes import ROOT
 from tests.support.streams import statuses
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError, Event, PausedError, ReshardError, Stream
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.events.entry_ids import entry_order
@@ -306,3 +306,55 @@ def test_the_command_shows_its_progress_and_tells_the_procedures(make, engine, c
     lines = answer.out.splitlines()
     assert (answer.code, lines[1], lines[-1], layout(engine)) == (0, "paused the stream room", "done", [4])
     assert column(engine, "SELECT shards FROM zzol_outbox_stream") == [4]
+
+
+@pytest.fixture
+def command(engine, make_relay):
+    """A relay that declares no streams, like that of a command or a plain worker."""
+    return lambda **options: make_relay(engine, [], worker=False, start=False, **options)
+
+
+@pytest.mark.parametrize("has_run", [False, True], ids=["unused", "used by a plain worker"])
+def test_a_command_without_the_key_prefix_is_refused(make, command, engine, has_run):
+    relay = make(key_prefix="shop")
+    record(relay, engine)
+    relay.run_once()
+    if has_run:
+        command().run_once()
+    for wrong in (command(), command(key_prefix="shp")):
+        with pytest.raises(ReshardError, match="key_prefix shop"):
+            wrong.reshard("room", 2)
+    assert layout(engine) == [1]
+    assert command(key_prefix="shop").reshard("room", 2)
+
+
+@pytest.mark.extended
+def test_a_command_without_the_key_prefix_leaves_an_interrupted_change_paused(make, command, engine):
+    relay = make(key_prefix="shop")
+    with accident(ShardMover, "install", 2, kill), pytest.raises(Killed):
+        relay.reshard("room", 2)
+    with pytest.raises(ReshardError, match="key_prefix shop"):
+        command().reshard("room", 2)
+    assert len(relay.pauses.list()) == 1
+    assert relay.reshard("room", 2)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("old", "new"), [("zzol", "shop"), ("shop", "zzol"), ("shop", "store")])
+def test_after_a_change_of_the_key_prefix_only_the_new_one_is_accepted(make, command, engine, redis_client, old, new):
+    before = make(key_prefix=old)
+    record(before, engine)
+    before.run_once()
+    after = make(key_prefix=new)
+    if new != "zzol":
+        # Until its first event, the default prefix can't be told from one that was left out by mistake.
+        assert command(key_prefix=new).reshard("room", 3)
+        after.run_once()
+    # An entry ID has a resolution of one millisecond.
+    published_at = redis_client.time()
+    wait_until(lambda: redis_client.time() > (published_at[0], published_at[1] + 1000))
+    record(after, engine, "B")
+    after.run_once()
+    with pytest.raises(ReshardError, match=f"key_prefix {new}"):
+        command(key_prefix=old).reshard("room", 2)
+    assert command(key_prefix=new).reshard("room", 2)

@@ -52,7 +52,8 @@ This state has to stay valid after resharding, even if Redis later loses data an
 Add new preconditions to ``Drafts._refuse_if_impossible``, which runs at the start of each attempt and again while the
 stream is paused. If a check must not run during the pause, put it in ``Drafts.prepare`` before ``begun`` is set, where
 it also runs on every attempt. Don't add one to ``Resharding.run``, because an interrupted change must always be able to
-finish. The exception that a check raises determines what happens next:
+finish. (``run`` checks only that the command uses the right Redis and key prefix, which finishing requires too.) The
+exception that a check raises determines what happens next:
 
 - ``ReshardError`` cancels the change.
 - ``StartAgainError`` starts a new attempt, until the timeout expires.
@@ -71,7 +72,8 @@ the meantime, the shards are installed without them: the consumer groups are rec
 
 **Files**
 
-1. ``resharding``: runs the steps in order, and implements those from installation onward.
+1. ``resharding``: runs the steps in order, and implements those from installation onward. It first calls
+   ``key_prefix``, which checks that setting.
 2. ``drafts``: the first phase, which can still be canceled.
 3. ``moved_rows``: updates the outbox rows after the stream has resumed.
 4. ``redis`` and ``reshard/sql.py``: the Redis commands and SQL queries.

@@ -28,6 +28,7 @@ from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.recovery.moves.current_redis import why_not_current
 from zzol_relay.recovery.partners import has_sent_lately, running_partners, shards_by_deployment
 from zzol_relay.reshard.drafts import POLL_INTERVAL_SECONDS, Change, Drafts, StartAgainError, change_id
+from zzol_relay.reshard.key_prefix import require_key_prefix
 from zzol_relay.reshard.moved_rows import update_moved_rows
 from zzol_relay.reshard.redis.shards import ReshardPlan, ShardMover, States
 from zzol_relay.reshard.sql import ReshardStore
@@ -60,9 +61,9 @@ class Resharding:
 
     def run(self) -> bool:
         """Finish any interrupted change, then make the requested one. Return False if there was nothing to do."""
-        self._current_shards()
+        keys = self._keys(self._current_shards())
         with self._store.lock(self.stream) as self._check_lock:
-            self._redis.inspect(self._keys(1))
+            require_key_prefix(self.database, self.stream, self.settings.key_prefix, self._redis.inspect(keys))
             self._require_current_redis()
             interrupted = self._find_pause()
             if interrupted:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, Select, case, false, select, update
+from sqlalchemy import Connection, Select, case, false, func, select, update
 from sqlalchemy.exc import OperationalError
 
 from zzol_relay.base.database.audit import write_audit
@@ -23,6 +23,8 @@ from zzol_relay.base.errors import ReshardError
 from zzol_relay.recovery.losses.shard_state import PublishedEntry, id_after, later
 
 _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
+_NEWEST_ROWS = 10_000
+"""How many recent outbox rows ``keys_in_use`` searches, because no index covers lookups by shard."""
 
 
 class Unsent(NamedTuple):
@@ -91,6 +93,20 @@ class ReshardStore:
         chosen = chosen.add_columns(c.channel, seconds_since(c.created_at))
         rows = self._db.read("reshard", chosen.where(c.status.in_(_UNSENT), c.stream_key.in_(keys)).limit(limit))
         return [Unsent(id_, key, str(uuid.UUID(bytes=bytes(event))), *rest) for id_, key, event, *rest in rows]
+
+    def keys_in_use(self, stream: str) -> list[tuple[str, str]]:
+        """Return the stream's shard keys, with any prefix, that recent outbox rows and the stored procedures use.
+
+        Each key is paired with the highest entry ID in its rows, or ''.
+        """
+        c = self._t.outbox.c
+        recent = select(c.stream_key, c.stream_entry_id).order_by(c.id.desc()).limit(_NEWEST_ROWS).subquery()
+        newest = select(recent.c.stream_key, func.max(recent.c.stream_entry_id)).group_by(recent.c.stream_key)
+        found = [(key, entry_id or "") for key, entry_id in self._db.read("reshard", newest) if f":{{{stream}:" in key]
+        registered = select(self._t.stream.c.stream_keys).where(self._t.stream.c.name == stream)
+        for (keys,) in self._db.read("reshard", registered):
+            found += [(key, "") for key in bytes(keys).decode().split()]
+        return found
 
     def channels_with_dead_letters(self) -> set[str]:
         """Return the channels with outbox dead letters, across all streams. Consumer dead letters are ignored."""
