@@ -358,3 +358,44 @@ def test_after_a_change_of_the_key_prefix_only_the_new_one_is_accepted(make, com
     with pytest.raises(ReshardError, match=f"key_prefix {new}"):
         command(key_prefix=old).reshard("room", 2)
     assert command(key_prefix=new).reshard("room", 2)
+
+
+@pytest.mark.extended
+def test_a_command_with_a_shorter_dedup_window_moves_all_deduplication_keys(make, command, redis_client):
+    relay = make(dedup_window=3600)
+    ids = {f"room:{room}": str(uuid.uuid4()) for room in ROOMS}
+    for number, (channel, event_id) in enumerate(ids.items()):
+        entry_id = f"{(redis_client.time()[0] - 1800) * 1000}-{number}"
+        redis_client.xadd(KEY, {"id": event_id, "subject": channel}, id=entry_id)
+        redis_client.set(f"{KEY}:seen:{event_id}", entry_id, ex=1800)
+    command().reshard("room", 4)
+    relay.run_once()
+    for channel, event_id in ids.items():
+        relay.publish_sync(Event(channel, "t", event_id=uuid.UUID(event_id)), once=True)
+    assert [len(entries) for entries in contents(redis_client, 4).values()] == [1] * len(ROOMS)
+
+
+@pytest.mark.extended
+def test_a_process_with_a_longer_heartbeat_interval_is_waited_for(make, engine, database):
+    relay = make(heartbeat_interval=0.5)
+    report = {"interval": 2.0, "follows_layouts": True, "declared": {"streams": {"room": 1}}}
+    InstanceStore(database).beat(b"s" * 16, "slow:1", "1.9.0", "app", "closed", report)
+    execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 1 SECOND")
+    slow = [each for each in InstanceStore(database).all() if each.name == "slow:1"]
+    with mock.patch.object(ReshardStore, "running", return_value=slow), pytest.raises(ReshardError, match="slow:1"):
+        relay.reshard("room", 2, timeout=0.01)
+
+
+@pytest.mark.extended
+async def test_the_keys_to_delete_for_an_unused_projection_are_only_its_own(make, engine, redis_client):
+    await count_once(make(2), engine, 1)
+    own = set(redis_client.keys("*:projection:count:1"))
+    for other in ("staging:{room:0}", "zzol:{rooms:0}"):
+        redis_client.hset(f"{other}:projection:count:1", "state:A", "1")
+    relay = make(2)
+    record(relay, engine)
+    relay.run_once()
+    with pytest.raises(ReshardError, match="delete its keys") as raised:
+        await asyncio.to_thread(relay.reshard, "room", 4, timeout=0.01)
+    pattern = re.search(r"delete its keys \((.*?)\)", str(raised.value))[1]
+    assert set(redis_client.keys(pattern)) == own

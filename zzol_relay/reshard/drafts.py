@@ -105,7 +105,7 @@ class Drafts:
         self._checks = VerificationStore(database)
         self._redis = ShardMover(servers)
         # Also copy from shards beyond the old count, which contain entries if a process once declared more shards.
-        self._entries = EntryMover(servers, change.all, change.new, settings.dedup_window)
+        self._entries = EntryMover(servers, change.all, change.new)
         self._epochs: dict[str, str] = {}
         self._projections: dict[str, set[str]] = {}
 
@@ -152,12 +152,17 @@ class Drafts:
         self._pauses.add("reshard", change.stream, RESHARD_REASON.format(len(change.old), len(change.new)), actor)
         (pause,) = (each for each in self._pauses.all() if (each.kind, each.name) == ("reshard", change.stream))
         change.progress(f"paused the stream {change.stream}")
-        if change.running():
+        running = change.running()
+        if running:
             # Fencing doesn't stop direct events, so give every process time to notice the pause.
-            time.sleep(2 * self._settings.heartbeat_interval / 5)
+            time.sleep(2 * max(map(self._heartbeat_interval, running)) / 5)
         for key in change.old:
             self._epochs[key] = self._redis.fence(key, self._epochs[key])
         return pause
+
+    def _heartbeat_interval(self, process: Instance) -> float:
+        """Return the process's interval, or this command's if that is longer."""
+        return max(process.heartbeat.interval, self._settings.heartbeat_interval)
 
     def _inspect(self, pause: Pause) -> dict[str, ShardView]:
         views = self._redis.inspect(self._change.all)
@@ -198,16 +203,18 @@ class Drafts:
                 header, leased = self._redis.saved(key, name)
                 at_end = entry_order(header.position) >= entry_order(view.newest)
                 if not at_end or (leased and header.epoch != view.epoch):
+                    # Name only this stream's keys: other streams and deployments may have a projection of this name.
+                    pattern = f"{key.rpartition(':')[0]}:*}}:projection:{name}"
                     raise _NotYetError(
                         f"the projection {name} has not saved all events; if it runs, that takes a moment. If not,"
-                        f" start it, or delete its keys (*:projection:{name}) if that version is out of use"
+                        f" start it, or delete its keys ({pattern}) if that version is out of use"
                     )
 
     def _check_subscriptions(self, old: Mapping[str, ShardView], running: Sequence[Instance]) -> None:
         stream = self._change.stream
         for each in running:
             # A process that misses heartbeats is probably dead. If it isn't, its subscriptions report what they missed.
-            is_alive = each.beat_age < 2 * self._settings.heartbeat_interval
+            is_alive = each.beat_age < 2 * self._heartbeat_interval(each)
             if stream not in each.heartbeat.declared.streams or not is_alive:
                 continue
             has_reported = stream in each.heartbeat.reads

@@ -41,10 +41,9 @@ class EntryMover:
     After an error, delete the drafts and start over with a new instance.
     """
 
-    def __init__(self, servers: Servers, sources: Sequence[str], targets: Sequence[str], dedup_window: float) -> None:
+    def __init__(self, servers: Servers, sources: Sequence[str], targets: Sequence[str]) -> None:
         self._servers = servers
         self._targets = targets
-        self._dedup_ms = dedup_window * 1000
         self._read_to = dict.fromkeys(sources, "0-0")
         self._written_to = dict.fromkeys(targets, (0, 0))
         self._counts: Counter[str] = Counter()
@@ -72,11 +71,11 @@ class EntryMover:
                 batch.append(found)
                 size += sum(map(len, found.fields))
                 if len(batch) == _MAX_BATCH_ENTRIES or size >= _MAX_BATCH_BYTES:
-                    self._write(batch, now)
+                    self._write(batch)
                     after_batch()
                     batch = []
                     size = 0
-            self._write(batch, now)
+            self._write(batch)
 
     def check(self) -> None:
         """Raise ``BrokerUnavailableError`` unless the drafts still contain every copied entry."""
@@ -107,7 +106,7 @@ class EntryMover:
         finally:
             pool.release(connection)
 
-    def _write(self, batch: Sequence[_Found], now: int) -> None:
+    def _write(self, batch: Sequence[_Found]) -> None:
         commands: list[tuple[Any, ...]] = []
         dedup_keys = []
         for order, source, fields in batch:
@@ -124,7 +123,8 @@ class EntryMover:
             self._written_to[target] = new
             self._counts[target] += 1
             commands.append(("XADD", target + DRAFT, new_id, *fields))
-            may_be_remembered = b"prevsequence" not in named and now - order[0] < self._dedup_ms
+            # Look up old entries too, because the publisher's dedup_window may be longer than this process's.
+            may_be_remembered = b"prevsequence" not in named
             if target != source and may_be_remembered:
                 name = event_id.decode(errors="replace")
                 dedup_keys.append((ShardKeys(source).seen(name), ShardKeys(target).seen(name), new_id))
