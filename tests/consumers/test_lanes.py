@@ -1,6 +1,7 @@
 """Lanes hand out each entry once and in order, within their limits, whatever fails."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 
@@ -183,3 +184,28 @@ def test_concurrent_refills_load_at_most_twice_the_capacity():
     for shard, wanted in requests.items():
         load(lanes, shard, wanted)
     assert lanes.ready_count == 2
+
+
+def test_an_entry_whose_gap_wait_has_ended_does_not_overtake_one_that_still_waits(monkeypatch):
+    clock = SimpleNamespace(now=1.0)
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.lanes.time", SimpleNamespace(monotonic=lambda: clock.now))
+    lanes = Lanes(capacity=9, depth=9, batch=1, gap_timeout=10)
+    for id_ in ("1-0", "2-0", "3-0"):
+        lanes.add("a", Received("k", id_, Entry(id_, ())))
+
+    def wait():
+        batch = lanes.take()
+        lanes.release_batch(LaneResult(batch, waiting=list(batch.entries)))
+        return batch
+
+    wait()
+    wait()
+    # The third is a direct event, which doesn't wait. After it, the other two are tried again.
+    direct = lanes.take()
+    lanes.release_batch(LaneResult(direct, handled=list(direct.entries)))
+    wait()
+    clock.now += 10
+    assert not wait().timed_out_ids
+
+    lanes.expire_gap_waits()
+    assert lanes.take().timed_out_ids == {"1-0"}
