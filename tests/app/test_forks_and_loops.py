@@ -257,9 +257,10 @@ CORE = {
     (requests, on_a_second_loop),
     (guard, on_two_loops_at_once),
 }
+ONLY_LOGGED = {(projection, forked_while_in_use), (hub, forked_while_in_use)}
+"""These can't deliver events, and have a test of their own."""
+PAIRS = [pair for pair in product(OBJECTS, PLACES) if pair not in ONLY_LOGGED]
 ERRORS = {
-    (projection, forked_while_in_use): "was running when the process forked",
-    (hub, forked_while_in_use): "was running when the process forked",
     (publisher, on_two_loops_at_once): "another event loop",
     (requests, on_two_loops_at_once): "another event loop",
     (projection, on_two_loops_at_once): "another event loop",
@@ -268,19 +269,36 @@ ERRORS = {
 
 @pytest.mark.parametrize(
     ("create", "place"),
-    [pytest.param(*pair, marks=() if pair in CORE else pytest.mark.extended) for pair in product(OBJECTS, PLACES)],
+    [pytest.param(*pair, marks=() if pair in CORE else pytest.mark.extended) for pair in PAIRS],
 )
 def test_an_object_works_or_fails_clearly(create, place, relay, caplog):
     use = create(relay)
     if error := ERRORS.get((create, place)):
-        # A child's exception arrives as the text of an AssertionError.
-        with pytest.raises((ConfigurationError, AssertionError), match=error):
+        with pytest.raises(ConfigurationError, match=error):
             place(relay, use)
     else:
         place(relay, use)
     assert not relay.facts.of(LoopFailed)
     if (create, place) == (hub, on_two_loops_at_once):
         assert "already runs on another event loop" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["hub", "projection"])
+def test_starting_what_ran_at_the_fork_logs_an_error(kind, relay, caplog):
+    if kind == "hub":
+        reader = relay.hub("room", tokens=None)
+    else:
+        reader = relay.projection("count", stream="room", state=int, apply=lambda state, entry: (1, None))
+
+    def start_again():
+        asyncio.run(reader.start())
+        return caplog.text
+
+    async def main():
+        async with reader:
+            return await asyncio.to_thread(in_child, start_again)
+
+    assert "was running when the process forked" in asyncio.run(main())
 
 
 def test_a_hub_waits_for_its_heartbeat_on_a_second_loop(relay):

@@ -7,7 +7,6 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay")
@@ -42,13 +41,16 @@ class LoopOrigin:
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), self.loop))
 
     def check_repeated_start(self, subject: str) -> None:
-        """Report an attempt to start ``subject`` while it's marked as running on a loop other than the caller's."""
+        """Log an attempt to start ``subject`` while it's marked as running on a loop other than the caller's.
+
+        This doesn't raise, because a test suite or a forked job may start its application without needing any events.
+        """
         if self.is_inherited:
-            raise ConfigurationError(
-                f"{subject} was running when the process forked, so it can't run here; start it only after the fork"
+            _log.error(
+                "%s was running when the process forked, so it receives no events here; start it only after the fork",
+                subject,
             )
-        if self.loop.is_closed():
-            # Don't raise: a test suite may start its application repeatedly without needing any events.
+        elif self.loop.is_closed():
             _log.error(
                 "%s was left running on an event loop that has closed, so it receives no events; stop it before its"
                 " loop ends, or create a new one",
