@@ -50,7 +50,7 @@ from zzol_relay.cli.output import (
 from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pending, suggest_pending
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.operations.formatting import format_time
 from zzol_relay.outbox.sql.writer import OutboxRecord
 
@@ -242,13 +242,13 @@ def move(
             suggest_other_consumers(relay, consumer)
             filters = ", ".join(f"{name} {value}" for name, value in row_filter.given().items())
             if not yes:
-                # Exclude events that become dead letters while the prompt is open: the user hasn't confirmed those.
-                row_filter = dataclasses.replace(row_filter, failed_before=letters.store.now())
+                # Exclude events that fail or become old enough while the prompt is open: nobody has confirmed those.
+                row_filter = freeze(row_filter, letters.store.now())
             total = letters.count(row_filter)
             if total:
                 confirm(question.format(total, f" ({filters})" if filters else ""), yes)
             with progress(done, total) as report_progress:
-                moved = act(row_filter, progress=report_progress, tag=tag)
+                moved = act(row_filter, limit=None if yes else total, progress=report_progress, tag=tag)
             if replay and moved < total:
                 report_exhausted(letters.store.exhausted(row_filter))
         else:

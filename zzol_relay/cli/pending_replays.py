@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from typing import Annotated, Any
 
@@ -15,7 +14,7 @@ from zzol_relay.cli.context import confirm
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_note, progress
 from zzol_relay.dead_letters.api import process_user
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
 
 Pending = Annotated[
@@ -35,9 +34,9 @@ def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
     """Discard the pending replays in ``ids`` or, if ``ids`` is empty, all that match the filter."""
     store = _store(relay)
     filters = ", ".join(f"{name} {value}" for name, value in row_filter.given().items())
-    # Exclude replays requested while the prompt is open: the user hasn't confirmed those. Despite its name,
-    # failed_before filters on updated_at, which for a pending replay is the time of the request.
-    row_filter = dataclasses.replace(row_filter, failed_before=store.now())
+    # Exclude replays requested while the prompt is open: the user hasn't confirmed those. A pending replay's
+    # age is measured from its request.
+    row_filter = freeze(row_filter, store.now())
     total = len(ids) or store.count(row_filter).number
     if total:
         scope = f" ({filters})" if filters else ""

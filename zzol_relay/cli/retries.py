@@ -12,7 +12,7 @@ from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError
 from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.operations.formatting import format_relative
 
 _DISCARD_HELP = (
@@ -100,9 +100,12 @@ def move(
                 waiter.report(moved)
         else:
             # Exclude events that start failing while the prompt is open: the user hasn't confirmed those.
-            row_filter = dataclasses.replace(row_filter, failed_before=relay.retries.store.now())
-            spared = 0 if ids else relay.retries.store.count_spared(row_filter)
-            total = len(ids) if ids else max(0, relay.retries.count(row_filter) - spared)
+            store = relay.retries.store
+            row_filter = freeze(row_filter, store.now())
+            spared = 0 if ids else store.count_spared(row_filter)
+            rows = ids or store.movable_rows("discard", row_filter)
+            row_filter = dataclasses.replace(row_filter, only_rows=frozenset(rows))
+            total = len(rows)
             if total:
                 confirm(f"Discard {total} event(s) for good?", yes)
             moved = relay.retries.discard(ids or row_filter, limit=total)

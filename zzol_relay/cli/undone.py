@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Annotated, Any
 
 import orjson
@@ -12,7 +11,7 @@ from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import After, All, Count, Limit, OfChannel, OfType, Payload
 from zzol_relay.cli.output import print_json, print_json_line, print_pairs, print_table, progress, undone_fields
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.operations.formatting import format_time, parse_duration, parse_number
 from zzol_relay.operations.sql.undone import UndoneEvent
 
@@ -141,8 +140,8 @@ def discard(
         raise typer.BadParameter("filters need --all")
     with open_relay(options_of(context)) as relay:
         undone = relay.undone_events
-        # Exclude events discovered while the prompt is open: the user hasn't confirmed those.
-        row_filter = dataclasses.replace(row_filter, failed_before=undone.store.now())
+        # Exclude events that are discovered or become old enough while the prompt is open.
+        row_filter = freeze(row_filter, undone.store.now())
         total = len(ids) or undone.count(row_filter)
         if total:
             confirm(f"Discard {total} undone event(s)? They may be the only trace of their transactions.", yes)

@@ -41,6 +41,7 @@ from zzol_relay.dead_letters.sql.failure_list import (
     Order,
     Page,
     PreviewCount,
+    freeze,
 )
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.disagreements import deployment_settings
@@ -73,6 +74,8 @@ _CAUSES_PER_PAGE = 8
 _MAX_GROUPED_ROWS = 5_000
 """The sample size for grouping by cause, and the maximum number of events whose errors a preview lists."""
 _MAX_SELECTED_ROWS = 500
+_MAX_PINNED_RETRIES = 10_000
+"""A confirmation form names up to this many retries by row number. More could exceed the size limit for forms."""
 
 
 class Query:
@@ -125,6 +128,8 @@ class _Choice:
     """The number of payload search results that the action doesn't apply to."""
     exhausted: int = 0
     """The number of selected dead letters that have reached the replay limit. They are excluded from ``ids``."""
+    found: Sequence[int] = ()
+    """The row numbers of the payload search results that the action applies to."""
 
 
 class ListPages:
@@ -242,14 +247,15 @@ class ListPages:
         choice = await self._choice(form)
         now = await self._site.fetch(self.letters.store.now)
         scan_limit = None if choice.selected or form.get("count") == "all" else self._count_limit(choice.query)
-        counted, errors = await self._site.fetch(self._covered, choice, scan_limit)
+        counted, errors = await self._site.fetch(self._covered, choice, now, scan_limit)
         cause = None
         if "cause" in choice.query.given and counted.first_id is not None:
             cause = await self._site.fetch(self.letters.store.cause_of, counted.first_id)
         spared = choice.spared
         if self._kind == RETRIES and choice.action == "discard" and not choice.selected:
             count_spared = self._site.parts.retries.store.count_spared
-            spared = await self._site.fetch(count_spared, choice.query.filter(), scan_limit=counted.scanned)
+            wanted = freeze(choice.query.filter(), now)
+            spared = await self._site.fetch(count_spared, wanted, scan_limit=counted.scanned)
         await self._site.read_header(request)
         sample = await self._site.live.latest()
         settings = deployment_settings(sample, self._site.settings)
@@ -262,7 +268,12 @@ class ListPages:
             *choice.query.given.items(),
         ]
         if form.get("do").endswith("-found"):
-            fields.append(("found", form.get("found")))
+            fields.append(("found", " ".join(map(str, choice.found))))
+        elif self._kind == RETRIES and not choice.selected and 0 < counted.number <= _MAX_PINNED_RETRIES:
+            movable_rows = self._site.parts.retries.store.movable_rows
+            wanted = freeze(choice.query.filter(), now)
+            rows = await self._site.fetch(movable_rows, choice.action, wanted, limit=counted.number)
+            fields.append(("rows", " ".join(map(str, sorted(rows)))))
         else:
             fields += [("id", id) for id in choice.ids]
         return self._site.render(
@@ -283,7 +294,9 @@ class ListPages:
         has_cutoff = self._kind == RETRIES or form.get("at")
         if has_cutoff and isinstance(which, DeadLetterFilter):
             # Also cut off at the preview's time. A count alone could cover other events, as on a double submit.
-            which = dataclasses.replace(which, failed_before=parse_time(form.get("at")).replace(tzinfo=None))
+            which = freeze(which, parse_time(form.get("at")).replace(tzinfo=None))
+            if form.all("rows"):
+                which = dataclasses.replace(which, only_rows=frozenset(_parse_numbers(form.get("rows"))))
         actor = f"{viewer.name} (dashboard)"
         move: Callable[..., int] = getattr(self.letters, choice.action)
 
@@ -307,14 +320,14 @@ class ListPages:
     def parse_id(self, value: Any) -> Any:
         return uuid.UUID(value) if self._kind == EVENTS else int(value)
 
-    def _covered(self, choice: _Choice, scan_limit: int | None) -> tuple[PreviewCount, Sequence[str]]:
+    def _covered(self, choice: _Choice, now: datetime, scan_limit: int | None) -> tuple[PreviewCount, Sequence[str]]:
         """Count the events that the action would affect, and return the errors of the first ones too."""
         store = self.letters.store
         has_errors = self._kind != UNDONE
         if choice.selected:
             errors = store.errors_of(choice.ids[:_MAX_GROUPED_ROWS]) if has_errors else []
             return PreviewCount(len(choice.ids), exact=True, exhausted=choice.exhausted), errors
-        wanted = choice.query.filter()
+        wanted = freeze(choice.query.filter(), now)
         if not has_errors:
             return PreviewCount(store.count(wanted).number, exact=True), []
         seconds = math.inf if scan_limit is None else _SEARCH_SECONDS
@@ -359,12 +372,13 @@ class ListPages:
 
     async def _choose_found(self, action: str, found: str, query: Query) -> _Choice:
         """Select a payload search's results by the row IDs in the form, since a new search could find other rows."""
-        numbers = [parse_number(each) for each in found.split()]
-        if None in numbers:
-            raise HTTPException(400, "One of the ids is invalid.")
-        ids = await self._site.fetch(self.letters.store.ids_of, numbers, action)
+        numbers = _parse_numbers(found)
+        movable = await self._site.fetch(self.letters.store.movable_among, numbers, action)
+        ids = await self._site.fetch(self.letters.store.ids_of, movable)
         listed = await self._site.fetch(self.letters.store.ids_of, numbers) if self._kind == RETRIES else ids
-        return _Choice(action, selected=True, ids=ids, query=query, spared=max(0, len(listed) - len(ids)))
+        return _Choice(
+            action, selected=True, ids=ids, query=query, spared=max(0, len(listed) - len(ids)), found=movable
+        )
 
     def _position(self, text: str) -> ListCursor | None:
         """Parse the pagination cursor in the URL parameter ``after``. None for anything invalid."""
@@ -398,6 +412,13 @@ def _as_inbox(route: Route) -> Route:  # compat
         return await load("dashboard_routes.inbox")(route.endpoint, request)
 
     return Route(route.path.replace(CONSUMERS, "inbox"), respond, methods=route.methods)
+
+
+def _parse_numbers(text: str) -> list[int]:
+    numbers = [parse_number(each) for each in text.split()]
+    if None in numbers:
+        raise HTTPException(400, "One of the ids is invalid.")
+    return [number for number in numbers if number is not None]
 
 
 def _is_paused(retry: Retry, pauses: Sequence[Pause]) -> bool:

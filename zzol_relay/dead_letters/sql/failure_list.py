@@ -14,7 +14,7 @@ import sys
 import time
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Generic, Literal, TypeVar
 
 from sqlalchemy import (
@@ -68,6 +68,8 @@ _MAX_ROWS_PER_STATEMENT = 25_000
 """Longer scans are split into several statements to stay within the statement timeout."""
 _MAX_RECOUNTED_ROWS = 250_000
 """In lists up to this length, causes are recounted exactly if the sample shows that few rows match the filter."""
+_MAX_FROZEN_AGE_SECONDS = 1000 * 365 * 86_400
+"""Subtracting a much greater age would overflow a ``datetime``."""
 
 Action = Literal["replay", "retry", "discard"]
 Order = Literal["newest", "oldest"]
@@ -125,7 +127,35 @@ class DeadLetterFilter:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class CauseFilter(DeadLetterFilter):
+class FrozenFilter(DeadLetterFilter):
+    """A filter whose selection doesn't change as time passes. ``freeze`` creates one.
+
+    Ages are measured at ``frozen_at``. If ``only_rows`` is set, an action skips all other row numbers.
+    """
+
+    frozen_at: datetime | None = None
+    only_rows: frozenset[int] | None = None
+
+    def given(self) -> dict[str, Any]:
+        """Return the fields that the audit log records."""
+        names = [each.name for each in dataclasses.fields(self) if each.name not in ("frozen_at", "only_rows")]
+        return {name: getattr(self, name) for name in names if getattr(self, name) is not None}
+
+
+def freeze(wanted: DeadLetterFilter, at: datetime) -> FrozenFilter:
+    """Return a filter that measures ages at the database time ``at``, and excludes later failures.
+
+    If the filter already has earlier times, it keeps them.
+    """
+    if not isinstance(wanted, FrozenFilter):
+        fields = {each.name: getattr(wanted, each.name) for each in dataclasses.fields(DeadLetterFilter)}
+        wanted = FrozenFilter(**fields)
+    failed_before = min(at, (wanted.failed_before or at).replace(tzinfo=None))
+    return dataclasses.replace(wanted, failed_before=failed_before, frozen_at=min(at, wanted.frozen_at or at))
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class CauseFilter(FrozenFilter):
     """The dashboard's filter, which also selects by the ``id`` of a ``Cause``."""
 
     cause: int
@@ -311,20 +341,25 @@ class FailureList(Generic[Letter, Id]):
         rows = {row.id: row for row in self._read_numbered(select(*self._columns(payloads=False)), numbers)}
         return [self._letter(rows[number], payload=False) for number in numbers if number in rows]
 
-    def ids_of(self, numbers: Sequence[int], action: Action | None = None) -> list[Any]:
-        """Convert row numbers to IDs, oldest first, omitting unlisted rows and those that ``action`` skips."""
+    def ids_of(self, numbers: Sequence[int]) -> list[Any]:
+        """Convert row numbers to IDs, oldest first, omitting unlisted rows."""
         # Select the condition as a column instead of filtering on it, so that the database has to use the primary key.
-        is_wanted = and_(self._is_listed, *(self._movable(action) if action else ()))
-        chosen = select(self._id, is_wanted.label("is_wanted")).order_by(self._t.c.id)
+        chosen = select(self._id, self._is_listed.label("is_wanted")).order_by(self._t.c.id)
         ids = [id for id, wanted in self._read_numbered(chosen, sorted(set(numbers))) if wanted]
         return [id if isinstance(id, int) else uuid.UUID(bytes=bytes(id)) for id in ids]
+
+    def movable_among(self, numbers: Sequence[int], action: Action) -> list[int]:
+        """Return the row numbers in ``numbers`` that are listed and that ``action`` doesn't skip."""
+        is_wanted = and_(self._is_listed, *self._movable(action))
+        chosen = select(self._t.c.id, is_wanted.label("is_wanted"))
+        return sorted(number for number, wanted in self._read_numbered(chosen, numbers) if wanted)
 
     def _read_numbered(self, chosen: Any, numbers: Sequence[int]) -> Iterator[Any]:
         for batch in batched(numbers, BATCH):
             yield from self._db.read("dead_letters", chosen.where(self._t.c.id.in_(batch)))
 
     def now(self) -> datetime:
-        """Return the database's current time. Pass it as ``failed_before`` to exclude later failures."""
+        """Return the database's current time. Pass it to ``freeze`` to exclude later failures."""
         return self._db.now()
 
     def position(self, id: int) -> ListCursor:
@@ -549,14 +584,15 @@ class FailureList(Generic[Letter, Id]):
         detail["filter"] = which.given()
         # Skip events that fail from now on. Otherwise replayed events that fail again would keep this loop running.
         now = self._db.now()
-        if which.failed_before is None or which.failed_before.replace(tzinfo=None) > now:
-            which = dataclasses.replace(which, failed_before=now)
+        which = freeze(which, now)
         left = sys.maxsize if limit is None else limit
         position: ListCursor | None = None
         while left > 0:
             size = min(BATCH, left)
             page = self.search(which, order=self._move_order, after=position, limit=size, only=self._movable(action))
             letters = self._skip_exhausted(action, page.letters)
+            if which.only_rows is not None:
+                letters = [letter for letter in letters if letter.id in which.only_rows]
             if letters:
                 yield self._move(action, self._ids(letters), letters, actor, detail, now)
             if page.next is None:
@@ -698,14 +734,21 @@ class FailureList(Generic[Letter, Id]):
         if wanted.failed_before is not None:
             conditions.append(self._failed_at <= wanted.failed_before)
         if wanted.older_than is not None:
-            conditions.append(self._failed_at <= from_now(-wanted.older_than))
+            conditions.append(self._failed_at <= _time_ago(wanted, wanted.older_than))
         if wanted.newer_than is not None:
-            conditions.append(self._failed_at >= from_now(-wanted.newer_than))
+            conditions.append(self._failed_at >= _time_ago(wanted, wanted.newer_than))
         if isinstance(wanted, CauseFilter):
             if "last_error" not in c:
                 raise ConfigurationError("these events have no error; filter them by channel, type or age")
             conditions.append(cause_id(self._t, self._location_column()) == wanted.cause)
         return conditions
+
+
+def _time_ago(wanted: DeadLetterFilter, seconds: float) -> Any:
+    """Return the failure time of an event that the filter considers ``seconds`` old."""
+    if not isinstance(wanted, FrozenFilter) or wanted.frozen_at is None or seconds > _MAX_FROZEN_AGE_SECONDS:
+        return from_now(-seconds)
+    return wanted.frozen_at - timedelta(seconds=seconds)
 
 
 def _position(row: Row[Any]) -> ListCursor:

@@ -107,6 +107,15 @@ class RetryStore(FailureList[Retry, int]):
         [(number,)] = self._db.read("failures", spared.with_only_columns(func.count()))
         return int(number)
 
+    def movable_rows(self, action: Action, wanted: DeadLetterFilter, *, limit: int | None = None) -> frozenset[int]:
+        """Return the row numbers of the first ``limit`` matching retries that ``action`` would move.
+
+        A time can't fix a selection of retries, because a retry keeps the time of its first failure when its error
+        changes, or when it returns to the list after a replay.
+        """
+        chosen = self._listed(wanted, "oldest", None).where(*self._matching(wanted), *self._movable(action))
+        return frozenset(row.id for row in self._db.read("failures", chosen.limit(limit)))
+
     def _movable(self, action: Action) -> list[ColumnElement[bool]]:
         if action != "discard":
             return []
