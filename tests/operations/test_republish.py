@@ -9,6 +9,7 @@ import pytest
 import redis
 from sqlalchemy import Engine
 
+from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.older import Older, older_redis
 from tests.support.outbox import KEY, STREAMS, execute, record
@@ -370,3 +371,18 @@ def test_batches_are_limited_by_their_size():
     sizes = {1: 40, 2: 40, 3: 40, 4: 500, 5: 1}
     assert list(batches_by_size(sizes, 100)) == [[1, 2], [3], [4], [5]]
     assert list(batches_by_size({}, 100)) == []
+
+
+@ON_ONE_DATABASE
+def test_the_command_sends_nothing_that_was_published_after_its_count(
+    relay, engine, redis_client, database_url, redis_server, monkeypatch
+):
+    def publish_and_lose(*_):
+        publish(relay, engine)
+        redis_client.xdel(KEY, redis_client.xrevrange(KEY, count=1)[0][0])
+
+    publish(relay, engine)
+    publish_and_lose()
+    monkeypatch.setattr("zzol_relay.cli.republish.confirm", publish_and_lose)
+    env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
+    assert run_cli("republish", "--since", "1h", "--json", **env).json["absent"] == 1

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
+from zzol_relay.app.internals import process_of
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_pairs, progress
@@ -48,6 +49,10 @@ def republish(
     """
     window: dict[str, Any] = {"stream": stream, "include_trimmed": include_trimmed}
     with open_relay(options_of(context)) as relay:
+        if not yes:
+            # Exclude events that are published while the prompt is open: the user hasn't confirmed those.
+            now = process_of(relay).database.now().replace(tzinfo=UTC)
+            until = min(until or now, now)
         with progress("examined", None) as show:
             found = relay.republish(since, until, dry_run=True, progress=lambda so_far: show(so_far.examined), **window)
         if not json:
