@@ -382,8 +382,9 @@ class ListPages:
 
     def _position(self, text: str) -> ListCursor | None:
         """Parse the pagination cursor in the URL parameter ``after``. None for anything invalid."""
-        id, _, key = text.partition("@")
-        if not id.isdecimal() or len(id) > 18 or not key or not key.isascii():
+        # The key is empty for the outbox's retries, which have no consumer.
+        id, separator, key = text.partition("@")
+        if not id.isdecimal() or len(id) > 18 or not separator or not key.isascii():
             return None
         try:
             return ListCursor(int(id), key if self._by_consumer else datetime.fromisoformat(key))
