@@ -28,16 +28,16 @@ _STREAM = "sockets"
 
 
 @asynccontextmanager
-async def application(setup: Setup, game: int, on_message: Callable[[Message], None]) -> AsyncIterator[Send]:
+async def application(setup: Setup, game: int, on_message: Callable[[int, Message], None]) -> AsyncIterator[Send]:
     """Open the sockets of ``game`` and yield a send function. Each socket is a task that waits in ``receive()``."""
     stack = ExitStack()
     await sync_to_async(_configure)(stack, setup)
     layer = get_channel_layer()
     readers = []
 
-    async def read(channel: str) -> None:
+    async def read(socket: int, channel: str) -> None:
         while True:
-            on_message(await layer.receive(channel))
+            on_message(socket, await layer.receive(channel))
 
     async def send(to: int, message: Message) -> None:
         await layer.group_send(f"game-{to}", message)
@@ -52,10 +52,10 @@ async def application(setup: Setup, game: int, on_message: Callable[[Message], N
                 transaction.on_commit(notify)
 
     try:
-        for _ in range(setup.load.sockets):
+        for socket in range(setup.load.sockets):
             channel = await layer.new_channel()
             await layer.group_add(f"game-{game}", channel)
-            readers.append(asyncio.create_task(read(channel)))
+            readers.append(asyncio.create_task(read(socket, channel)))
         yield sync_to_async(commit) if setup.load.commits else send
     finally:
         for reader in readers:

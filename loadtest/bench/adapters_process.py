@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import gc
+import itertools
 import time
 from collections import Counter
 from contextlib import suppress
@@ -36,11 +37,12 @@ class Received:
 class _Deliveries:
     def __init__(self, sockets: int) -> None:
         self._sockets = sockets
-        self._numbers: Counter[int] = Counter()
+        self._numbers: Counter[tuple[int, int]] = Counter()
+        """How often each (socket, message number) pair was delivered."""
         self._latencies: list[float] = []
 
-    def add(self, message: Message) -> None:
-        self._numbers[message["number"]] += 1
+    def add(self, socket: int, message: Message) -> None:
+        self._numbers[socket, message["number"]] += 1
         self._latencies.append(time.monotonic() - message["at"])
 
     async def take(self, count: int) -> Received:
@@ -48,7 +50,7 @@ class _Deliveries:
         deadline = time.monotonic() + _DELIVERY_TIMEOUT_SECONDS
         while len(self._latencies) < count * self._sockets and time.monotonic() < deadline:
             await asyncio.sleep(0.01)
-        self._numbers.subtract(dict.fromkeys(range(count), self._sockets))
+        self._numbers.subtract(itertools.product(range(self._sockets), range(count)))
         received = Received(self._latencies, sum(map(abs, self._numbers.values())))
         self._numbers.clear()
         self._latencies = []

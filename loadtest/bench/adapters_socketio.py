@@ -34,7 +34,7 @@ _Commit = Callable[[int, Message], None]
 
 
 @asynccontextmanager
-async def application(setup: Setup, game: int, on_message: Callable[[Message], None]) -> AsyncIterator[Send]:
+async def application(setup: Setup, game: int, on_message: Callable[[int, Message], None]) -> AsyncIterator[Send]:
     """Open one socket in the room of ``game`` and yield a send function. A thread reads its Engine.IO queue."""
     stack = ExitStack()
     try:
@@ -44,7 +44,7 @@ async def application(setup: Setup, game: int, on_message: Callable[[Message], N
         await sync_to_async(stack.close)()
 
 
-def _start(stack: ExitStack, setup: Setup, game: int, on_message: Callable[[Message], None]) -> _Commit:
+def _start(stack: ExitStack, setup: Setup, game: int, on_message: Callable[[int, Message], None]) -> _Commit:
     app = Flask(__name__)
     app.config.update(SQLALCHEMY_DATABASE_URI=setup.database_url, ZZOL_REDIS_URL=setup.redis_url)
     db = SQLAlchemy(app)
@@ -89,7 +89,7 @@ def _subscribers(queue: Any) -> int:
     return int(count)
 
 
-def _connect(stack: ExitStack, app: Flask, server: Any, on_message: Callable[[Message], None]) -> None:
+def _connect(stack: ExitStack, app: Flask, server: Any, on_message: Callable[[int, Message], None]) -> None:
     client = app.test_client()
     client.get(_PATH)
     (socket,) = server.eio.sockets.values()
@@ -99,7 +99,7 @@ def _connect(stack: ExitStack, app: Flask, server: Any, on_message: Callable[[Me
         while packet := socket.queue.get():
             if packet.data.startswith(_EVENT_PREFIX):
                 _, message = json.loads(packet.data.removeprefix(_EVENT_PREFIX))
-                on_message(message)
+                on_message(0, message)
 
     threading.Thread(target=read, daemon=True).start()
     stack.callback(socket.queue.put, None)

@@ -16,6 +16,7 @@ from loadtest.harness.hub_processes import (
     clients,
     publish,
     receive_all,
+    require_exactly_once,
     server_usage,
 )
 from loadtest.harness.servers import Services
@@ -108,8 +109,7 @@ def _connect(stack: ExitStack, port: int, count: int, dialect: Dialect) -> Proce
 
 def _receive(audience: Processes, wanted: int) -> Received:
     received = receive_all(audience, wanted, 60.0)
-    if received.count != wanted:
-        raise RuntimeError(f"{received.count} messages were delivered instead of {wanted}")
+    require_exactly_once(audience, received, wanted)
     return received
 
 

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine, text
 
 from loadtest.bench import drain_faults
 from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
-from loadtest.bench.outbox_rows import Rows, replace_rows
+from loadtest.bench.outbox_rows import Rows, replace_rows, require_published_once
 from loadtest.harness.measuring import interleave, median_ratio, rates_of
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Settings, Stream
@@ -106,9 +106,9 @@ def _run(services: Services, options: Options) -> Results:
         rate = rows.count / (time.perf_counter() - started)
         with engine.connect() as connection:
             left = int(connection.execute(unpublished).scalar_one())
-        entries = sum(int(admin.xlen(key)) for key in stream_keys("zzol", "room", _SHARDS))
-        if left or entries != rows.count:
-            raise RuntimeError(f"of {rows.count} rows, {left} are not published, and {entries} are in the streams")
+        if left:
+            raise RuntimeError(f"of {rows.count} rows, {left} are not published")
+        require_published_once(engine, tables, admin, stream_keys("zzol", "room", _SHARDS))
         return rate
 
     def bare_rate() -> float:

@@ -25,6 +25,7 @@ from loadtest.harness.hub_processes import (
     loop_name,
     publish,
     receive_all,
+    require_exactly_once,
     server_usage,
 )
 from loadtest.harness.measuring import median_ratio
@@ -133,8 +134,7 @@ def measure(
             cpu, started = server_usage(server).cpu, time.perf_counter()
             publish(admin, messages, rooms, rate, _MESSAGE_BYTES, dialect)
             received = receive_all(players, wanted, 60.0)
-            if received.count != wanted:
-                raise RuntimeError(f"{received.count} messages were delivered instead of {wanted}")
+            require_exactly_once(players, received, wanted)
             return {
                 "cpu_us_per_delivery": (server_usage(server).cpu - cpu) / wanted * 1e6,
                 "deliveries_per_s": wanted / (received.finished - started),

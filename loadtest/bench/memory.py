@@ -13,7 +13,7 @@ import redis
 from sqlalchemy import Engine, text
 
 from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
-from loadtest.bench.outbox_rows import Rows, replace_rows
+from loadtest.bench.outbox_rows import Rows, replace_rows, require_published_once
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, TelemetryEvent
 from zzol_relay.base.database.row_status import Status
@@ -40,9 +40,7 @@ def _run(services: Services, options: Options) -> Results:
                 worker.start(1, _worker, services.database_url, services.redis_url)
                 worker.receive(60.0)
                 found += worker.ask("go", 900.0)
-            entries = sum(int(admin.xlen(key)) for key in stream_keys("zzol", "room", rows.shards))
-            if entries != rows.count:
-                raise RuntimeError(f"{entries} entries are in the streams, of {rows.count} rows")
+            require_published_once(services.engine, tables, admin, stream_keys("zzol", "room", rows.shards))
         filled = _redis_bytes(admin)
         admin.flushdb()
         entry_bytes = (filled - _redis_bytes(admin)) / rows.count

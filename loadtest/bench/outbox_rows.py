@@ -1,20 +1,26 @@
-"""Fill the outbox in bulk, generating the rows on the database server."""
+"""Fill the outbox in bulk, generating the rows on the database server, and check that they were published."""
 
 from __future__ import annotations
 
 import dataclasses
 import secrets
+import uuid
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
 
-from sqlalchemy import Engine, text
+import redis
+from sqlalchemy import Engine, select, text
 
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.redis.keys import stream_keys
 
-__all__ = ["Rows", "add_rows", "replace_rows"]
+__all__ = ["Rows", "add_rows", "replace_rows", "require_published_once"]
 
 _ROWS_PER_TRANSACTION = 100_000
 """A larger transaction would take minutes to roll back if it were interrupted."""
+_ENTRIES_PER_READ = 5_000
 _DIGITS = "(SELECT 0 AS d UNION ALL " + " UNION ALL ".join(f"SELECT {d}" for d in range(1, 10)) + ")"
 
 
@@ -34,6 +40,23 @@ class Rows:
     each: int = 10
     shards: int = 4
     name: str = "R"
+
+
+def require_published_once(engine: Engine, tables: Tables, client: redis.Redis, keys: Iterable[str]) -> None:
+    """Raise ``RuntimeError`` unless the streams have exactly one entry for each event in the outbox."""
+    surplus: Counter[bytes] = Counter()
+    for key in keys:
+        start = b"-"
+        entries: Any
+        while entries := client.xrange(key, start, count=_ENTRIES_PER_READ):
+            surplus.update(uuid.UUID(fields[b"id"].decode()).bytes for _, fields in entries)
+            start = b"(" + entries[-1][0]
+    with engine.connect() as connection:
+        surplus.subtract(map(bytes, connection.scalars(select(tables.outbox.c.event_id))))
+    missing = (-surplus).total()
+    extra = (+surplus).total()
+    if missing or extra:
+        raise RuntimeError(f"the streams don't match the outbox (missing events: {missing}, extra entries: {extra})")
 
 
 def replace_rows(engine: Engine, tables: Tables, rows: Rows) -> None:

@@ -15,8 +15,8 @@ import redis
 from sqlalchemy import text
 
 from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
-from loadtest.bench.outbox_rows import Rows, replace_rows
-from loadtest.harness.hub_processes import JSON, clients, hub_server, receive_all
+from loadtest.bench.outbox_rows import Rows, replace_rows, require_published_once
+from loadtest.harness.hub_processes import JSON, clients, count_duplicates, hub_server, receive_all
 from loadtest.harness.measuring import median_ratio, rates_of
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream
@@ -81,8 +81,7 @@ def _drain_and_repair(services: Services, count: int) -> _Round:
         def until_sent() -> float:
             _wait_until("all events are in Redis", lambda: entries() >= count)
             ended = _wait_until("all rows are marked", all_marked)
-            if entries() != count:
-                raise RuntimeError(f"{count} rows have made {entries()} entries")
+            require_published_once(engine, tables, client, keys)
             return ended
 
         began = time.perf_counter()
@@ -105,7 +104,7 @@ def _hello(since: dict[str, object], channel: bytes) -> bytes:
 
 
 def _connect(services: Services, count: int, channels: int, *, recover: bool) -> tuple[float, int]:
-    """Connect and subscribe clients. Return the elapsed seconds and the net number of missing or extra events.
+    """Connect and subscribe clients. Return the elapsed seconds and the number of missing or extra events.
 
     With ``recover``, the clients also recover their channels' events, which exist only in the database.
     """
@@ -115,9 +114,12 @@ def _connect(services: Services, count: int, channels: int, *, recover: bool) ->
         replace_rows(engine, tables, rows)
         Relay(engine, [_STREAM], redis_url=empty.url, worker=False).start().stop()
         with engine.begin() as connection:
-            # Clients count only messages that contain a timestamp, so add one to each payload.
-            change = text(f"UPDATE {tables.outbox.name} SET stream_entry_id = CONCAT(id, '-0'), payload = :data")
-            connection.execute(change, {"data": b'{"t":%d,"pad":"%s"}' % (time.time_ns(), b"x" * 60)})
+            # Clients count only messages that contain a timestamp, so add a unique one to each payload.
+            change = text(
+                f"UPDATE {tables.outbox.name} SET stream_entry_id = CONCAT(id, '-0'),"
+                " payload = CONCAT(:head, :now + id, :tail)"
+            )
+            connection.execute(change, {"head": '{"t":', "now": time.time_ns(), "tail": f',"pad":"{"x" * 60}"}}'})
             epoch = connection.execute(tables.layout.select()).one().durable_epoch
         server.start(1, hub_server, services.database_url, empty.url, 0, _STREAM)
         (port,) = server.receive(_TIMEOUT_SECONDS)
@@ -127,7 +129,9 @@ def _connect(services: Services, count: int, channels: int, *, recover: bool) ->
         players.start(1, clients, port, count, channels, 0, JSON._replace(hello=hello), 500)
         players.receive(_TIMEOUT_SECONDS)
         received = receive_all(players, wanted, 60.0)
-        return received.finished - began, abs(wanted - received.count)
+        duplicates = count_duplicates(players)
+        distinct = received.count - duplicates
+        return received.finished - began, abs(wanted - distinct) + duplicates
 
 
 def _run(services: Services, options: Options) -> Results:

@@ -8,7 +8,7 @@ import time
 import redis
 
 from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
-from loadtest.harness.hub_processes import clients, hub_server, publish, receive_all, server_usage
+from loadtest.harness.hub_processes import clients, hub_server, publish, receive_all, require_exactly_once, server_usage
 from loadtest.harness.servers import Services
 from zzol_relay.loadtest.processes import Processes
 
@@ -77,8 +77,7 @@ def _measure(
         received = receive_all(reading, messages * readers, 30.0)
         # Take a final sample, because the server may have been lagging behind the publisher.
         usages.append(server_usage(server))
-    if received.count < messages * readers:
-        raise RuntimeError(f"{received.count} messages were delivered instead of {messages * readers}")
+        require_exactly_once(reading, received, messages * readers)
     return {
         "rss_growth_mib": (max(usage.resident_kib for usage in usages) - usages[0].resident_kib) / 1024,
         "p50_ms": received.percentile(0.5),

@@ -14,6 +14,7 @@ import random
 import re
 import resource
 import time
+from collections import Counter
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
 from typing import Any
@@ -67,7 +68,8 @@ class Taps:
     """Results of a run, with times from ``time.monotonic()``.
 
     ``seen`` (taps) and ``recorded`` (recorded events) hold a (due time, latency) pair for each delivery. ``uncertain``
-    counts taps that failed with a non-temporary error, and so may have been published anyway.
+    counts taps that failed with a non-temporary error, and so may have been published anyway. ``duplicates``
+    counts deliveries of a tap that the player already had, or that nobody sent in the player's room.
     """
 
     sent: list[float] = dataclasses.field(default_factory=list)
@@ -75,16 +77,17 @@ class Taps:
     uncertain: int = 0
     seen: list[tuple[float, float]] = dataclasses.field(default_factory=list)
     recorded: list[tuple[float, float]] = dataclasses.field(default_factory=list)
+    duplicates: int = 0
 
     @property
     def missing(self) -> int:
         """How far the delivery count falls short of what the accepted taps should produce."""
-        return max(0, ROOM * (len(self.sent) - len(self.refused) - self.uncertain) - len(self.seen))
+        return max(0, ROOM * (len(self.sent) - len(self.refused) - self.uncertain) - len(self.seen) + self.duplicates)
 
     @property
     def surplus(self) -> int:
         """The number of extra deliveries, caused by duplicates or by delivering a refused tap."""
-        return max(0, len(self.seen) - ROOM * (len(self.sent) - len(self.refused)))
+        return max(self.duplicates, len(self.seen) - ROOM * (len(self.sent) - len(self.refused)))
 
 
 class _Player(WSListener):
@@ -94,6 +97,10 @@ class _Player(WSListener):
             text.replace("{channel}", channel).encode() for text in (group.dialect.hello, group.dialect.tap)
         )
         self._commands = 2
+        self.channel = channel
+        self.tapped: list[float] = []
+        """The due times of this run's own taps, which serve as their IDs."""
+        self.received: list[float] = []
         self.joined: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     def on_ws_connected(self, transport: WSTransport) -> None:
@@ -116,7 +123,11 @@ class _Player(WSListener):
             return
         for kind, text in _DUE.findall(message):
             if (due := float(text)) >= self._group.began:
-                (taps.seen if kind == b"due" else taps.recorded).append((due, now - due))
+                if kind == b"due":
+                    taps.seen.append((due, now - due))
+                    self.received.append(due)
+                else:
+                    taps.recorded.append((due, now - due))
         if errors := message.count(b'"error"'):
             temporary = message.count(b'"temporary":true')
             taps.refused += [now] * temporary
@@ -124,7 +135,16 @@ class _Player(WSListener):
 
     def tap(self, due: float) -> None:
         self._commands += 1
+        self.tapped.append(due)
         self.transport.send(WSMsgType.TEXT, self._tap % (self._commands, b'{"x":412,"y":377,"due":%.6f}' % due))
+
+
+def _count_duplicates(players: Sequence[_Player]) -> int:
+    # Two taps can be due in the same microsecond, so compare how often each time was sent and received.
+    sent: dict[str, Counter[float]] = {player.channel: Counter() for player in players}
+    for player in players:
+        sent[player.channel].update(round(due, 6) for due in player.tapped)
+    return sum((Counter(player.received) - sent[player.channel]).total() for player in players)
 
 
 class _PlayerGroup:
@@ -187,6 +207,9 @@ class _PlayerGroup:
         """Send taps at random from the first ``count`` players. Each phase is a (taps per second, seconds) pair."""
         taps, players = Taps(), self._players[:count]
         self.taps, self.began, end = taps, began, began
+        for player in players:
+            player.tapped.clear()
+            player.received.clear()
         for rate, seconds in phases:
             due, end = end, end + seconds
             while (due := due + self._rng.expovariate(rate)) < end:
@@ -202,6 +225,7 @@ class _PlayerGroup:
         while taps.missing and time.monotonic() < deadline:
             await asyncio.sleep(0.02)
         self.taps = Taps()
+        taps.duplicates = _count_duplicates(players)
         return taps
 
     async def call(self, seconds: float) -> tuple[int, float]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Self
 
@@ -57,6 +58,15 @@ _HANDLED_LONG_AGO = text(
     " WHERE due_at < UTC_TIMESTAMP(6) - INTERVAL 1 HOUR"
 )
 
+_EventId = tuple[str, int]
+"""An event's room and timestamp."""
+
+
+def _mismatches(expected: Iterable[_EventId], found: Iterable[_EventId]) -> int:
+    surplus = Counter(found)
+    surplus.subtract(expected)
+    return sum(map(abs, surplus.values()))
+
 
 class Deployment:
     """Runs the applications, a hub, its clients (one per room), a consumer and a worker in separate processes.
@@ -90,7 +100,8 @@ class Deployment:
             for name in inspect(connection).get_table_names():
                 connection.execute(text(f"DROP TABLE {name}"))
             for name in ("bench_order", "bench_result"):
-                connection.execute(text(f"CREATE TABLE {name} (id INT AUTO_INCREMENT PRIMARY KEY, room CHAR(8))"))
+                columns = "id INT AUTO_INCREMENT PRIMARY KEY, room CHAR(8), event BIGINT"
+                connection.execute(text(f"CREATE TABLE {name} ({columns})"))
         self._system.create_tables(self._engine)
         with ExitStack() as exits:
             exits.enter_context(self._redis)
@@ -203,11 +214,18 @@ class Deployment:
         wait_until("the outbox and the inbox are empty", lambda: self._row(_ALL_ROWS)[0] == 0)
 
     def lost_or_doubled(self) -> int:
-        """Return how far the counts of client messages and handler rows deviate from the committed event count."""
+        """Return how many client messages and handler rows are missing or extra, comparing the events' IDs."""
         self._wait_for_readers()
-        (results,) = self._row(text("SELECT COUNT(*) FROM bench_result"))
-        expected_results = self.events if self._system.consumer else 0
-        return abs(self._read_by("client") - self.events) + abs(int(results) - expected_results)
+        committed = self._events_in("bench_order")
+        (by_client,) = self._readers["client"].ask("ids", TIMEOUT)
+        delivered = ((room, id) for room, ids in by_client for id in ids)
+        handled = self._events_in("bench_result")
+        return _mismatches(committed, delivered) + _mismatches(committed if self._system.consumer else [], handled)
+
+    def _events_in(self, table: str) -> list[_EventId]:
+        with self._engine.connect() as connection:
+            rows = connection.execute(text(f"SELECT room, event FROM {table} WHERE event IS NOT NULL"))
+            return [(room, event) for room, event in rows]
 
     @contextmanager
     def _load(self, rate: float, max_commits: float = math.inf) -> Iterator[Load]:

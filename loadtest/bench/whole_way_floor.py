@@ -50,7 +50,7 @@ def application(pipe: Connection, number: int, database_url: str, redis_url: str
     def commit_event(room: str, data: Any) -> None:
         row: dict[str, Any] = {"event_id": uuid.uuid4().bytes, "channel": f"room:{room}", "data": orjson.dumps(data)}
         with engine.begin() as connection:
-            connection.execute(ORDER, {"room": room})
+            connection.execute(ORDER, {"room": room, "event": data["t"]})
             row["id"] = connection.execute(_RECORD, row).lastrowid
         _publish(engine, client, row)
 

@@ -63,8 +63,9 @@ This must be shorter than ``RETENTION``. If cleanup deleted inbox rows newer tha
 conclude that the database had lost them.
 """
 _PAD = "x" * (DATA_BYTES - len(f'{{"t":{time.time_ns()},"pad":""}}'))
-ORDER = text("INSERT INTO bench_order (room) VALUES (:room)")
-_RESULT = text("INSERT INTO bench_result (room) VALUES (:room)")
+ORDER = text("INSERT INTO bench_order (room, event) VALUES (:room, :event)")
+"""``event`` is the event's timestamp, which is also its ID within the room, or NULL for a commit without an event."""
+_RESULT = text("INSERT INTO bench_result (room, event) VALUES (:room, :event)")
 
 
 class Load(NamedTuple):
@@ -148,10 +149,11 @@ class Application:
             room = f"r{index % ROOMS}"
             if load.with_event:
                 # Measure latency from the scheduled time, so that it includes any delay in starting the commit.
-                self._commit_event(room, {"t": int(due * 1e9), "pad": _PAD})
+                # At full speed, all events are due at once, so add a nanosecond per round to keep the IDs unique.
+                self._commit_event(room, {"t": int(due * 1e9) + index // ROOMS, "pad": _PAD})
             else:
                 with self._engine.begin() as connection:
-                    connection.execute(ORDER, {"room": room})
+                    connection.execute(ORDER, {"room": room, "event": None})
             self._committed[first] += 1
 
 
@@ -167,7 +169,7 @@ class Handler:
 
     def save(self, session: Session, room: str | None, data: Any) -> None:
         """Handle one event."""
-        session.execute(_RESULT, {"room": room})
+        session.execute(_RESULT, {"room": room, "event": data["t"]})
         with self._lock:
             self._handled.latencies.append((time.time_ns() - data["t"]) / 1e6)
 
@@ -195,7 +197,7 @@ def application(pipe: Connection, number: int, database_url: str, redis_url: str
 
     def commit_event(room: str, data: Any) -> None:
         with relay.begin(engine) as connection:
-            connection.execute(ORDER, {"room": room})
+            connection.execute(ORDER, {"room": room, "event": data["t"]})
             relay.record(connection, f"room:{room}", "ordered", data)
 
     with relay:

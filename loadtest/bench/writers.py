@@ -90,7 +90,7 @@ class _Backend:
     def measure(self, write: Callable[[], None], seconds: float) -> dict[str, float]:
         """Call ``write`` at random intervals, at least once, and return the latency figures.
 
-        Raise ``RuntimeError`` if an event is missing or out of order.
+        Raise ``RuntimeError`` if an event is missing, duplicated or out of order.
         """
         self._sent.clear()
         newest: Any = self._client.xrevrange(_KEY, count=1)
@@ -113,8 +113,11 @@ class _Backend:
         written.set()
         reader.join()
         shared = [int(fields[b"data"]) for fields, _ in arrived if fields[b"subject"] == b"writers:A"]
-        if len(arrived) != len(self._sent) or shared != sorted(shared):
-            raise RuntimeError(f"{len(arrived)} of {len(self._sent)} events arrived, or their order is wrong")
+        numbers = sorted(int(fields[b"data"]) for fields, _ in arrived)
+        if numbers != list(range(len(self._sent))):
+            raise RuntimeError(f"{len(set(numbers))} of {len(self._sent)} events arrived, in {len(numbers)} entries")
+        if shared != sorted(shared):
+            raise RuntimeError("the events of a channel arrived out of order")
         # Keep latencies above zero, because they are used as divisors in ratios.
         times = [1000 * max(1e-6, at - self._sent[int(fields[b"data"])]) for fields, at in arrived]
         return {"events": len(times), "p50_ms": percentile(times, 0.5), "p99_ms": percentile(times, 0.99)}

@@ -1,7 +1,7 @@
 """Server and client processes for the hub benchmarks.
 
 The clients do as little work as possible, so that they can share two cores with the server. Each message carries its
-send time in nanoseconds. The server process measures its own CPU time.
+send time in nanoseconds, which is also its ID within its room. The server process measures its own CPU time.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import re
 import socket
 import time
 import urllib.parse
+from array import array
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from multiprocessing.connection import Connection
@@ -46,11 +47,13 @@ __all__ = [
     "big_room_server",
     "broadcast_server",
     "clients",
+    "count_duplicates",
     "http_server",
     "hub_server",
     "loop_name",
     "publish",
     "receive_all",
+    "require_exactly_once",
     "server_usage",
 ]
 
@@ -99,6 +102,18 @@ def receive_all(clients: Processes, wanted: int, timeout: float) -> Received:
     finished = time.perf_counter()
     each: list[Received] = clients.ask("take", 60.0)
     return Received(sum(one.count for one in each), [latency for one in each for latency in one.latencies], finished)
+
+
+def count_duplicates(clients: Processes) -> int:
+    """Return how often a client has received a message that it already had."""
+    return sum(len(ids) - len(set(ids)) for process in clients.ask("ids", 60.0) for _, ids in process)
+
+
+def require_exactly_once(clients: Processes, received: Received, wanted: int) -> None:
+    """Raise ``RuntimeError`` unless ``wanted`` messages were delivered, none of them twice to the same client."""
+    duplicates = count_duplicates(clients)
+    if duplicates or received.count != wanted:
+        raise RuntimeError(f"expected {wanted} deliveries, but got {received.count} (duplicates: {duplicates})")
 
 
 # Servers
@@ -318,7 +333,8 @@ class _Client(asyncio.Protocol):
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.deaf = deaf
         self._dialect = dialect
-        self._room = room
+        self.room = room
+        self.ids = array("q")
         self._latencies = latencies
         self._opcode = 0x82 if dialect.subprotocol else 0x81
         self._upgraded = False
@@ -329,7 +345,7 @@ class _Client(asyncio.Protocol):
         self._transport = transport
         offer = self._dialect.subprotocol and f"Sec-WebSocket-Protocol: {self._dialect.subprotocol}\r\n"
         transport.write(
-            f"GET {self._dialect.path}{self._room} HTTP/1.1\r\nHost: 127.0.0.1\r\n"
+            f"GET {self._dialect.path}{self.room} HTTP/1.1\r\nHost: 127.0.0.1\r\n"
             f"Upgrade: websocket\r\nConnection: Upgrade\r\n{offer}"
             "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n".encode()
         )
@@ -344,7 +360,7 @@ class _Client(asyncio.Protocol):
             assert head.startswith(b"HTTP/1.1 101 "), head
             self._upgraded = True
             if self._dialect.hello:
-                self._send(self._opcode, self._dialect.hello(f"room:{self._room}".encode()))
+                self._send(self._opcode, self._dialect.hello(f"room:{self.room}".encode()))
             else:
                 self.ready.set_result(None)
         at, size = 0, len(data)
@@ -358,11 +374,15 @@ class _Client(asyncio.Protocol):
                 break
             times = _SENT.findall(data, body, body + length)
             for sent in times:
-                self._latencies.append((now - int(sent)) / 1e6)
+                self._on_message(int(sent), now)
             if not times or not self.ready.done():
                 self._on_other_frame(data[at], data[body : body + length])
             at = body + length
         self._rest = data[at:]
+
+    def _on_message(self, sent: int, now: int) -> None:
+        self.ids.append(sent)
+        self._latencies.append((now - sent) / 1e6)
 
     def _on_other_frame(self, opcode: int, payload: bytes) -> None:
         if opcode == 0x89:
@@ -395,13 +415,13 @@ class _HttpClient(_Client):
         assert isinstance(transport, asyncio.Transport)
         assert self._dialect.request is not None
         self._transport = transport
-        transport.write(self._dialect.request(f"room:{self._room}".encode()))
+        transport.write(self._dialect.request(f"room:{self.room}".encode()))
 
     def data_received(self, data: bytes) -> None:
         now = time.time_ns()
         lines, _, self._rest = (self._rest + data).rpartition(b"\n")
         for sent in _SENT.findall(lines):
-            self._latencies.append((now - int(sent)) / 1e6)
+            self._on_message(int(sent), now)
         if not self.ready.done() and self._dialect.welcome in lines:
             self.ready.set_result(None)
 
@@ -419,7 +439,7 @@ def clients(
     """Run ``count`` clients, connecting ``at_once`` at a time. The first ``deaf`` clients stop reading after joining.
 
     The parent can send "count" to get the number of messages received, or "take" to get a ``Received`` and reset the
-    measurements.
+    measurements. "ids" returns each client's room and the IDs of all the messages that it has ever received.
     """
     asyncio.run(_clients(pipe, port, count, rooms, deaf, dialect, at_once))
 
@@ -446,6 +466,8 @@ async def _clients(
     def answer(message: object) -> None:
         if message == "count":
             pipe.send(len(latencies))
+        elif message == "ids":
+            pipe.send([(client.room, client.ids) for client in connected])
         else:
             pipe.send(Received(len(latencies), latencies[:]))
             latencies.clear()
@@ -465,10 +487,13 @@ def publish(client: redis.Redis, messages: int, rooms: int, rate: float, size: i
     step = max(1, min(100, int(rate / 100))) if rate else 100
     pad = b"x" * max(0, size - 50)
     started = time.perf_counter()
+    sent = 0
     for start in range(0, messages, step):
         pipeline = client.pipeline(transaction=False)
         for number in range(start, min(messages, start + step)):
-            data = b'{"t":%d,"seq":%d,"pad":"%s"}' % (time.time_ns(), number, pad)
+            # Keep the IDs unique on a coarse clock too.
+            sent = max(time.time_ns(), sent + 1)
+            data = b'{"t":%d,"seq":%d,"pad":"%s"}' % (sent, number, pad)
             pipeline.xadd(KEY, dialect.entry(f"r{number % rooms}", number, data), maxlen=100_000)
         pipeline.execute()
         if rate:
