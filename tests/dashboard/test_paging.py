@@ -2,14 +2,13 @@
 
 import html
 import re
-import uuid
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import KEY, TABLES, add_consumer_dead_letter, make_dead, record
+from tests.support.outbox import KEY, TABLES, add_consumer_dead_letter, column, execute, make_dead, record
 from tests.support.undone import add_undone
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
@@ -59,7 +58,9 @@ def add_consumer_dead_letters(producer, engine):
 
 def add_retries(producer, engine):
     """The outbox's own retries have an empty consumer name."""
-    ids = [uuid.UUID(int=number).bytes for number in NUMBERS]
+    record(producer, engine, count=ROWS)
+    execute(engine, "UPDATE zzol_outbox_event SET retry_count = 1")
+    ids = column(engine, "SELECT event_id FROM zzol_outbox_event")
     attempts = [FailedAttempt(id, KEY, "room:A", None, "paid", ErrorReport("no", ""), retry_in=60) for id in ids]
     with engine.begin() as connection:
         record_attempts(connection, TABLES, "", attempts[:4])
