@@ -159,7 +159,9 @@ async def play(player):
     await player.wait_for("begun")
 """
     answer = await play(file)
-    assert (answer.code, answer.json["not_judged"]) == (0, []), answer.err
+    assert answer.code == 0, answer.err
+    # The test can't tell such an event from a first event that all players lost.
+    assert all("before the players entered" in line for line in answer.json["not_judged"]), answer.err
 
 
 @pytest.mark.release
