@@ -15,6 +15,7 @@ from loadtest.schedules.excuses import Excuse, Excuses
 from loadtest.schedules.ledger import LedgerEvent
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.steps import Policies
+from zzol_relay.base.matched_texts import OLDER_THAN_OUTBOX
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,7 +59,7 @@ class Verdict:
 
     def _check_rows(self) -> Iterator[Finding]:
         for why in self._end.alerts:
-            excuse = self._excuses.too_old() if "older than the outbox keeps" in why else None
+            excuse = self._excuses.too_old() if OLDER_THAN_OUTBOX in why else None
             yield Finding("left to the operator", excuse=excuse, detail=why)
         for row in self._end.rows.values():
             own_entries = {entry.id for entry in self._end.all_entries if entry.number == row.number}

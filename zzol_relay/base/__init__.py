@@ -25,5 +25,6 @@ The remaining modules are:
 - ``signals``: handles SIGTERM and SIGINT in long-running commands.
 - ``private_access``: rules and helpers for using other libraries' private APIs.
 - ``listening``: opens the listening sockets for ``serve`` and the dashboard.
+- ``matched_texts``: parts of messages that the relay's own code looks for.
 - ``pickling``: loads old pickles that lack newer fields.
 """

@@ -23,6 +23,7 @@ from zzol_relay.base.database.connections.interrupted import discarding_if_inter
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import Event, event_of
+from zzol_relay.base.matched_texts import NOT_DURABLE
 from zzol_relay.django.config import SETTING, alias_of, configs
 from zzol_relay.django.data import to_json_values
 from zzol_relay.django.databases import borrowed
@@ -125,7 +126,7 @@ def position(channel: str, *, using: str | None = None) -> Position:
             with discarding_if_interrupted(wrapper.close):
                 return relay.position(connection, channel)
         except ConfigurationError as error:
-            if "is not durable" not in str(error):
+            if NOT_DURABLE not in str(error):
                 raise
             # Reword the error: the original suggests Stream(...) and relay.snapshot(), which Django projects don't use.
             raise ConfigurationError(

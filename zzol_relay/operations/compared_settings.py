@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.effective_settings.rules import SETTINGS, Value, key_of
+from zzol_relay.base.matched_texts import ALL_TYPES
 from zzol_relay.base.reporting.masking import mask_value
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def _option(consumer: Consumer, name: str, settings: Settings) -> Any:
         return consumer.stream.name
     if name == "types":
         # With unknown="leave", the types may differ: this process leaves unknown types for another one to handle.
-        return None if consumer.unknown == "leave" else ", ".join(sorted(consumer.types or ["all types"]))
+        return None if consumer.unknown == "leave" else ", ".join(sorted(consumer.types or [ALL_TYPES]))
     return getattr(consumer, name, None) or getattr(settings, name)
 
 

@@ -12,6 +12,7 @@ from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.database.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.events.entry_ids import added_at
+from zzol_relay.base.matched_texts import REPLAY_DECLINED
 from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
@@ -212,7 +213,7 @@ def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
 
 
 def _replay(letter: ConsumerDeadLetter) -> Iterator[Step]:
-    if (letter.last_error or "").startswith("declined: later events"):
+    if (letter.last_error or "").startswith(REPLAY_DECLINED):
         yield _decline(letter)
     if letter.status == Status.PENDING:
         yield Step(letter.updated_at, f"The replay waits for {letter.consumer}", "next")

@@ -17,6 +17,7 @@ from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.errors import BrokerError, ConfigurationError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.matched_texts import STATE_IS_BEHIND
 from zzol_relay.base.telemetry import (
     HubClosed,
     HubConnected,
@@ -191,7 +192,7 @@ class Attachments:
                             later = error.temporary or error.code == ErrorCode.LIMIT_EXCEEDED
                             reason = str(error).encode()[:123].decode(errors="ignore")
                             raise AttachRefusedError(CLOSE_TRY_LATER if later else CLOSE_FORBIDDEN, reason) from None
-                        is_behind = attempts == _MAX_ATTEMPTS - 1 and "is behind" in str(error)
+                        is_behind = attempts == _MAX_ATTEMPTS - 1 and STATE_IS_BEHIND in str(error)
         except BrokerError as error:
             raise AttachRefusedError(CLOSE_TRY_LATER, "the stream cannot be read now") from error
         except TimeoutError as error:

@@ -15,6 +15,7 @@ from typing import Literal, Protocol
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.matched_texts import STATE_IS_BEHIND
 from zzol_relay.hub.backend.state import BackendState
 from zzol_relay.hub.durable.log import LogPage, RoomLog
 from zzol_relay.hub.durable.log_reader import LogReader
@@ -99,7 +100,7 @@ async def position_of(room: RoomWithLog, snapshot: Snapshot, at_request: Moment)
     # If a hole follows the snapshot, the client would keep resubscribing and receiving the same snapshot.
     if (await room.log.after(position)).hole is not None:
         _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream})
-        raise try_again("the state of the room is behind; try again")
+        raise try_again(STATE_IS_BEHIND)
     return position
 
 

@@ -21,6 +21,7 @@ import msgspec
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.matched_texts import STATE_IS_BEHIND
 from zzol_relay.hub.backend.state import BackendState
 from zzol_relay.hub.rooms.positions import RecordedSequence, entry_id_of, epoch_for_client, offset_of, parse_epoch
 from zzol_relay.hub.rooms.publication import Publication, latest_only
@@ -189,7 +190,7 @@ async def after_snapshot(room: RoomWithPast, snapshot: Snapshot, position: str, 
     if missed.how == "far":
         _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after})
     if not missed.complete:
-        raise try_again("the state of the room is behind; try again")
+        raise try_again(STATE_IS_BEHIND)
     return missed
 
 
@@ -214,7 +215,7 @@ async def after_backend_state(room: RoomWithPast, backend_state: BackendState, m
         missed = await _read_after(room, backend_state.at_request.entry, ignore_trimmed=True)
     missed = _filter_and_check_size(missed, max_bytes)
     if not missed.complete:
-        raise try_again("the state of the room is behind; try again")
+        raise try_again(STATE_IS_BEHIND)
     return missed
 
 

@@ -20,6 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.instances import Instance, heartbeat_timeout, read_instances
+from zzol_relay.base.matched_texts import ALL_TYPES
 from zzol_relay.base.redis.keys import AUTO_NAMED_SUFFIX
 
 _DENIED = (1142, 1143)
@@ -121,7 +122,7 @@ def _declared(live: Sequence[Instance], consumer: str) -> _Declared:
     found = set()
     for process in processes:
         names = process.reported("settings").get(f"consumers.{consumer}.types")
-        if not isinstance(names, str) or names == "all types":
+        if not isinstance(names, str) or names == ALL_TYPES:
             return _Declared(len(processes), None)
         found.add(names)
     return _Declared(len(processes), HandledTypes(", ".join(found)))

@@ -19,6 +19,7 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.matched_texts import NOT_DURABLE
 
 _log = get_logger("zzol_relay.hub")
 
@@ -61,7 +62,7 @@ def read_position(database: Database, target: Session | scoped_session[Session] 
         raise
     if epoch is None:
         raise ConfigurationError(
-            f"the stream {stream} is not durable, so the database has no position for it. Start a relay with"
+            f"the stream {stream} {NOT_DURABLE}, so the database has no position for it. Start a relay with"
             f" Stream(name={stream!r}, durable=True), or use relay.snapshot()"
         )
     return Position(offset or 0, epoch)

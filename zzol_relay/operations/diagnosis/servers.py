@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.matched_texts import SENTINEL_REFUSES_LOGIN
 from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.operations.diagnosis import Finding, Level, is_silent
 from zzol_relay.operations.redis_connections import connection_advice
@@ -26,7 +27,7 @@ _REDIS_LOGIN_ERRORS = (
     "WRONGPASS",
     "NOAUTH",
     "without any password configured",
-    "it refuses the login",  # a Sentinel
+    SENTINEL_REFUSES_LOGIN,
 )
 
 

@@ -24,6 +24,7 @@ from datetime import datetime, timedelta
 from zzol_relay.base.batches import batched
 from zzol_relay.base.deployment.sql.layouts import LayoutStore, StreamLayout
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.matched_texts import OLDER_THAN_OUTBOX
 from zzol_relay.base.redis.keys import logical_stream, stream_keys
 from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.recovery.bookmarks import Bookmarks
@@ -495,7 +496,7 @@ class _Round:
                 shard.failed = True
                 return
             since = max(self._progress.now - holdings.age_of(loss.oldest), BEGINNING)
-            why = "the stream held events that are older than the outbox keeps them (those are gone for good)"
+            why = f"the stream held events that are {OLDER_THAN_OUTBOX} them (those are gone for good)"
             self._check.losses.open(shard.key, since, why)
             _log.error("Redis lost events that the outbox does not have any more", extra={"stream_key": shard.key})
         shard.state = rules.without_deleted_rows(shard.state, holdings, loss, has_all_rows=shard.has_all_rows)

@@ -25,6 +25,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.retry import Retry
 
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.matched_texts import SENTINEL_REFUSES_LOGIN
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options, socket_of
 from zzol_relay.base.redis.connections.url import Login, RedisUrl
 from zzol_relay.base.redis.untraced_client import UntracedRedis
@@ -105,7 +106,7 @@ class Primary:
                 self._logins = list(dict.fromkeys((login, *self._logins)))
                 return address
         raise RedisConnectionError(
-            "it refuses the login; add ?sentinel_password=... and perhaps &sentinel_username=..."
+            f"{SENTINEL_REFUSES_LOGIN}; add ?sentinel_password=... and perhaps &sentinel_username=..."
         )
 
     def _query_with_login(self, login: Login, sentinel: _Address) -> _Address:
