@@ -31,7 +31,7 @@ from zzol_relay.base.effective_settings.rules import (
 )
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.operations.compared_settings import MAY_DIFFER
-from zzol_relay.operations.formatting import format_duration, format_size
+from zzol_relay.operations.formatting import first_five, format_duration, format_names, format_size
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -126,12 +126,18 @@ def _different_values(running: Sequence[_Process]) -> Iterator[Problem]:
         problem = f"Processes disagree about {key}: {_format_by_value(key, by_value)}."
         effective = safest(key, by_value)
         if key.endswith((".keep", ".durable")):
-            advice = "The value of the last process to start holds. Finish the rollout, or name it only in one program."
+            advice = (
+                "The value from the most recently started process applies. Finish the rollout, or set this option in"
+                " only one program."
+            )
         elif effective is None:
             advice = "Each process uses its own value. Finish the rollout, or give these processes the same value."
         else:
-            problem += f" The value that loses nothing holds: {_format_value(key, effective)}."
-            advice = "Finish the rollout, or name this setting only in your application. The other processes follow it."
+            problem += f" The safest value applies: {_format_value(key, effective)}."
+            advice = (
+                "Finish the rollout, or set this value only in your application. Processes that don't set it adopt the"
+                " application's value."
+            )
         yield Problem(f"setting:{key}", problem, advice)
 
 
@@ -149,10 +155,10 @@ def _different_per_user(running: Sequence[_Process], effective_settings: Effecti
         if len(by_field) > 1:
             yield Problem(
                 f"setting:{key}",
-                f"Hubs disagree about per_user of the stream {stream}: {_format_by_value(key, by_field)}.",
-                "A hub with another name or none may send private data to all members. Give it the rule, and restart"
-                " it. To rename the field, see docs/clients/private-data.md. If you have removed the rule on purpose,"
-                f" run 'zzol-relay forget-per-user {stream}'.",
+                f"Hubs disagree about the per_user field of stream {stream}: {_format_by_value(key, by_field)}.",
+                "A hub whose per_user field is different or missing may send private data to all members. Correct its"
+                " per_user rule and restart it. To rename the field, see docs/clients/private-data.md. If you removed"
+                f" the rule on purpose, run 'zzol-relay forget-per-user {stream}'.",
             )
 
 
@@ -175,10 +181,9 @@ def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSe
             sources = [each.process for each in effective_settings.running if each.values.get(name) == effective]
             yield Problem(
                 f"contradiction:{name}",
-                f"{name} is {_format_value(name, effective)} in {_first_five(sources) or 'the deployment'},"
-                " which is shorter than"
-                f" {other} of {process}, {_format_value(other, seconds)}.",
-                f"Make {name} much longer than {other}. Otherwise {harm}.",
+                f"{name} is {_format_value(name, effective)} in {first_five(sources) or 'the deployment'}, which is"
+                f" shorter than {other} ({_format_value(other, seconds)} in {process}).",
+                f"Make {name} much longer than {other}. Otherwise, {harm}.",
             )
     delays = numbers("poller_delay")
     leases = numbers("claim_lease")
@@ -189,9 +194,9 @@ def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSe
         if window <= delay + lease:
             yield Problem(
                 "contradiction:dedup_window",
-                f"dedup_window is {window:g} s in {publisher}, which is not longer than poller_delay of {recorder},"
-                f" {delay:g} s, plus claim_lease of {poller}, {lease:g} s.",
-                "Make dedup_window longer than that sum. Otherwise events may be published twice after a crash.",
+                f"dedup_window is {window:g} s in {publisher}, which is not longer than the sum of poller_delay"
+                f" ({delay:g} s in {recorder}) and claim_lease ({lease:g} s in {poller}).",
+                "Make dedup_window longer than that sum. Otherwise, events may be published twice after a crash.",
             )
 
 
@@ -202,10 +207,10 @@ def _earlier_releases(running: Sequence[_Process], effective_settings: Effective
         keys = sorted({key for keys in ignored.values() for key in keys})
         yield Problem(
             "settings-ignored",
-            f"Some processes do not follow the deployment's stored values of {_first_five(keys)}:"
-            f" {_first_five(names)}.",
-            "They run release 1.2 or earlier, and use only their own settings. Upgrade them. Until then, give them"
-            " these settings too, or they may delete or pass events that the others keep.",
+            f"The deployment's {format_names(keys, 'value for', 'values for')} can't take effect in"
+            f" {format_names(names, 'process', 'processes')}.",
+            "Releases up to 1.2 use only their own settings, so they may delete or skip events that other processes"
+            " keep. Upgrade each of these processes. Until then, configure them with the same values.",
         )
 
 
@@ -244,18 +249,17 @@ def _undeclared_groups(
         if name not in declared and not has_own_finding:
             yield Problem(
                 f"group:{name}",
-                f"No process declares the consumer group {name}, and it is {format_duration(behind)} behind. Redis"
-                " keeps every event that it has not handled, so the stream grows.",
-                "If another program reads with this group, let it catch up. Otherwise run"
-                f" 'XGROUP DESTROY KEY {name}' in Redis for each key:"
-                f" {_first_five(list(sample.redis.shards_of(name)))}.",
+                f"Consumer group {name} is {format_duration(behind)} behind, and no running process declares it. Redis"
+                " keeps every event that the group hasn't handled, so the stream keeps growing.",
+                f"If another program uses this group, let it catch up. Otherwise, run 'XGROUP DESTROY KEY {name}' in"
+                f" Redis for each of these keys: {first_five(list(sample.redis.shards_of(name)))}.",
                 link="#streams",
             )
 
 
 def _format_by_value(key: str, by_value: Mapping[Value, Sequence[str]]) -> str:
     """Format each value with the processes that use it, as in "3 in app:1, app:2; 10 in worker:1"."""
-    return "; ".join(f"{_format_value(key, value)} in {_first_five(names)}" for value, names in by_value.items())
+    return "; ".join(f"{_format_value(key, value)} in {first_five(names)}" for value, names in by_value.items())
 
 
 def _format_value(key: str, value: Value) -> str:
@@ -271,8 +275,3 @@ def _format_value(key: str, value: Value) -> str:
     if key.endswith("_bytes") and value % (1 << 20) == 0 and value < 1 << 30:
         return format_size(int(value))
     return f"{value:.15g}"
-
-
-def _first_five(names: Sequence[str]) -> str:
-    more = f", and {len(names) - 5} more" if len(names) > 5 else ""
-    return ", ".join(names[:5]) + more

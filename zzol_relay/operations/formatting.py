@@ -36,6 +36,21 @@ def first_five(texts: Sequence[str], separator: str = ", ") -> str:
     return separator.join(texts[:5]) + more
 
 
+def format_quantity(number: int, singular: str, plural: str = "") -> str:
+    """Format a count with its noun, as in ``1 event`` or ``1,234 events``. ``plural`` defaults to adding an "s"."""
+    return f"{format_count(number)} {_inflect(number, singular, plural)}"
+
+
+def format_names(names: Sequence[str], singular: str, plural: str = "") -> str:
+    """Format up to five names with their noun, as in ``stream a`` or ``streams a, b and c``."""
+    listed = f"{', '.join(names[:-1])} and {names[-1]}" if 1 < len(names) <= 5 else first_five(names)
+    return f"{_inflect(len(names), singular, plural)} {listed}"
+
+
+def _inflect(number: int, singular: str, plural: str) -> str:
+    return singular if number == 1 else plural or f"{singular}s"
+
+
 def format_rate(number: float | None) -> str:
     """Format a rate as ``12,346``, ``1.2`` or ``0.02``, or None as ``-``."""
     if number is None:

@@ -58,9 +58,10 @@ def _shard_count_conflicts(
             theirs = latest.get(partner.id, {}).get(stream, shards[stream])
             if theirs != shards[stream]:
                 yield Conflict(
-                    f"The number of shards of {stream} is {shards[stream]} here, and {theirs} in {partner.database}.",
-                    "Readers look for the other database's events in the wrong shards, and miss them. Use a new stream"
-                    " with the same number of shards in all databases.",
+                    f"The shard count of stream {stream} is {shards[stream]} in this database, but {theirs} in"
+                    f" {partner.database}.",
+                    "Readers look for the other database's events in the wrong shards, and miss them. Switch to a new"
+                    " stream that has the same shard count in all databases.",
                 )
 
 
@@ -79,9 +80,9 @@ def _duplicate_consumers(
         readers = set(_last_readers(servers, keys, name))
         for other in sorted(readers & sharing.keys()):
             yield Conflict(
-                f"The consumer {name} of {stream} runs here and in {sharing[other]}.",
-                "Each event changes whichever database reads its shard at that time, and may change both. Run the"
-                " consumer with one database only, or give it another name in each.",
+                f"Consumer {name} of stream {stream} runs against both this database and {sharing[other]}.",
+                "Each event is applied to whichever database's consumer is reading its shard at the time, and may be"
+                " applied to both. Run the consumer against only one database, or give it a different name in each.",
             )
 
 

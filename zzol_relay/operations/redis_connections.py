@@ -19,8 +19,8 @@ def connection_advice(running: Sequence[Instance]) -> str:
     of_consumers = PER_CONSUMED_SHARD * sum(map(_consumed_shards, running))
     total = PER_PROCESS * len(running) + of_consumers
     return (
-        f"{advice} The running processes need up to about {total:,} connections, {of_consumers:,} of them for"
-        " consumers. Add 1 for each shard of each hub, your other clients, and room for a rolling deploy."
+        f"{advice} The running processes need up to about {total:,} connections, including {of_consumers:,} for"
+        " consumers. Add one per shard for each hub, and leave room for other Redis clients and for a rolling deploy."
         " See docs/running/connections.md."
     )
 

@@ -9,9 +9,9 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.operations.formatting import format_duration
 
 _ADVICE = (
-    "Later events of its channel wait, and a process with consumer_concurrency such calls handles no other event of"
-    " this consumer. Give the call at that line a timeout, or declare an async def handler with timeout=. To end the"
-    " call now, restart the process; the event is then tried again."
+    "Later events in the same channel are waiting. Once a process has as many slow calls as consumer_concurrency"
+    " allows, it handles no other events for this consumer. Add a timeout to the slow operation, or declare an async"
+    " def handler with timeout=. To end the call now, restart the process, and the event will be retried."
 )
 
 
@@ -25,11 +25,11 @@ def slow_handlers(running: Iterable[Instance]) -> Iterator[Suspicion]:
         oldest, process = max(reports, key=lambda report: report[0].seconds)
         count = sum(calls.count for calls, _ in reports)
         problem = (
-            f"The handler of the consumer {consumer} has run for {format_duration(oldest.seconds)} on the event"
-            f" {oldest.event_id}, in the process {process}."
+            f"The handler of consumer {consumer} has been running for {format_duration(oldest.seconds)} on event"
+            f" {oldest.event_id} in process {process}."
         )
         if oldest.location:
-            problem += f" It is at {oldest.location}."
+            problem += f" It is currently at {oldest.location}."
         if count > 1:
             problem += f" This is the oldest of {count} slow calls."
         yield Suspicion(f"slow-handler:{consumer}", problem, _ADVICE)

@@ -25,19 +25,21 @@ def check_cleanup(sample: Sample) -> Iterator[Finding]:
     if overview.cleanup_age is not None and overview.cleanup_age > _CLEANUP_OVERDUE_SECONDS:
         yield Finding(
             "cleanup", "warning",
-            f"The last cleanup finished {format_duration(overview.cleanup_age)} ago. The tables grow.",
+            f"The last cleanup finished {format_duration(overview.cleanup_age)} ago, so the relay's tables keep"
+            " growing.",
             "Check that a worker is running, and search its log for 'cleanup'. To clean up now, run 'zzol-relay"
-            " cleanup'. If a cleanup is running and takes this long, raise cleanup_share.",
+            " cleanup'. If a cleanup is still running, raise cleanup_share to speed it up.",
         )  # fmt: skip
     load = overview.cleanup_load
     if load is not None and load.worked > _CLEANUP_BUSY_RATIO * load.period:
         yield Finding(
             "cleanup-slow", "warning",
-            f"The cleanup needs {load.worked / load.period:.0%} of its time: it took {format_duration(load.worked)} for"
-            f" the rows of {format_duration(load.period)}. Above 100%, it never catches up, and the tables grow.",
-            "Raise cleanup_share in all workers. Twice the share halves the time, and slows your commits more while the"
-            " cleanup runs. If it is 1 already, raise cleanup_batch, or give the database more memory. The next daily"
-            " cleanup measures again.",
+            f"The cleanup is busy {load.worked / load.period:.0%} of the time: it took {format_duration(load.worked)}"
+            f" to delete the rows written in {format_duration(load.period)}. Above 100%, it can't catch up and the"
+            " tables keep growing.",
+            "Raise cleanup_share in all workers. Doubling it halves the cleanup time, but slows your commits more"
+            " while the cleanup runs. If it is already 1, raise cleanup_batch or give the database more memory. The"
+            " next daily cleanup updates this measurement.",
         )  # fmt: skip
 
 
@@ -53,11 +55,12 @@ def check_unhandled(sample: Sample, settings: Settings) -> Iterator[Finding]:
             if group.behind > hold / 2:
                 left[group.name] = min(hold - group.behind, left.get(group.name, hold))
     for name, seconds in sorted(left.items()):
-        when = f"In {format_duration(seconds)}" if seconds > 0 else "Now"
+        when = f"In {format_duration(seconds)}" if seconds > 0 else "From now on"
         yield Finding(
             f"unhandled:{name}", "warning" if seconds > 0 else "critical",
-            f"{when} the cleanup may delete events that the consumer {name} has not handled. Then only Redis has them.",
-            "Let the consumer catch up, or give its stream a longer keep. If nobody uses the group any more, delete it"
-            " with XGROUP DESTROY on each shard.",
+            f"{when}, the cleanup may delete events that consumer {name} hasn't handled. Redis would then have the"
+            " only copy.",
+            "Let the consumer catch up, or increase its stream's keep option. If the consumer group is no longer used,"
+            " delete it by running XGROUP DESTROY on each shard.",
             link="#streams",
         )  # fmt: skip

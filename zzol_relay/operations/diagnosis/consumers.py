@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
@@ -25,7 +25,7 @@ from zzol_relay.operations.diagnosis.thresholds import (
     LATE_WARNING_SECONDS,
     MIN_REPORTED_FAILURES,
 )
-from zzol_relay.operations.formatting import first_five, format_count, format_duration
+from zzol_relay.operations.formatting import first_five, format_duration, format_names, format_quantity
 from zzol_relay.operations.slow_handlers import slow_handlers
 
 if TYPE_CHECKING:
@@ -48,9 +48,10 @@ def check_stopped_consumers(sample: Sample) -> Iterator[Finding]:
             keys = first_five(list(sample.redis.shards_of(name)))
             yield Finding(
                 f"no-consumer:{name}", "critical" if seconds > LATE_CRITICAL_SECONDS else "warning",
-                f"No process runs the consumer {name}. Its events have waited for {format_duration(seconds)}.",
-                "Start your application, or a worker with it: 'zzol-relay worker MODULE:NAME'. If you have removed the"
-                f" consumer for good, run 'XGROUP DESTROY KEY {name}' in Redis for each key: {keys}.",
+                f"No process is running consumer {name}. Its events have been waiting for {format_duration(seconds)}.",
+                "Start your application, or run the consumer in a worker with 'zzol-relay worker MODULE:NAME'. If you"
+                f" have removed the consumer permanently, run 'XGROUP DESTROY KEY {name}' in Redis for each of these"
+                f" keys: {keys}.",
                 link="#streams",
             )  # fmt: skip
 
@@ -58,21 +59,17 @@ def check_stopped_consumers(sample: Sample) -> Iterator[Finding]:
 def check_consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
     dead = sample.overview.backlog.consumer_dead_letters if sample.overview is not None else {}
     if dead:
-        yield Finding(
-            "consumer-dead-letters", "warning",
-            f"Consumer dead letters: {format_count(sum(dead.values()))} ({', '.join(sorted(dead))}).",
-            "Open them, read the error, and fix the handler or its data. Then replay them. If the error is"
-            " 'declined', a replay does not help: make the change by hand if you still need it, and discard the"
-            " dead letter.",
-            link="consumer-dead-letters",
-        )  # fmt: skip
+        yield _dead_letters(sample, dead)
     for name, number in sorted(dead.items()):
         if consumer_blocks(sample, settings, name):
+            blocking = format_quantity(
+                number, "dead letter blocking its channel", "dead letters blocking their channels"
+            )
             yield Finding(
                 f"consumer-blocked:{name}", "critical",
-                f"Consumer dead letters that block channels: {format_count(number)} ({name}).",
-                "Replay or discard them. Later events of their channels wait because the consumer's on_dead_letter is"
-                " \"block\".",
+                f"Consumer {name} has {blocking}.",
+                "Replay or discard the dead letters. Later events in the same channel wait because the consumer's"
+                ' on_dead_letter is "block".',
                 link="consumer-dead-letters",
             )  # fmt: skip
     yield from _held_channels(sample, settings)
@@ -86,7 +83,8 @@ def check_consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
             waiting = sum(group.pending + (group.lag or 0) for group in groups if group.name == name)
             yield Finding(
                 f"lag:{name}", "warning",
-                f"The consumer {name} is {format_duration(behind)} behind. Waiting entries: {format_count(waiting)}.",
+                f"Consumer {name} is {format_duration(behind)} behind, with {format_quantity(waiting, 'event')}"
+                " waiting.",
                 _lag_advice(sample, settings, name) + _ignored_entries_advice(sample, settings, name), link="#streams",
             )  # fmt: skip
     for name, failing in sorted(_most_failed(sample, settings).items()):
@@ -94,39 +92,56 @@ def check_consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
         if failing.attempts >= MIN_REPORTED_FAILURES and not has_own_finding:
             yield Finding(
                 f"failing:{name}", "warning",
-                f"The consumer {name} has failed {failing.attempts} times in a row on event {failing.event_id}:"
+                f"Consumer {name} has failed {failing.attempts} times in a row on event {failing.event_id}:"
                 f" {failing.error.rstrip('.')}.",
-                "Fix the handler, its data, or the service that it calls. The event is tried again automatically. If it"
-                " has become a dead letter, replay it.",
+                "Fix the handler, its data, or the service that it calls. The event is retried automatically. If it"
+                " has already become a dead letter, replay it.",
                 link=f"retries?consumer={name}",
             )  # fmt: skip
+
+
+def _dead_letters(sample: Sample, counts: Mapping[str, int]) -> Finding:
+    consumers = format_names(sorted(counts), "Consumer")
+    total = format_quantity(sum(counts.values()), "dead letter")
+    problem = f"{consumers} has {total}." if len(counts) == 1 else f"{consumers} have {total} in total."
+    advice = "Read each dead letter's error, fix the handler or its data, and then replay the dead letter."
+    if any(_may_decline_replays(sample, name) for name in counts):
+        advice += (
+            " If the error is 'declined', replaying again won't help. Apply the event's change by hand if you still"
+            " need it, and discard the dead letter."
+        )
+    return Finding("consumer-dead-letters", "warning", problem, advice, link="consumer-dead-letters")
+
+
+def _may_decline_replays(sample: Sample, name: str) -> bool:
+    return any(each.heartbeat.settings.get(f"consumers.{name}.on_replay") == "decline" for each in sample.instances)
 
 
 def _lag_advice(sample: Sample, settings: Settings, name: str) -> str:
     """Return advice for a lagging consumer. Suggest more capacity only if nothing is blocking its events."""
     running = [each for each in sample.instances if not is_silent(each, settings)]
     if any(name in each.heartbeat.slow for each in running):
-        return "Look at its slow handler first: a call has not returned, and later events wait for it."
+        return "Check the consumer's slow handler first: a call hasn't returned, and later events are waiting for it."
     retries = repeatedly_interrupted(sample).get(name, []) + waiting_by_consumer(sample, Wait.ASKED).get(name, [])
     if holds_live_events(sample, settings, name, retries):
-        return "Look at its retries first: some of them hold up their channels."
+        return "Check the consumer's retries first: some of them are holding up their channels."
     if any(consumer == name for consumer, _ in sample.held_by_replays):
-        return "Wait for its replay first: it holds up the live events of some channels."
+        return "Wait for the consumer's replay to finish: it is holding up live events in some channels."
     failing = {each.failing[name].event_id for each in running if name in each.failing}
     replays = {each.event_id for each in retries if each.is_replay}
     if failing - replays:
         return (
-            "Look at its retries first: a failing event holds up the later events of its channel. Fix the cause of the"
-            " error, or discard the event if nobody needs it."
+            "Check the consumer's retries first: a failing event is holding up later events in its channel. Fix the"
+            " cause of the error, or discard the event if it isn't needed."
         )
     dead = sample.overview.backlog.consumer_dead_letters if sample.overview is not None else {}
     if name in dead and consumer_blocks(sample, settings, name):
-        return "Replay or discard its dead letters first: they block their channels."
+        return "Replay or discard the consumer's dead letters first: they are blocking their channels."
     if any(name in each.heartbeat.held for each in running):
-        return "Look for the open transaction first: it holds up some of this consumer's channels."
+        return "Find the open transaction first: it is holding up some of the consumer's channels."
     return (
-        "Check that a process with this consumer is running. If so, make its handler faster, start more"
-        " processes, or give the stream more shards."
+        "Check that a process is running this consumer. If so, make the handler faster, start more processes, or give"
+        " the stream more shards."
     )
 
 
@@ -139,9 +154,9 @@ def _ignored_entries_advice(sample: Sample, settings: Settings, name: str) -> st
     if not any(name in each.heartbeat.ignoring for each in running):
         return ""
     return (
-        " This consumer ignores most entries of a busy stream. Redis keeps them while an earlier event of their shard"
-        " waits, and can run out of memory. Move frequent direct events to a separate stream with a short retention"
-        " and without groups=True. See docs/guides/direct.md."
+        " This consumer ignores most of the events in a busy stream. Redis must keep them while an earlier event in"
+        " the same shard is waiting, and could run out of memory. Move frequent direct events to a separate stream"
+        " that has a short retention period and doesn't set groups=True. See docs/guides/direct.md."
     )
 
 
@@ -155,13 +170,12 @@ def check_skipped_versions(sample: Sample) -> Iterator[Finding]:
         since = datetime.fromtimestamp(min(oldest.since, sample.at) - _MAX_CLOCK_SKEW_SECONDS, UTC)
         yield Finding(
             f"skipped:{name}", "warning",
-            f"Events of a newer version that the consumer {name} has skipped: {format_count(count)}."
-            f" One is {oldest.type} in version {oldest.version}.",
-            "Roll out a consumer that knows the version. Wait until the stream's retention and dedup_window have"
-            " passed, then send recorded events again:"
-            f" 'zzol-relay republish --since {since:%Y-%m-%dT%H:%M:%S} --include-trimmed'. Direct events cannot be"
-            " sent again. This warning ends a day after the last skipped event, also if you have sent them again."
-            " See docs/guides/change-an-event.md.",
+            f"Consumer {name} skipped {format_quantity(count, 'event')} with a newer version than it supports (for"
+            f" example, {oldest.type} version {oldest.version}).",
+            "Deploy a consumer that supports this version. Wait until the stream's retention and dedup_window have"
+            f" passed, then resend the recorded events with 'zzol-relay republish --since {since:%Y-%m-%dT%H:%M:%S}"
+            " --include-trimmed'. Direct events can't be resent. This warning clears a day after the last skipped"
+            " event, even if you resend the events sooner. See docs/guides/change-an-event.md.",
             link="#streams",
         )  # fmt: skip
 
@@ -178,11 +192,12 @@ def _held_channels(sample: Sample, settings: Settings) -> Iterator[Finding]:
         longest = max((report for report in reports if report.count), key=lambda report: report.seconds)
         yield Finding(
             f"held:{name}", "warning",
-            f"An open transaction has held channels of the consumer {name} for {format_duration(longest.seconds)}."
-            f" Channels that wait: {format_count(count)} ({', '.join(longest.examples[:3])}).",
-            "Its process may have vanished. Find it with 'SELECT trx_mysql_thread_id, trx_started FROM"
-            " information_schema.innodb_trx ORDER BY trx_started'. If it is no handler or backup that still runs, end"
-            " it with 'KILL <id>'. The events then go on by themselves.",
+            f"An open transaction has blocked consumer {name} for {format_duration(longest.seconds)} in"
+            f" {format_quantity(count, 'channel')} ({', '.join(longest.examples[:3])}).",
+            "The process that opened the transaction may have died. Find the transaction with 'SELECT"
+            " trx_mysql_thread_id, trx_started FROM information_schema.innodb_trx ORDER BY trx_started'. Unless it"
+            " belongs to a running handler or backup, end it with 'KILL <id>'. The consumer then resumes"
+            " automatically.",
         )  # fmt: skip
 
 
@@ -198,10 +213,10 @@ def _full_consumers(sample: Sample, settings: Settings) -> Iterator[Finding]:
         count = sum(each.full.get(name, 0) for each in running)
         yield Finding(
             f"full:{name}", "warning",
-            f"The consumer {name} has stopped reading, because too many of its channels wait: {format_count(count)}."
-            " So the events of its other channels wait too, in Redis.",
-            "See what they wait for with 'zzol-relay retries list'. The consumer reads on when they go on, or when you"
-            " discard their events. To let more channels wait, raise consumer_capacity.",
+            f"Consumer {name} has stopped reading from Redis because it is full of waiting events from"
+            f" {format_quantity(count, 'channel')}. This also delays its other channels.",
+            "Run 'zzol-relay retries list' to see why the events are waiting. The consumer resumes reading once they"
+            " are handled or discarded. To let more channels wait, raise consumer_capacity.",
         )  # fmt: skip
 
 

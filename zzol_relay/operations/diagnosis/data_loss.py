@@ -10,7 +10,7 @@ from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.operations.diagnosis import Finding, is_silent
 from zzol_relay.operations.diagnosis.processes import may_poll, outdated_workers
 from zzol_relay.operations.diagnosis.thresholds import LATE_CRITICAL_SECONDS
-from zzol_relay.operations.formatting import first_five, format_count, format_duration
+from zzol_relay.operations.formatting import format_duration, format_names, format_quantity
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -24,16 +24,20 @@ def check_lossy_failovers(sample: Sample, settings: Settings) -> Iterator[Findin
     reasons = {each.heartbeat.setback_waits for each in running} - {""}
     for reason in sorted(reasons):
         yield Finding(
-            "setback", "critical", f"The database may have gone back: {reason.rstrip('.')}.",
-            "Do what this message says. The worker then goes on without a restart, and sends the events that wait.",
+            "setback", "critical",
+            f"The database may have lost commits in a failover or restore: {reason.rstrip('.')}.",
+            "Follow the instructions above. The worker then resumes without a restart, and publishes the waiting"
+            " events.",
         )  # fmt: skip
     undone = sample.overview.backlog.undone_events if sample.overview is not None else 0
     if undone:
         yield Finding(
             "undone", "critical",
-            f"Undone events: {format_count(undone)}. They were sent, and then the database lost their commits.",
-            "They may be the only trace of those transactions. Export them, and repeat the transactions or correct"
-            " what the events have caused. Then discard them. They do not hold up new events.",
+            "The database lost the commits of events that were already published, leaving"
+            f" {format_quantity(undone, 'undone event')}.",
+            "Undone events may be the only record of the lost transactions. Export them, then either repeat the"
+            " transactions or reverse the events' effects. Finally, discard the undone events. They don't hold up new"
+            " events.",
             link="undone", command="zzol-relay undone export > undone.jsonl",
         )  # fmt: skip
 
@@ -44,25 +48,26 @@ def check_losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     backlog = sample.overview.backlog
     loss = backlog.data_loss
     if loss is not None:
-        why = f"They are not sent again automatically, because {loss.why}. " if loss.why else ""
+        why = f"The relay can't resend them automatically because {loss.why}. " if loss.why else ""
         yield Finding(
             "data-loss", "critical",
-            f"Redis lost events that it had acknowledged. This was found {format_duration(loss.age)} ago.",
-            f"{why}Run the command below. It sends the missing events again, behind newer ones. Consumers skip those"
-            " that they have handled; projections and subscriptions do not. If nobody needs the events,"
-            " run 'zzol-relay dismiss-loss' instead.",
+            f"Redis lost events that it had confirmed. The loss was detected {format_duration(loss.age)} ago.",
+            f"{why}Run the command below to resend the missing events. They will arrive after newer events. Consumers"
+            " skip events that they have already handled, but projections and subscriptions don't. If the events"
+            " aren't needed, run 'zzol-relay dismiss-loss' instead.",
             link="loss",
             command=loss.remedy,
         )  # fmt: skip
     repaired = backlog.repaired
     if repaired is not None:
         streams = sorted({logical_stream(key) for key in repaired.stream_keys})
+        them = "it" if repaired.events == 1 else "them"
         yield Finding(
             "repaired", "notice",
-            f"Recorded events that Redis lost, and that the relay took from the outbox again"
-            f" {format_duration(repaired.age)} ago: {repaired.events:,} ({first_five(streams)}).",
-            "You need not do anything: the worker sends them in order. Direct events of that time are gone. If you did"
-            " not expect a restart or a failover of Redis, find out why it happened.",
+            f"Redis lost {format_quantity(repaired.events, 'recorded event')} in {format_names(streams, 'stream')}."
+            f" The relay queued {them} for resending, most recently {format_duration(repaired.age)} ago.",
+            "No action is needed: the worker resends recorded events in order. Direct events that Redis lost can't be"
+            " recovered. If you didn't expect a Redis restart or failover, find out what caused it.",
             link="#streams",
         )  # fmt: skip
     workers = [each for each in sample.instances if may_poll(each) and not is_silent(each, settings)]
@@ -72,16 +77,16 @@ def check_losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
         earlier = outdated_workers(workers)
         is_critical = backlog.unverified_age > LATE_CRITICAL_SECONDS and not earlier
         if earlier:
-            advice = f"Upgrade or stop the workers that run an earlier release: {first_five(earlier)}."
+            advice = f"Older releases can't check for data loss. Upgrade or stop {format_names(earlier, 'worker')}."
         else:
             advice = (
-                "Search the workers' logs for 'loss-check', and run 'zzol-relay check --role worker'. The check then"
-                " catches up by itself."
+                "Search the workers' logs for 'loss-check', and run 'zzol-relay check --role worker'. Once the cause"
+                " is fixed, the data loss check catches up automatically."
             )
         yield Finding(
             "unverified", "critical" if is_critical else "warning",
-            f"No worker has looked for the published events in Redis for {format_duration(backlog.unverified_age)}. A"
-            " loss would not be repaired.",
+            f"No worker has verified for {format_duration(backlog.unverified_age)} that published events are still in"
+            " Redis. If Redis lost events now, they wouldn't be resent.",
             advice,
             link="#instances",
         )  # fmt: skip

@@ -9,7 +9,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.operations.diagnosis import Finding, running_or_all
 from zzol_relay.operations.diagnosis.thresholds import LATE_CRITICAL_SECONDS, LATE_WARNING_SECONDS
-from zzol_relay.operations.formatting import format_count, format_duration
+from zzol_relay.operations.formatting import format_duration, format_quantity
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -22,35 +22,43 @@ def check_outbox(sample: Sample, settings: Settings) -> Iterator[Finding]:
     age = overview.backlog.oldest_unpublished_age or 0.0
     if age > LATE_WARNING_SECONDS and sample.redis_error is None:
         if any(pause.kind != "consumer" for pause in sample.pauses):
-            advice = "Publishing is paused. If events of other streams wait too, read the workers' logs."
+            advice = (
+                "Publishing is paused. If events in streams that aren't paused are also late, read the workers' logs."
+            )
         else:
             advice = (
-                "If the number falls, wait: the poller is sending them. If not, look for retries and for dead letters"
-                " that block a channel, and read the workers' logs."
+                "If the backlog is shrinking, wait for the poller to catch up. Otherwise, look for retries and for"
+                " dead letters that block a channel, and read the workers' logs."
             )
+        events = format_quantity(sample.now.backlog, "event is", "events are") if sample.now.backlog else "Events are"
         yield Finding(
             "late", "critical" if age > LATE_CRITICAL_SECONDS else "warning",
-            f"Events waiting for Redis: {format_count(sample.now.backlog)}, the oldest for {format_duration(age)}.",
+            f"{events} waiting to be published. The longest wait so far is {format_duration(age)}.",
             advice, link="retries",
         )  # fmt: skip
     late = overview.backlog.scheduled_late
     if late > LATE_WARNING_SECONDS:
         yield Finding(
-            "scheduled-late", "warning", f"Scheduled events are late, by up to {format_duration(late)}.",
-            "Check that a worker runs. Its log says if an open transaction holds up their channel.", link="scheduled",
+            "scheduled-late", "warning", f"Scheduled events are up to {format_duration(late)} late.",
+            "Check that a worker is running. If an open transaction is blocking an event's channel, the worker's log"
+            " says so.",
+            link="scheduled",
         )  # fmt: skip
     dead = overview.backlog.by_status.get(Status.DEAD_LETTER.value, 0)
     if dead:
         yield Finding(
-            "dead-letters", "warning", f"Dead letters in the outbox: {format_count(dead)}.",
-            "Open them, read the error and fix its cause. Then replay them. Nothing sends them automatically.",
+            "dead-letters", "warning", f"The outbox has {format_quantity(dead, 'dead letter')}.",
+            "Read each dead letter's error, fix the cause, and then replay it. Dead letters aren't retried"
+            " automatically.",
             link="dead-letters",
         )  # fmt: skip
     if overview.blocked and outbox_blocks(sample, settings):
         yield Finding(
-            "blocked", "critical", f"Channels blocked by a dead letter: {overview.blocked}.",
-            "Replay or discard the dead letters of these channels. Their later events wait because on_dead_letter is"
-            " \"block\".",
+            "blocked", "critical",
+            f"{format_quantity(overview.blocked, 'channel is', 'channels are')} blocked by a dead letter in the"
+            " outbox.",
+            "Replay or discard the dead letters. Later events in the same channel wait because on_dead_letter is"
+            ' "block".',
             link="dead-letters",
         )  # fmt: skip
 

@@ -9,7 +9,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.operations.diagnosis import Finding, is_silent, process_state
 from zzol_relay.operations.disagreements import disagreements
-from zzol_relay.operations.formatting import first_five
+from zzol_relay.operations.formatting import format_names, format_quantity
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -26,18 +26,19 @@ def check_processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if not any("worker" in instance.role for instance in running):
         yield Finding(
             "no-worker", "critical", "No worker is running.",
-            "Start 'zzol-relay worker'. Without one, nothing is retried or cleaned up, and events that could not be"
-            " published right after their commit stay unsent. So do scheduled events. Add MODULE:NAME to run your"
-            " Python consumers too. If you have started a worker, it cannot write its heartbeat:"
-            " 'zzol-relay check --role worker' says why.",
+            "Start 'zzol-relay worker', adding MODULE:NAME if it should also run your Python consumers. Without a"
+            " worker, nothing is retried or cleaned up, and neither scheduled events nor events that weren't published"
+            " at commit time are sent. If a worker is already running, it can't write its heartbeat: run 'zzol-relay"
+            " check --role worker' to find out why.",
         )  # fmt: skip
     cut_off = [instance.name for instance in running if instance.circuit == "open"]
     if cut_off and sample.redis_error is None:
         yield Finding(
             "circuit", "critical" if len(cut_off) == len(running) else "warning",
-            f"Some processes cannot write to Redis, although it answers here: {first_five(cut_off)}.",
-            "Check the network, the credentials and redis_url of these processes. They try again every two seconds and"
-            " then send everything that waits.",
+            f"{format_names(cut_off, 'Process', 'Processes')} can't write to Redis, although Redis is reachable from"
+            " here.",
+            "Check the network, credentials and redis_url of each affected process. The relay retries every two"
+            " seconds, and publishes the waiting events once it can write again.",
         )  # fmt: skip
     worker_is_ready = any(state == "live" and may_poll(instance) for instance, state in states)
     stalled = [(each.name, each.heartbeat.health.problems) for each, state in states if state == "live"]
@@ -45,41 +46,42 @@ def check_processes(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if stalled and sample.redis_error is None:
         name, problems = stalled[0]
         more = len(stalled) - 1
-        others = f" Other processes that cannot deliver: {more}." if more else ""
+        others = f" {format_quantity(more, 'other process', 'other processes')} can't deliver either." if more else ""
         yield Finding(
             "stalled", "critical" if len(stalled) == len(running) else "warning",
-            f"The process {name} cannot deliver: {'; '.join(problems).rstrip('.')}.{others}",
-            "Solve the problem that it names; 'zzol-relay check' helps. Events wait in the outbox, and go on without a"
-            " restart.",
+            f"Process {name} can't deliver events: {'; '.join(problems).rstrip('.')}.{others}",
+            "Fix the reported problem. 'zzol-relay check' can help you find the cause. Events wait in the outbox, and"
+            " delivery resumes without a restart.",
             link="#instances",
         )  # fmt: skip
     for instance, state in states:
         reasons = "; ".join(instance.heartbeat.health.reasons or ["no reason given"])
         if state == "hung":
             yield Finding(
-                f"health:{instance.name}", "critical", f"The process {instance.name} hangs: {reasons}.",
-                "Restart this process. Other workers take over the events that it was working on.",
+                f"health:{instance.name}", "critical", f"Process {instance.name} is hung: {reasons}.",
+                "Restart the process. Other workers take over the events that it was working on.",
             )  # fmt: skip
         # A Redis outage makes every worker unready. It has its own finding, so don't report each worker as well.
         if state == "not ready" and not (sample.redis_error and instance.circuit == "open"):
             yield Finding(
                 f"health:{instance.name}", "warning" if worker_is_ready else "critical",
-                f"The process {instance.name} is not ready: {reasons}.",
-                "If it is just starting or stopping, wait. Otherwise solve the problem that it names.",
+                f"Process {instance.name} is not ready: {reasons}.",
+                "If the process is starting or stopping, wait. Otherwise, fix the reported problem.",
             )  # fmt: skip
     if len(running) < len(states):
+        silent = format_quantity(len(states) - len(running), "process", "processes")
         yield Finding(
             "silent", "notice",
-            f"Processes that ended without signing off in the last 24 h: {len(states) - len(running)}.",
-            "If you expected this, do nothing. Other workers have taken over their events. Otherwise find out why they"
-            " died, for example by the OOM killer or SIGKILL.",
+            f"{silent} stopped sending heartbeats in the last 24 hours without shutting down cleanly.",
+            "If you expected this, no action is needed: other workers take over unfinished events. Otherwise, look for"
+            " the cause, such as the OOM killer or a SIGKILL.",
             link="#instances",
         )  # fmt: skip
     releases = sorted({instance.version for instance in running})
     if len(releases) > 1:
         yield Finding(
             "versions", "notice", f"Several releases of zzol-relay are running: {', '.join(releases)}.",
-            "Finish the rollout. Neighbouring releases work together.", link="#instances",
+            "Finish the rollout. Consecutive releases can run side by side.", link="#instances",
         )  # fmt: skip
 
 
@@ -88,9 +90,10 @@ def check_overload(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if names:
         yield Finding(
             "overload", "warning",
-            f"Overloaded processes have refused inputs or new connections in the last minute: {first_five(names)}.",
-            "If many clients have just reconnected, wait. Otherwise add servers, let clients send less, or make your"
-            " callbacks cheaper. Recorded events are still delivered.",
+            f"{format_names(names, 'Process', 'Processes')} refused client inputs or new connections in the last"
+            " minute because of overload.",
+            "If many clients have just reconnected, wait. Otherwise, add servers, have clients send fewer inputs, or"
+            " make your callbacks faster. Recorded events are still delivered.",
             link="#instances",
         )  # fmt: skip
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.operations.diagnosis import Finding, is_silent
-from zzol_relay.operations.formatting import first_five, format_duration
+from zzol_relay.operations.formatting import first_five, format_duration, format_names
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -31,9 +31,9 @@ def check_other_redis(sample: Sample, settings: Settings) -> Iterator[Finding]:
         running = [each for each in sample.instances if not is_silent(each, settings)]
         yield Finding(
             "other-redis", "warning",
-            f"No process uses the Redis that is checked here. They use {_format_by_redis(running)}.",
-            "Correct redis_url where you run this. If that is right, correct key_prefix. Until then, it cannot see what"
-            " is wrong in the deployment's Redis.",
+            f"No running process uses the Redis that was checked. The processes use {_format_by_redis(running)}.",
+            "Correct redis_url in the configuration of this command or dashboard. If redis_url is right, correct"
+            " key_prefix. Until then, problems in the deployment's Redis can't be detected from here.",
             link="#instances",
         )  # fmt: skip
 
@@ -43,7 +43,7 @@ def _format_by_redis(processes: Iterable[Instance]) -> str:
     names: dict[str, list[str]] = {}
     for each in sorted(processes, key=lambda each: (each.redis_standing != "current", each.name)):
         heartbeat = each.heartbeat
-        redis = heartbeat.redis_url or f"the Redis with the id {heartbeat.redis or '(unknown)'}"
+        redis = heartbeat.redis_url or f"the Redis with ID {heartbeat.redis or '(unknown)'}"
         current = " (current)" if each.redis_standing == "current" else ""
         names.setdefault(redis + current, []).append(each.name)
     return "; ".join(f"{redis}: {first_five(some)}" for redis, some in names.items())
@@ -65,35 +65,36 @@ def check_redis_move(sample: Sample, settings: Settings) -> Iterator[Finding]:
     left_behind = [each for each in running if each.redis_standing == "retired" and "worker" in each.role]
     has_worker_again = _redis_split_seconds([*current, *left_behind], sample.at) > _RETIRED_WORKER_GRACE_SECONDS
     if has_worker_again or split_seconds > _MAX_REDIS_MOVE_SECONDS:
-        left = "A Redis that the deployment has left has a worker again. " if has_worker_again else ""
+        left = "A worker is using a Redis that the deployment has moved away from. " if has_worker_again else ""
         yield Finding(
             "redis-split", "critical",
-            f"{left}For {format_duration(split_seconds)}, processes have used more than one Redis."
+            f"{left}Processes have been using more than one Redis for {format_duration(split_seconds)}:"
             f" {_format_by_redis(running)}.",
-            "Only the current one gets recorded events. Stop the processes with the wrong redis_url, or correct it. The"
-            " deployment then uses the Redis of the others, without a restart.",
+            "Only the current Redis receives recorded events. Stop the processes that have the wrong redis_url, or"
+            " correct it. The deployment then uses the remaining processes' Redis, without a restart.",
             link="#instances",
         )  # fmt: skip
         return
     for name in sorted(each.name for each in running if each.redis_standing == "retired"):
         yield Finding(
             f"redis-retired:{name}", "warning",
-            f"The process {name} uses a Redis that the deployment has moved away from.",
-            "It gets no recorded events, and its direct events do not reach the others. If its redis_url is wrong,"
-            " correct it. If it is right, stop the processes of the other Redis, and the deployment moves back. That"
-            " needs one process of a release after 1.0.0.",
+            f"Process {name} uses a Redis that the deployment has moved away from.",
+            "The process receives no recorded events, and its direct events don't reach the other processes. If its"
+            " redis_url is wrong, correct it. If it is right, stop the processes that use the other Redis, and the"
+            " deployment moves back. Moving back requires at least one process with a release newer than 1.0.0.",
             link="#instances",
         )  # fmt: skip
     if not any(each.redis_standing == "next" for each in running):
         return
-    names = first_five(sorted(each.name for each in current)) or "none"
+    names = sorted(each.name for each in current)
+    users = format_names(names, "process", "processes") if names else "no process"
     # If no process uses the old Redis anymore, the new processes take over at their next heartbeat.
     nobody_polls = bool(current) and not any("worker" in each.role for each in current)
-    warning = "The old Redis has no worker, so recorded events may wait. " if nobody_polls else ""
+    warning = "The old Redis has no worker, so recorded events may be delayed. " if nobody_polls else ""
     yield Finding(
         "redis-move", "warning" if nobody_polls else "notice",
-        f"A move to another Redis is under way. Processes that still use the old one: {names}.",
-        f"{warning}Stop the processes of the old Redis. The new one then takes over, and gets the recorded events from"
-        " the outbox. If you did not plan a move, correct redis_url of the other processes.",
+        f"A move to another Redis is in progress. The old Redis is being used by {users}.",
+        f"{warning}Stop the processes that use the old Redis. The new Redis then takes over, and receives the recorded"
+        " events from the outbox. If you didn't plan a move, correct redis_url in the other processes.",
         link="#instances",
     )  # fmt: skip

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.operations.diagnosis import Finding, is_silent
 from zzol_relay.operations.diagnosis.thresholds import CONSUMER_LAG_SECONDS
-from zzol_relay.operations.formatting import first_five, format_duration
+from zzol_relay.operations.formatting import format_duration, format_names, format_quantity
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -20,10 +20,10 @@ def check_held_by_replays(sample: Sample) -> Iterator[Finding]:
         channels = sorted(channel for consumer, channel in sample.held_by_replays if consumer == name)
         yield Finding(
             f"replaying:{name}", "warning",
-            f"Live events of the consumer {name} wait for a replay in their channel: {first_five(channels)}."
-            f" Replays that the consumer has left: {waiting.get(name, 0):,}.",
-            "Wait. The events go on by themselves when the replays of their channel are done, and lose no attempt. To"
-            " keep this wait short, replay fewer dead letters of one channel at a time.",
+            f"Live events for consumer {name} are waiting behind a replay in {format_names(channels, 'channel')}. The"
+            f" consumer has {format_quantity(waiting.get(name, 0), 'replay')} left.",
+            "No action is needed. The events are handled once their channel's replays finish, and waiting doesn't use"
+            " up attempts. To shorten the wait, replay fewer dead letters per channel at a time.",
         )  # fmt: skip
 
 
@@ -34,23 +34,29 @@ def check_replays(sample: Sample, settings: Settings) -> Iterator[Finding]:
     declared = {name for each in running for name in each.declares("consumers")}
     for name, count in sorted(sample.overview.backlog.consumer_replays.items()):
         age = sample.overview.replay_ages.get(name, 0.0)
-        problem = f"Replays that wait for the consumer {name}: {count:,}, the next one for {format_duration(age)}."
+        problem = (
+            f"Consumer {name} has {format_quantity(count, 'pending replay')}. The next replay has been waiting for"
+            f" {format_duration(age)}."
+        )
         # This command loses events, so keep it out of Finding.command, which scripts may run automatically.
-        discard = f"To drop them for good, run 'zzol-relay dead-letters discard --pending --all --consumer {name}'."
+        discard = (
+            "To discard the pending replays permanently, run 'zzol-relay dead-letters discard --pending --all"
+            f" --consumer {name}'."
+        )
         if name not in declared:
             yield Finding(
-                f"replays-stopped:{name}", "warning", f"{problem} No process runs this consumer.",
-                "Start your application, or a worker with it: 'zzol-relay worker MODULE:NAME'. It then handles them."
+                f"replays-stopped:{name}", "warning", f"{problem} No process is running this consumer.",
+                "Start your application, or run the consumer in a worker with 'zzol-relay worker MODULE:NAME'."
                 f" {discard}",
                 link="#instances",
             )  # fmt: skip
         elif any(pause.covers("consumer", name) for pause in sample.pauses):
-            advice = f"They go on when the pause ends. {discard}"
+            advice = f"Replays resume when the pause ends. {discard}"
             yield Finding(f"replays:{name}", "warning", problem, advice, link="pauses")
         elif age > CONSUMER_LAG_SECONDS:
             yield Finding(
                 f"replays:{name}", "warning", problem,
-                "If the number falls, wait: each process handles one replay at a time. If not, look at the consumer's"
-                f" retries and its log. {discard}",
+                "If the count is falling, wait: each process handles one replay at a time. Otherwise, check the"
+                f" consumer's retries and its log. {discard}",
                 link=f"retries?consumer={name}",
             )  # fmt: skip

@@ -40,8 +40,8 @@ def diagnose(sample: Sample, settings: Settings) -> list[Finding]:
     if sample.schema_fault is not None:
         return [
             Finding(
-                "schema", "critical", f"The relay's tables do not fit this release: {sample.schema_fault}.",
-                "Run 'zzol-relay migrate'. Until then, no event can be recorded or published.",
+                "schema", "critical", f"The relay's tables aren't compatible with this release: {sample.schema_fault}.",
+                "Run 'zzol-relay migrate'. Until then, no events can be recorded or published.",
             )
         ]  # fmt: skip
     settings = deployment_settings(sample, settings)

@@ -10,7 +10,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.failed_attempts import WAITS_FOR_RELEASE, Wait, WaitingEvent
 from zzol_relay.operations.diagnosis import Finding, running_or_all
 from zzol_relay.operations.diagnosis.thresholds import CONSUMER_LAG_SECONDS, MIN_REPORTED_FAILURES
-from zzol_relay.operations.formatting import format_duration
+from zzol_relay.operations.formatting import format_duration, format_names, format_quantity
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
 
 if TYPE_CHECKING:
@@ -19,32 +19,41 @@ if TYPE_CHECKING:
 
 def check_retries(sample: Sample) -> Iterator[Finding]:
     retrying = Counter(sample.overview.retrying if sample.overview is not None else {})
-    at_least = "at least " if retrying.total() >= MAX_RETRIES else ""
+    at_least = "At least " if retrying.total() >= MAX_RETRIES else ""
     # Events postponed with RetryLater haven't failed. check_retry_later_waits() reports them.
     retrying -= Counter(_retry_later_counts(sample))
     total = sum(retrying.values())
     if total:
+        events = format_quantity(total, "event has", "events have")
         yield Finding(
             "retries", "warning" if total >= MIN_REPORTED_FAILURES else "notice",
-            f"Events that have failed and will be tried again: {at_least}{total:,}"
-            f" ({', '.join(sorted(name or 'publishing' for name in retrying))}).",
+            f"{at_least}{events} failed in {_failure_sources(retrying)} and will be retried.",
             _retries_advice(retrying), link="retries",
         )  # fmt: skip
+
+
+def _failure_sources(names: Collection[str]) -> str:
+    """Describe where events have failed, as in "the outbox and consumer billing". An empty name is the outbox."""
+    sources = ["the outbox"] if "" in names else []
+    consumers = sorted(name for name in names if name)
+    if consumers:
+        sources.append(format_names(consumers, "consumer"))
+    return " and ".join(sources)
 
 
 def _retries_advice(names: Collection[str]) -> str:
     """Return advice for the consumers in ``names``, where an empty name stands for the outbox."""
     advice = (
-        "Read their errors. An outage, such as a webhook's backend that refuses every request, uses up no attempts"
-        " and needs no pause."
+        "Read the errors in the list of retries. An outage, such as a webhook backend that refuses every request,"
+        " doesn't use up attempts, so it needs no pause."
     )
     if any(names):
         advice += (
-            " If a consumer's error takes time to fix, pause only that consumer. All its events then wait, and do not"
-            " become dead letters. Clients and other consumers go on."
+            " If a consumer's error will take time to fix, pause only that consumer, so that its events wait instead"
+            " of becoming dead letters. Clients and other consumers aren't affected."
         )
     if "" in names:
-        advice += " If publishing fails, fix the cause, and replay the events that have become dead letters."
+        advice += " If publishing fails, fix the cause, and replay any events that have become dead letters."
     return advice
 
 
@@ -77,24 +86,24 @@ def check_retry_later_waits(sample: Sample, settings: Settings) -> Iterator[Find
     for name, events in waiting_by_consumer(sample, Wait.ASKED).items():
         longest = events[0]
         for_release = [each.reason.startswith(WAITS_FOR_RELEASE) for each in events]
-        why = f"because the handler of {name} has asked for it"
-        remedy = "Bring back what the handler waits for."
+        why = "because its handler asked to retry later"
+        remedy = "Restore whatever the handler is waiting for."
         if all(for_release):
-            why = f"for a newer release of the consumer {name}"
-            remedy = "Deploy a release that knows their types and versions."
+            why = "for a newer release"
+            remedy = "Deploy a release of the consumer that supports these event types and versions."
         elif any(for_release):
-            why = f"for a newer release, or {why}"
-            remedy = f"Deploy a release that knows all types and versions. {remedy}"
-        held = "the later events of their channels wait too"
+            why = f"for a newer release or {why}"
+            remedy = f"Deploy a release of the consumer that supports all event types and versions. {remedy}"
+        held = "later events in the same channel also wait"
         if not holds_live_events(sample, settings, name, events):
-            held = "the later replays of their channels wait too, but live events go on"
+            held = "later replays in the same channel also wait, but live events don't"
         elif any(each.is_replay for each in events) and not consumer_blocks(sample, settings, name):
-            held += ". A replay holds up only later replays"
+            held += ". A waiting replay holds up only later replays"
         yield Finding(
             f"waiting:{name}", "warning" if longest.seconds > CONSUMER_LAG_SECONDS else "notice",
-            f"Events that wait {why}: {counts[name]:,}, the oldest for"
-            f" {format_duration(longest.seconds)}: {longest.reason.rstrip('.')}.",
-            f"{remedy} The events then go on by themselves, and never become dead letters for waiting."
+            f"Consumer {name} has {format_quantity(counts[name], 'event')} waiting {why}. The longest wait so far is"
+            f" {format_duration(longest.seconds)} (reason: {longest.reason.rstrip('.')}).",
+            f"{remedy} The events are then handled automatically, and waiting never turns them into dead letters."
             f" Until then, {held}.",
             link=f"retries?consumer={name}",
         )  # fmt: skip
@@ -110,16 +119,17 @@ def repeatedly_interrupted(sample: Sample) -> dict[str, list[WaitingEvent]]:
 def check_interruptions(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for name, events in repeatedly_interrupted(sample).items():
         first = events[0]
-        held = "" if holds_live_events(sample, settings, name, events) else "the later replays of "
-        cause = f"This event is the cause, and holds up {held}{first.channel}."
+        held = "" if holds_live_events(sample, settings, name, events) else "later replays in "
+        cause = f"This event is the cause, and is holding up {held}channel {first.channel}."
         if len(events) > 1:
-            cause = f"Events that do this, and hold up {held}their channels: {len(events):,}."
+            cause = f"In total, {len(events):,} events have this problem and are holding up {held}their channels."
         yield Finding(
             f"interrupted:{name}", "warning",
-            f"The database answers, but the consumer {name} has lost its transaction {first.tries} times on event"
-            f" {first.event_id}: {first.reason.rstrip('.')}. {cause}",
-            "Its handler may outlast wait_timeout, or send more than max_allowed_packet. Fix that, or discard the"
-            " event: it never becomes a dead letter by itself. If all events do this, look at the database.",
+            f"Consumer {name} has lost its transaction {first.tries} times on event {first.event_id}, although the"
+            f" database is available: {first.reason.rstrip('.')}. {cause}",
+            "The handler may be running for longer than wait_timeout, or sending more than max_allowed_packet. Fix the"
+            " handler or discard the event, which will never become a dead letter on its own. If this happens to every"
+            " event, check the database.",
             link=f"retries?consumer={name}",
         )  # fmt: skip
 

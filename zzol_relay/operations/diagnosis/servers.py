@@ -40,26 +40,27 @@ def check_servers(sample: Sample) -> Iterator[Finding]:
     if redis is not None and redis.policy not in ("", "noeviction"):
         yield Finding(
             "eviction", "warning", f"Redis may delete keys when its memory is full (maxmemory-policy {redis.policy}).",
-            "Set maxmemory-policy to noeviction. Otherwise events can get lost, doubled or out of order.",
+            "Set maxmemory-policy to noeviction. Otherwise, events can be lost, duplicated or reordered.",
         )  # fmt: skip
     if redis is not None and redis.limit and redis.memory > _MEMORY_WARNING_RATIO * redis.limit:
         yield Finding(
-            "memory", "warning", f"Redis uses {redis.memory / redis.limit:.0%} of its maxmemory.",
-            "Give Redis more memory, or shorten the retention of your streams. When its memory is full, Redis refuses"
-            " writes, and events wait in the outbox.",
+            "memory", "warning", f"Redis is using {redis.memory / redis.limit:.0%} of its memory limit (maxmemory).",
+            "Give Redis more memory, or shorten your streams' retention periods. When its memory is full, Redis"
+            " refuses writes and recorded events wait in the outbox.",
         )  # fmt: skip
 
 
 def check_client_limit(sample: Sample, settings: Settings) -> Iterator[Finding]:
     running = [each for each in sample.instances if not is_silent(each, settings)]
     if sample.redis_error is not None and is_client_limit(sample.redis_error):
-        problem = f"Redis does not answer: {sample.redis_error.rstrip('.')}."
+        problem = f"Redis is unavailable: {sample.redis_error.rstrip('.')}."
         yield Finding("redis", "critical", problem, connection_advice(running))
     redis = sample.redis
     if redis is not None and redis.max_clients and redis.clients > _CLIENTS_WARNING_RATIO * redis.max_clients:
         yield Finding(
             "maxclients", "warning",
-            f"Redis has {redis.clients:,} connections, and refuses new ones at maxclients {redis.max_clients:,}.",
+            f"Redis has {redis.clients:,} connections, and will refuse new ones at its limit of {redis.max_clients:,}"
+            " (maxclients).",
             connection_advice(running),
         )  # fmt: skip
 
@@ -74,30 +75,30 @@ def check_procedures(sample: Sample) -> Iterator[Finding]:
 def _database_finding(error: str) -> Finding:
     if error.endswith(_DATABASE_LOGIN_ERRORS):
         return Finding(
-            "database", "critical", f"The database refuses the login: {error}.",
-            "Check the user and password in database_url or your engine, and that the account is unlocked and may use"
-            " this database from this host. Restart the processes whose settings you change. Committed events are"
-            " safe.",
+            "database", "critical", f"The database refused the login: {error}.",
+            "Check the user and password in database_url or your engine. Make sure that the account is unlocked and"
+            " may use this database from this host. Restart any process whose settings you change. Committed events"
+            " are safe.",
         )  # fmt: skip
     return Finding(
-        "database", "critical", f"The database does not answer: {error}.",
-        "Bring MySQL back. Until then, your application cannot commit either. Committed events are safe, and the"
-        " relay continues without a restart.",
+        "database", "critical", f"The database is unavailable: {error}.",
+        "Bring the database back online. Until then, your application can't commit either. Committed events are safe,"
+        " and the relay resumes without a restart.",
     )  # fmt: skip
 
 
 def _redis_finding(error: str) -> Finding:
     if any(mark in error for mark in _REDIS_LOGIN_ERRORS):
         return Finding(
-            "redis", "critical", f"Redis refuses the login: {error}.",
-            "Check the user and password in redis_url, and that the user is enabled in Redis. Restart the processes"
-            " whose settings you change. While a process cannot log in, its recorded events wait in the outbox and its"
+            "redis", "critical", f"Redis refused the login: {error}.",
+            "Check the user and password in redis_url, and that the user is enabled in Redis. Restart any process"
+            " whose settings you change. While a process can't log in, its recorded events wait in the outbox and its"
             " direct events are refused.",
         )  # fmt: skip
     return Finding(
-        "redis", "critical", f"Redis does not answer: {error}.",
-        "Bring Redis back. Do not restart anything else. Events wait in the outbox and are then sent in order; none"
-        " is lost. Until then, direct events are refused.",
+        "redis", "critical", f"Redis is unavailable: {error}.",
+        "Bring Redis back online. Nothing else needs a restart. Recorded events wait safely in the outbox, and are"
+        " published in order when Redis returns. Until then, direct events are refused.",
     )  # fmt: skip
 
 

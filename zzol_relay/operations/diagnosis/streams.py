@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.operations.diagnosis import Finding, is_silent
 from zzol_relay.operations.diagnosis.processes import outdated_workers
-from zzol_relay.operations.formatting import first_five, format_duration
+from zzol_relay.operations.formatting import first_five, format_duration, format_names, format_quantity
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -20,27 +20,27 @@ def check_streams(sample: Sample) -> Iterator[Finding]:
     for stream in shards:
         if stream.unknown_format:
             yield Finding(
-                f"format:{stream.key}", "critical", f"A later release has written to a shard: {stream.unknown_format}.",
-                "Upgrade all processes, and do not delete the key. Processes of this release leave the shard alone, and"
-                " its events wait. The other shards go on.",
+                f"format:{stream.key}", "critical", f"A newer release has written to a shard: {stream.unknown_format}.",
+                "Upgrade all processes, and don't delete the key. Processes that run this release leave the shard"
+                " untouched, so its events wait. Other shards aren't affected.",
                 link="#streams",
             )  # fmt: skip
         if stream.fault:
             yield Finding(
-                f"shard:{stream.key}", "critical", f"A shard cannot take events: the key {stream.fault}.",
-                "Stop the program that wrote this key, and rename or delete the key. The events of this shard wait"
-                " until then. The other shards go on.",
+                f"shard:{stream.key}", "critical", f"A shard can't accept events because the Redis key {stream.fault}.",
+                "Stop the program that wrote this key, then rename or delete the key. Until then, the shard's events"
+                " wait. Other shards aren't affected.",
                 link="#streams",
             )  # fmt: skip
-    others = [f"{each.database}, streams {', '.join(sorted(each.streams))}" for each in sample.neighbours]
+    others = [f"{each.database} ({format_names(sorted(each.streams), 'stream')})" for each in sample.neighbours]
     if others:
         yield Finding(
             "shared-streams", "warning",
             "Another deployment has used the same streams in this Redis in the last hour:"
             f" {first_five(others, '; ')}.",
-            "Each gets the events of the other. Give each deployment its own key_prefix or its own Redis. If you"
-            " record with SQL, a new key_prefix also needs 'zzol-relay sql-api install --change'. If they are"
-            " services that share streams on purpose, give each its own name in the setting source.",
+            "The deployments receive each other's events. Give each one its own key_prefix or its own Redis. If you"
+            " record events with SQL, run 'zzol-relay sql-api install --change' after changing key_prefix. If these"
+            " are services that share streams on purpose, give each one a different name in the source setting.",
         )  # fmt: skip
     for conflict in sample.conflicts:
         yield Finding("shared-streams", "warning", conflict.problem, conflict.advice)
@@ -49,21 +49,21 @@ def check_streams(sample: Sample) -> Iterator[Finding]:
 def check_pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for pause in sample.pauses:
         age = max(0.0, sample.at - pause.since.replace(tzinfo=UTC).timestamp())
-        refused = "" if pause.kind == "consumer" else "Direct events are refused. "
-        ending = "Resume it when the reason is gone."
+        refused = "" if pause.kind == "consumer" else "Direct events are refused during the pause. "
+        ending = "When the pause is no longer needed, lift it with the command below."
         if pause.kind == "reshard":
-            ending = "The change lifts this pause when it is done. If it was interrupted, run the command below."
+            ending = "The pause ends when resharding finishes. If resharding was interrupted, run the command below."
         yield Finding(
             f"paused:{pause.name or pause.kind}", "warning",
-            f"{pause}. Events have been waiting for up to {format_duration(age)}.", f"{refused}{ending}",
+            f"{pause}. The pause began {format_duration(age)} ago.", f"{refused}{ending}",
             link="pauses", command=pause.resume_command,
         )  # fmt: skip
     running = [each for each in sample.instances if not is_silent(each, settings)]
     ignoring = [each.name for each in running if not each.heartbeat.respects_pauses]
     if sample.pauses and ignoring:
         yield Finding(
-            "pause-ignored", "critical", f"Some processes ignore pauses: {first_five(ignoring)}.",
-            "They run release 0.1. Upgrade them, or stop them.", link="#instances",
+            "pause-ignored", "critical", f"Pauses are ignored by {format_names(ignoring, 'process', 'processes')}.",
+            "Release 0.1 doesn't support pauses. Upgrade or stop every process that runs it.", link="#instances",
         )  # fmt: skip
 
 
@@ -78,13 +78,15 @@ def check_layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for stream, (name, declared, used) in sorted(differing.items()):
         yield Finding(
             f"shards:{stream}", "notice",
-            f"The process {name} declares shards={declared} for the stream {stream}, and uses the deployment's {used}.",
-            "Nothing is wrong. To keep the deployment's number, declare it. To change it, run the command below.",
+            f"Process {name} declares shards={declared} for stream {stream}, but uses the deployment's shard count of"
+            f" {used}.",
+            "This is harmless. To keep the deployment's shard count, update the declaration. To switch to the declared"
+            " count, run the command below.",
             link="#streams", command=f"zzol-relay reshard {stream} {declared}",
         )  # fmt: skip
     present = {stream: shards for each in running for stream, shards in each.heartbeat.layouts.items()}
     mismatched = [
-        f"{each.name} ({stream})"
+        f"{each.name} (stream {stream})"
         for each in running
         for stream, declared in each.heartbeat.declared.streams.items()
         if not each.heartbeat.follows_layouts and present.get(stream, declared) != declared
@@ -92,9 +94,9 @@ def check_layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if mismatched:
         yield Finding(
             "shards-ignored", "critical",
-            f"Some processes use another number of shards than the deployment: {first_five(mismatched)}.",
-            "They run an earlier release, so their readers miss events, and their events get out of order. Stop them,"
-            " or upgrade them.",
+            f"The wrong shard count is in use in {format_names(mismatched, 'process', 'processes')}.",
+            "Older releases don't follow the deployment's shard count, so they miss events when reading and publish"
+            " events out of order. Upgrade or stop each of these processes.",
             link="#instances",
         )  # fmt: skip
     kept = sorted(name for name, seconds in sample.keeps.items() if seconds > settings.retention)
@@ -102,10 +104,10 @@ def check_layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if kept and earlier:
         yield Finding(
             "keep-ignored", "warning",
-            f"Some workers ignore keep of the streams {first_five(kept)}: {first_five(earlier)}.",
-            "They run an earlier release. Upgrade or stop them before the next cleanup. Otherwise it deletes events"
-            " that are older than the setting retention, and clients that have missed these must load their state"
-            " again.",
+            f"The keep option of {format_names(kept, 'stream')} is ignored by {format_names(earlier, 'worker')}.",
+            "Older releases don't support keep. Upgrade or stop each of these workers before the next cleanup."
+            " Otherwise, the cleanup deletes events that are older than the retention setting, and clients that missed"
+            " those events must reload their state.",
             link="#instances",
         )  # fmt: skip
 
@@ -115,19 +117,19 @@ def check_projections(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for name in sorted({name for each in running for name in each.heartbeat.misfits}):
         reports = (each.heartbeat.misfits[name] for each in running if name in each.heartbeat.misfits)
         worst = max(reports, key=lambda report: (report.set_aside, report.refused))
-        example = f"One is {worst.key!r}: {worst.error}."
+        example = f"The error for {worst.key!r} is: {worst.error}."
         if worst.set_aside:
             yield Finding(
                 f"projection:{name}", "critical",
-                f"Saved states that the projection {name} cannot read: {worst.set_aside}. {example}",
-                "Their channels ignore all events. Change the type of the state so that they fit, or repair or delete"
-                " them in Redis, as docs/guides/projections.md shows.",
+                f"Projection {name} can't read {format_quantity(worst.set_aside, 'saved state')}. {example}",
+                "The projection ignores a channel's events while its state is unreadable. Change the state's type to"
+                " accept the saved data, or repair or delete the state in Redis. See docs/guides/projections.md.",
             )  # fmt: skip
         else:
             yield Finding(
                 f"projection:{name}", "warning",
-                f"Events that the projection {name} refused, because the new state did not fit its type:"
-                f" {worst.refused}. {example}",
-                "They changed nothing. Let apply check or convert their data. This notice ends an hour after the last"
-                " one.",
+                f"Projection {name} refused {format_quantity(worst.refused, 'event')} because the resulting state"
+                f" didn't match its type. {example}",
+                "A refused event leaves the state unchanged. Validate or convert the event's data in your apply"
+                " function. This warning clears an hour after the last refused event.",
             )  # fmt: skip

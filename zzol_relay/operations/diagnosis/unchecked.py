@@ -20,13 +20,17 @@ def unchecked_in_redis(sample: Sample) -> Iterator[Finding]:
     checks = (
         ("shared-streams", "whether another deployment uses the same streams", sample.neighbours_error),
         ("other-redis", "whether the processes use this Redis", sample.identity_error),
-        ("memory", "the memory and the connections of Redis", "this user may not run INFO" if is_info_denied else None),
+        (
+            "memory",
+            "Redis memory and connection usage",
+            "this user isn't allowed to run INFO" if is_info_denied else None,
+        ),
     )
     for name, subject, error in checks:
         if error is not None:
             yield Finding(
-                f"unchecked:{name}", "warning", f"Not checked: {subject} ({error.rstrip('.')}).",
-                "Try again. If this stays, compare this user's privileges with docs/reference/grants.md.",
+                f"unchecked:{name}", "warning", f"Couldn't check {subject}: {error.rstrip('.')}.",
+                "Try again. If the problem persists, compare this user's privileges with docs/reference/grants.md.",
             )  # fmt: skip
 
 
@@ -37,22 +41,24 @@ def unchecked_in_database(sample: Sample, settings: Settings) -> Iterator[Findin
     if overview.is_blocked_partial and outbox_blocks(sample, settings):
         yield Finding(
             "unchecked:blocked", "warning",
-            f"Not checked: whether the outbox's dead letters after the first {MAX_BLOCK_CHECKS} block their channels.",
-            "Assume that they do. Replay or discard them.", link="dead-letters",
+            f"Only the first {MAX_BLOCK_CHECKS} dead letters in the outbox were checked for blocked channels.",
+            "Assume that the other dead letters block their channels, and replay or discard them.", link="dead-letters",
         )  # fmt: skip
     if len(sample.instances) >= MAX_INSTANCES and not any(is_silent(each, settings) for each in sample.instances):
         yield Finding(
-            "unchecked:processes", "warning", f"Not checked: the processes after the first {MAX_INSTANCES:,}.",
-            "Watch the metrics and the health probes of each process.", link="#instances",
+            "unchecked:processes", "warning", f"Only the first {MAX_INSTANCES:,} processes were checked.",
+            "Use each process's metrics and health probes to monitor the others.", link="#instances",
         )  # fmt: skip
-    left_out = []
+    limits = []
     if sum(overview.retrying.values()) >= MAX_RETRIES:
-        left_out.append(f"the retries after the first {MAX_RETRIES:,}")
+        limits.append(f"Only the first {MAX_RETRIES:,} retries were counted.")
     if len(overview.waiting) >= MAX_WAITING:
-        left_out.append(f"the reasons and ages of waiting events after the first {MAX_WAITING:,}")
-    if left_out:
+        limits.append(
+            f"Only the first {MAX_WAITING:,} waiting events were checked for why and how long they have been waiting."
+        )
+    if limits:
         yield Finding(
-            "unchecked:retries", "warning", f"Not checked: {', and '.join(left_out)}.",
-            "More consumers may be affected. Look at each with 'zzol-relay retries list --consumer NAME'.",
+            "unchecked:retries", "warning", " ".join(limits),
+            "More consumers may be affected. Check each one with 'zzol-relay retries list --consumer NAME'.",
             link="retries",
         )  # fmt: skip
