@@ -184,7 +184,7 @@ def test_trimmed_entries_come_from_the_outbox(engine, make_relay, effects, start
 
     restore()
     # The consumer notices before a worker does.
-    wait_until(lambda: "the database has lost work of this consumer" in caplog.text)
+    wait_until(lambda: "the database has lost commits made by this consumer" in caplog.text)
     make_relay(engine, [ORDERS])
     wait_until(lambda: redis_client.hget(f"{KEY}:shard", "setback"))
     sell(shop, engine, 4)

@@ -25,4 +25,4 @@ def test_a_row_with_sequence_number_zero_becomes_a_dead_letter_once_and_its_chan
     assert "sequence is 0" in outbox_rows(engine)[lost - 1].last_error
     assert [entry.sequence for entry in entries(redis_client)] == [n for n in (1, 2, 3) if n != lost]
     assert facts.of(DataLossDetected) == []
-    assert "went back" not in caplog.text
+    assert "the database is behind Redis" not in caplog.text

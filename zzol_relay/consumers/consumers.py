@@ -344,7 +344,10 @@ class Consumers(Part):
                 for key in runner.keys:
                     self._observe(ConsumerBehind(consumer.name, key, lag=0, pending=0, oldest_age=0.0))
                 log_fields = {"consumer": consumer.name, "shards": self._shards(consumer)}
-                _log.info("the stream has another number of shards; reading them", extra=log_fields)
+                _log.info(
+                    "the stream's number of shards has changed; restarting the consumer on the new shards",
+                    extra=log_fields,
+                )
                 # Start from the beginning, because a new shard may already contain events.
                 self._start_runner(dataclasses.replace(consumer, start="begin"), engine)
 

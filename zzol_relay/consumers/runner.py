@@ -361,7 +361,10 @@ class ConsumerRunner:
             await self._store_deliveries(Group.refund, [one for result in results for one in result.refunded])
         except Exception:
             # Don't raise: the results are already committed, and the caller must still release all their lanes.
-            _log.exception("could not take back a delivery", extra={"consumer": self.name})
+            _log.exception(
+                "could not decrease the delivery count of waiting entries, so a restart may cost them an attempt",
+                extra={"consumer": self.name},
+            )
 
     async def _store_deliveries(
         self, store: Callable[[Group, list[Received]], Awaitable[None]], entries: Sequence[Received]
@@ -370,7 +373,10 @@ class ConsumerRunner:
             try:
                 await store(self._groups[key], [one for one in entries if one.key == key])
             except (BrokerError, GroupGone) as error:
-                _log.info("could not count a delivery", extra={"consumer": self.name, "error": repr(error)})
+                _log.info(
+                    "could not update the delivery count of entries in Redis",
+                    extra={"consumer": self.name, "error": repr(error)},
+                )
 
     def _finish(self, result: LaneResult) -> None:
         """Acknowledge and report the handled entries, and release the lane."""

@@ -196,7 +196,10 @@ class Bookmark:
             self._uncommitted.clear()
         count = await self._group.deliver_again(start)
         log_fields = {"consumer": self._consumer.name, "stream_key": self._group.key, "entries": count}
-        _log.warning("the database has lost work of this consumer; it reads these entries again", extra=log_fields)
+        _log.warning(
+            "the database has lost commits made by this consumer; the consumer rereads the affected entries",
+            extra=log_fields,
+        )
 
     async def _distrust_acknowledgements(self) -> None:
         """Redeliver from the committed offset, because an older copy of Redis may have acks for lost commits.

@@ -73,7 +73,10 @@ class UnfinishedReplays:
         try:
             await self._group.end_replay(_marker_name(dead), self._token)
         except Exception as error:
-            _log.info("could not note the end of a replay", extra={"consumer": dead.consumer, "error": repr(error)})
+            _log.info(
+                "could not record the end of a dead letter's replay in Redis",
+                extra={"consumer": dead.consumer, "error": repr(error)},
+            )
 
     async def _begin(self, dead: Replay) -> int:
         ended = [_marker_name(each) for each in self._committed]
@@ -81,7 +84,10 @@ class UnfinishedReplays:
         try:
             return await self._group.begin_replay(_marker_name(dead), self._token, ended)
         except Exception as error:
-            _log.info("could not count a replay", extra={"consumer": dead.consumer, "error": repr(error)})
+            _log.info(
+                "could not record the start of a dead letter's replay in Redis; the replay continues",
+                extra={"consumer": dead.consumer, "error": repr(error)},
+            )
             return 0
 
 

@@ -52,13 +52,13 @@ _BEFORE_MARKING_MS = 5000
 """How far before the watermark to scan for entries whose rows survived but lost their later update to PUBLISHED."""
 _WAITS = {
     Step.WAIT_FOR_REPLACED: (
-        "this database lacks commits of {server}, where a worker still runs. Events with a sequence that was used there"
-        " wait. Stop all writes to the server that is not the primary"
+        "this database lacks commits that were made on {server}, where a worker is still running. Events that reuse a"
+        " sequence number from that server wait in the outbox. Stop all writes to the server that is not the primary"
     ),
     Step.WAIT_FOR_ORIGINAL: (
-        "this database is an older copy of {tables} on {server}, and uses the same Redis. Events with a sequence that"
-        " was used there wait. If it replaces that database, run 'zzol-relay database-restored', or wait 30 minutes."
-        " If not, give it another key_prefix"
+        "this database is an older copy of {tables} on {server}, and uses the same Redis. Events that reuse a"
+        " sequence number from the original wait in the outbox. If this database replaces the original, run"
+        " 'zzol-relay database-restored', or wait 30 minutes. Otherwise, give it another key_prefix"
     ),
 }
 
@@ -254,7 +254,8 @@ class SetbackDetector:
             return
         elif self._step is Step.SPLIT_OFF:
             _log.warning(
-                "this database is a copy of one that runs, and uses the same Redis; give it another key_prefix"
+                "this database is a copy of another database that is still in use, and both use the same Redis; give"
+                " the copy another key_prefix"
             )
             self.stand_by()
             self._advance_timeline(round_, known)
@@ -311,7 +312,7 @@ class SetbackDetector:
             ]
             other = known.original or max(former, key=lambda counter: counter.at)
             self.problem = _WAITS[self._step].format(server=other.identity.server, tables=f"{other.identity.tables}*")
-            _log.error("the database may have gone back", extra={"reason": self.problem})
+            _log.error("the database may have lost commits; recovery is waiting", extra={"reason": self.problem})
         return True
 
     def _shards_to_scan(self, round_: _Round, known: KnownDatabases) -> list[ShardRange]:
@@ -443,7 +444,10 @@ class SetbackDetector:
         opened = {shard.key: at for shard in shards if logical_stream(shard.key) in evidence.streams}
         self._shards.open(opened, origin)
         notified = ",".join(sorted({logical_stream(key) for key in evidence.affected}))
-        _log.warning("the database went back; events go on", extra={"undone_events": undone, "streams_told": notified})
+        _log.warning(
+            "the database is behind Redis (lost commits or reset sequence numbers); publishing continues",
+            extra={"undone_events": undone, "streams_told": notified},
+        )
         self._on_setback()
 
     def _advance_timeline(self, round_: _Round, known: KnownDatabases) -> None:

@@ -30,7 +30,11 @@ def false_duplicates(duplicates: Sequence[Duplicate], store: UndoneStore, shards
     try:
         listed = store.listed([row.event_id for row, _ in duplicates])
     except (SQLAlchemyError, SchemaError) as error:
-        log_failure(_log, "could not read the list of undone events; repeated events wait", error)
+        log_failure(
+            _log,
+            "could not read the list of undone events; events that Redis reported as duplicates wait in the outbox",
+            error,
+        )
         return duplicates
     found = [each for each in duplicates if each.entry_id in listed[each.row.event_id.bytes]]
     # If Redis is unavailable, the next attempt finds them again.

@@ -49,7 +49,7 @@ class Gaps:
             # been deleted or haven't been sent yet.
             shards = LayoutStore(self._database).shards() if any(gap.published for gap in gaps) else {}
         except (SQLAlchemyError, SchemaError) as error:
-            log_failure(_log, "could not read the events before a gap; later ones wait", error)
+            log_failure(_log, "could not look up a sequence gap in the outbox; the events after the gap wait", error)
             return []
         gaps = [gap for gap in gaps if not gap.unsent]
         if self._settings.restore == "manual":

@@ -205,7 +205,7 @@ class Repair:
         for some in batched(former, MAX_ENTRIES_PER_CALL):
             found = self._verifier.look_up({key: ("", [entry for _, entry in some])}).get(key)
             if found is None:
-                raise BrokerUnavailableError(f"Redis does not say which entries {key} has")
+                raise BrokerUnavailableError(f"cannot look up entries of {key} in Redis")
             had |= {id_ for (id_, _), state in zip(some, found.states, strict=True) if state is not EntryState.ABSENT}
         return had
 

@@ -215,7 +215,10 @@ class CurrentRedis:
             return
         self._announced = self.role
         if self.role is RedisRole.NEXT:
-            _log.warning("other processes use another Redis; they publish the recorded events until they have stopped")
+            _log.warning(
+                "the deployment still uses another Redis; this process publishes no recorded events until the"
+                " processes that use that Redis have stopped"
+            )
         elif self.role is RedisRole.RETIRED:
             _log.error(
                 "the deployment has moved away from this Redis, so this process publishes no recorded events",

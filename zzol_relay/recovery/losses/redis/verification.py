@@ -160,7 +160,7 @@ class Verifier:
             arguments = (str(round(sequence_ttl * 1000)), str(last_setback))
             values = self._execute({stream_key: (*script, *arguments)}).get(stream_key)
             if values is None:
-                raise BrokerUnavailableError(f"Redis does not say what it remembers of {stream_key}")
+                raise BrokerUnavailableError(f"cannot read the deduplication keys of {stream_key} from Redis")
             setback = int(values[0] or 0)
             for seen, last in zip(values[1::2], values[2::2], strict=True):
                 found.append(DedupState(entry_id=seen, last_sequence=int(last or 0), setback=setback))
