@@ -116,5 +116,8 @@ def _upgrade(database: Engine | AsyncEngine | Connection | str, settings: Settin
 
         with suppress(ConfigurationError):
             for line in check_old_shards(settings):
-                _log.warning("676a3a6 has left shards in Redis", extra={"found": line.found, "fix": line.fix})
+                _log.warning(
+                    "Redis still has shards from the pre-release version 676a3a6, and nothing reads them",
+                    extra={"found": line.found, "fix": line.fix},
+                )
     return applied

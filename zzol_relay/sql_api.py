@@ -62,9 +62,13 @@ def install(
     streams = _with_deployed_shards(engine, settings, declared.values(), LayoutStore.resharded)
     for stream in streams:
         if (shards := declared[stream.name].shards) != stream.shards:
-            fix = f"name {stream.shards} shards, or run 'zzol-relay reshard {stream.name} {shards}'"
+            fix = f"set the number of shards to {stream.shards}, or run 'zzol-relay reshard {stream.name} {shards}'"
             about = {"stream": stream.name, "shards": stream.shards, "declared": shards, "fix": fix}
-            _log.warning("the procedures keep the deployment's number of shards", extra=about)
+            _log.warning(
+                "a stream is declared with a different number of shards than the deployment uses; the procedures keep"
+                " the deployment's number of shards",
+                extra=about,
+            )
     wanted = {stream.name: _row(stream, settings) for stream in streams}
     with _procedures(engine, settings, lock=True) as procedures:
         known = procedures.streams()

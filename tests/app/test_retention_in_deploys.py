@@ -134,7 +134,7 @@ def test_after_a_restore_the_application_has_ten_minutes_to_start(start, wait, e
     wait(100)
     heartbeat(serve)
     assert trimmed_after(redis_client) == "600000"
-    assert caplog.text.count("longer retention than the database") == 1
+    assert caplog.text.count("longer in Redis than in the database") == 1
 
 
 @pytest.mark.extended

@@ -65,7 +65,7 @@ def test_a_database_that_hangs_does_not_hold_up_the_stop(engine, make_relay, dat
             relay.stop()
     finally:
         database_server.resume()
-    assert "could not sign off from relay_instance in time" in caplog.text
+    assert "could not deregister this process from the database in time" in caplog.text
 
 
 @pytest.mark.extended

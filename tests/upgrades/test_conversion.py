@@ -242,7 +242,7 @@ def test_everything_opens_and_goes_on(old_engine, settings, stored, make_relay, 
     answer = cli(old_engine, settings, "migrate")
     assert answer.code == 0, answer.err
     assert answer.out.startswith("applied conversion of 676a3a6, 0001, 0002")
-    for line in ("no process of 676a3a6 has", "stream room: 19 of 19 entries", "shop_outbox_event: 27 of 27 rows"):
+    for line in ("no pre-release process is", "stream room: 19 of 19 entries", "shop_outbox_event: 27 of 27 rows"):
         assert line in answer.err
     assert "stream tap has the aggregate types room. If a hub" in answer.err
     assert ("ZZOL_OLD_ROOMS=log=line" in answer.err, "ZZOL_OLD_ROOMS=room" in answer.err) == (True, False)
@@ -437,7 +437,7 @@ def test_the_conversion_waits_until_old_processes_have_stopped(old_engine, setti
     with Child(PEER, "run", env={**env, "ZZOL_HEARTBEAT_INTERVAL": "0.1", "PYTHONPATH": str(stored.code)}) as old:
         old.wait_for_line("ready", 30)
         wait_until(lambda: rows(old_engine, "SELECT name FROM shop_relay_instance"))
-        with pytest.raises(SchemaError, match=r"while its processes run.*old-web-1\. Stop"):
+        with pytest.raises(SchemaError, match=r"while the pre-release.* is running.*old-web-1\. Stop"):
             migrate(old_engine, redis_url=settings.redis_url, **NAMES)
         assert rows(old_engine, "SELECT version_num FROM shop_alembic_version") == [("0002",)]
         old.kill()
@@ -482,7 +482,7 @@ def test_the_conversion_stops_if_another_process_takes_its_lock(old_sqlite, sett
     with monkeypatch.context() as patch:
         patch.setattr(redis_link, "_RENEW_AFTER_SECONDS", 0)
         patch.setattr(redis_link.RedisLink, "refuse_if_full", lambda _: redis_client.set("shop:conversion", "x", px=50))
-        with pytest.raises(BrokerUnavailableError, match="lost its turn"):
+        with pytest.raises(BrokerUnavailableError, match="lock in Redis has expired"):
             migrate(old_sqlite, settings=settings)
     migrate(old_sqlite, settings=settings)
     assert len(events_in(settings.redis_url, "log", 1)) == 3
@@ -550,7 +550,7 @@ def test_commands_and_relays_say_what_to_do(half_converted, old_engine, settings
         monkeypatch.setattr(tables.TableConversion, "switch", lambda self: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             migrate(old_engine, settings=settings)
-    advice = "those of 676a3a6, or their conversion has not ended; stop all processes"
+    advice = "pre-release version 676a3a6, or their conversion has not finished; stop all processes"
     answer = cli(old_engine, settings, "migrate", "--check")
     assert (answer.code, answer.out[:29]) == (4, "pending conversion of 676a3a6")
     for name, code in (("check", 1), ("status", 4), ("worker", 4)):

@@ -87,7 +87,11 @@ class Declarations:
             if name in self._store.resharded() or any(view.last_id != "0-0" for view in shards.inspect(keys).values()):
                 return
             if not self._store.has_sent(keys) and self._store.set_shard_count(name, old, new):
-                _log.warning("a stream without events has new shards", extra={"stream": name, "shards": new})
+                _log.warning(
+                    "changed a stream's number of shards as declared; the stream has never had an event, so it needs"
+                    " no resharding",
+                    extra={"stream": name, "shards": new},
+                )
                 for key in keys:
                     shards.fence(key)
                 self._shards.cache_count(name, new)

@@ -112,7 +112,8 @@ class ShardCounts:
                 Fences(self._redis).fence(key)
             self._cache.reconcile({name: cached.shards}, notified_until=cached.wrong_until)
             _log.warning(
-                "a process without the database may have sent direct events to wrong shards; their readers are told",
+                "a process without database access may have sent direct events to the wrong shards; the stream's"
+                " readers are notified that they may have missed events",
                 extra={"stream": name, "fix": f"declare shards={cached.shards} in every process"},
             )
 

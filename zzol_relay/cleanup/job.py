@@ -161,7 +161,8 @@ class Cleanup(Part):
         for name, seconds in overrides.items():
             if seconds < getattr(effective, name):
                 _log.warning(
-                    "this cleanup deletes rows that the deployment wants to keep, because it has a shorter retention",
+                    "this cleanup deletes rows that the deployment wants to keep, because this process sets a shorter"
+                    " retention period",
                     extra={"setting": name, "seconds": seconds, "deployment": getattr(effective, name)},
                 )
         return msgspec.structs.replace(effective, **overrides)

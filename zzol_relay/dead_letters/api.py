@@ -109,7 +109,9 @@ class DeadLetters(FailedEvents[Letter, Id]):
         """Return the dead letter with this ID. Raises ``DeadLetterError`` if there is none."""
         letter = self.store.find([id], payloads=True).get(id)
         if letter is None:
-            raise DeadLetterError(f"{id} does not exist; settled rows are deleted after the retention")
+            raise DeadLetterError(
+                f"{id} does not exist; replayed or discarded dead letters are deleted after the retention period"
+            )
         status = getattr(letter, "status", "")
         if status != "DEAD_LETTER":
             raise DeadLetterError(f"{id} is {status}, not a dead letter")

@@ -148,7 +148,8 @@ def _note_use(loop: _Loop, *, is_async: bool) -> None:
     if loop.has_async_use and loop.has_blocking_use and not loop.has_warned:
         loop.has_warned = True
         _log.warning(
-            "a Session and an AsyncSession record on one event loop. If they meet in a channel, the Session's"
-            " transaction fails. Use only AsyncSession on the loop, or run the Session with asyncio.to_thread."
-            " With TLS to the database, uvloop must be 0.23 or later, or the loop can freeze instead"
+            "a Session and an AsyncSession record on one event loop. If the Session needs a channel that the"
+            " AsyncSession has locked, the Session's transaction fails. Use only AsyncSession on the loop, or run the"
+            " Session with asyncio.to_thread. With TLS to the database, uvloop must be 0.23 or later, or the loop can"
+            " freeze instead"
         )

@@ -82,8 +82,8 @@ class RoutingCheck:
         if any(each.written & ANY_DATA for each in others) and ours.connection.engine not in _warned:
             _warned.add(ours.connection.engine)
             _log.warning(
-                "a Session has written on several connections; its events are saved together only with the data on"
-                " that of the outbox",
+                "a Session has written on several connections; its events are committed atomically only with the data"
+                " on the outbox's connection",
                 extra={"outbox": _address(ours)},
             )
 

@@ -45,4 +45,7 @@ def rewind(claims: ClaimStore, observe: Observer, *, clock_went_back: bool) -> N
         total += count
         observe(LoopSucceeded("recovery", 0.0))
     if total:
-        _log.warning("the database's clock was set back; waiting events go on", extra={"rows": total})
+        _log.warning(
+            "the database's clock was set back; rescheduled the events that this would have delayed",
+            extra={"rows": total},
+        )

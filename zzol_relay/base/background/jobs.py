@@ -203,7 +203,7 @@ class JobScheduler:
     def _stop_at_exit(self) -> None:
         # A forked child inherits this hook, but not the threads.
         if os.getpid() == self._pid:
-            _log.warning("the loops end with the main thread; call relay.stop() before")
+            _log.warning("the program is exiting while the relay is still running; call relay.stop() before it exits")
             self.stop(_EXIT_TIMEOUT_SECONDS)
 
     def _run(self, timer: _JobTimer) -> None:

@@ -454,7 +454,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         given: dict[str, tuple[str, Any]] = {}
         for name, variable, value in _relay_variables(os.environ if environ is None else environ):
             if name in given:
-                _log.warning("two variables name one setting", extra={"used": variable, "ignored": given[name][0]})
+                _log.warning(
+                    "two environment variables set the same setting, so one of them is ignored",
+                    extra={"used": variable, "ignored": given[name][0]},
+                )
             given[name] = (f"{name} ({variable})", _value(name, variable, value))
         for name, argument in _with_current_names(arguments).items():
             _check_name(name, known, name)
@@ -464,7 +467,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         for name in values.keys() & {"table_prefix", "schema", "key_prefix", "source", "consumer_name"}:
             # Warn about stray characters but don't strip them: existing data may be stored under this exact name.
             if values[name] and values[name] != unwrapped(values[name]):
-                _log.warning("quotes, spaces or a line end are used as a part of a name", extra={"setting": name})
+                _log.warning(
+                    "a name in the settings has quotes, spaces or a line break around it; they are treated as part of"
+                    " the name",
+                    extra={"setting": name},
+                )
         return cls(**values)
 
 

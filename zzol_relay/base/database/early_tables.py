@@ -10,8 +10,8 @@ from sqlalchemy import Connection, text
 EARLY = "676a3a6"
 """The revision reported for pre-release tables until their conversion is complete."""
 CONVERT_FIRST = (
-    f"the relay's tables are those of {EARLY}, or their conversion has not ended; stop all processes of that version,"
-    " and run 'zzol-relay migrate' with the URL of its Redis"
+    f"the relay's tables are from the pre-release version {EARLY}, or their conversion has not finished; stop all"
+    " processes of that version, and run 'zzol-relay migrate' with the URL of its Redis"
 )
 
 _COLUMNS = text(

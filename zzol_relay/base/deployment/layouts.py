@@ -144,7 +144,7 @@ class DirectKeys:
         for name, shards in self._guess().items():
             if shards != len(self.by_stream[name]):
                 _direct_log.warning(
-                    "direct events use the number of shards that Redis has noted",
+                    "Redis has cached a different number of shards for this stream; direct events now use that number",
                     extra={"stream": name, "shards": shards},
                 )
                 self.by_stream = {**self.by_stream, name: stream_keys(self._prefix, name, shards)}

@@ -138,7 +138,10 @@ class SettingsSync(Part):
             reading = self._read_with_hubs()
             due = reading.effective_settings.to_store()
             if due and self._store.store(reading, due):
-                _log.info("the deployment has stored settings", extra={"settings": ", ".join(sorted(due))})
+                _log.info(
+                    "stored settings in the database for the whole deployment",
+                    extra={"settings": ", ".join(sorted(due))},
+                )
             self._renew_pending(reading)
             trimmings = self._write_layouts(reading)
         if with_redis:
@@ -252,8 +255,13 @@ class SettingsSync(Part):
             is_new = all((each.key, each.value) != (adopted.key, adopted.value) for each in pending)
             if is_new and self._store.store_pending(reading, [*pending, adopted]):
                 _log.warning(
-                    "Redis has a longer retention than the database; it holds for ten more minutes",
-                    extra={"stream": stream, "seconds": seconds, "fix": "to keep it, start the program that sets it"},
+                    "a stream's retention period is longer in Redis than in the database; the longer period applies"
+                    " for ten more minutes",
+                    extra={
+                        "stream": stream,
+                        "seconds": seconds,
+                        "fix": "to keep the longer period, start a process that sets it",
+                    },
                 )
 
 

@@ -124,7 +124,8 @@ class ScheduledEvents(Part):
         if late and now - self._reported >= _LATE_WARNING_SECONDS:
             self._reported = now
             _, held_longest = min(late)
-            others = f" and of {len(late) - 1} other channels" if late[1:] else ""
+            noun = "channel" if len(late) == 2 else "channels"
+            others = f" and of {len(late) - 1} other {noun}" if late[1:] else ""
             error = f"an open transaction holds up the scheduled events of {held_longest}{others}"
             _log.warning("scheduled events are late", extra={"error": error})
             self._observe(LoopFailed("scheduled-busy", error, 0.0))

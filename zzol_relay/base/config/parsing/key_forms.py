@@ -66,6 +66,7 @@ def _warn(name: str, extras: str, usable: bool) -> None:
         )
     else:
         _log.warning(
-            "a key has characters that are probably not meant; they count, because it is too short without them",
+            "a key has characters that are probably not meant; they are treated as part of the key, which would be"
+            " too short without them",
             extra=about,
         )

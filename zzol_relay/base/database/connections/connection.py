@@ -205,7 +205,7 @@ class Database:
                     raise
                 self._observe(DeadlockRetried(operation))
                 _log.info(
-                    "transaction runs again",
+                    "retrying a transaction after a conflict with another transaction",
                     extra={"operation": operation, "attempt": attempt, "code": error_code(error)},
                 )
                 time.sleep(random.uniform(0.001, 0.01) * attempt)
@@ -365,7 +365,7 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     if custom_creator(engine) is not None:
         if dialect.is_async:
             raise ConfigurationError(
-                "an AsyncEngine with a creator of its own cannot lend the relay's threads connections;"
+                "the relay's threads cannot get connections from an AsyncEngine with a creator of its own;"
                 f" {USE_SYNCHRONOUS_ENGINE}"
             )
         return creator_call(engine)

@@ -96,7 +96,10 @@ class Primary:
 
     def _report(self, error: Exception) -> None:
         if not self._failing:
-            _log.warning("cannot ask for the primary; open connections stay in use", extra={"error": str(error)})
+            _log.warning(
+                "cannot get the Redis primary's address from Sentinel; open connections stay in use",
+                extra={"error": str(error)},
+            )
         self._failing = True
 
     def _query_sentinel(self, host: str, port: int) -> _Address:
