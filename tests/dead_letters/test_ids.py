@@ -36,6 +36,13 @@ def test_digits_are_a_row_number(producer, engine):
     assert [each.id for each in letters.list(after="1")] == [2]
 
 
+def test_the_rows_of_a_query_for_ids_are_row_numbers(producer, engine):
+    for number in (1, 2, 3):
+        add_consumer_dead_letter(engine, number)
+    assert producer.consumer_dead_letters.discard(((2,), ("3",), (EVENT_ID,), (1, 2))) == 2
+    assert column(engine, DISCARDED) == [2, 3]
+
+
 def test_a_row_number_is_no_event_id(producer, engine):
     record(producer, engine, "A", 2)
     make_dead(engine)

@@ -22,6 +22,9 @@ def row_numbers(ids: Iterable[Any]) -> list[int]:
     for id in _each(ids):
         if isinstance(id, int):
             numbers.append(id)
+        elif isinstance(id, tuple) and len(id) == 1:
+            # A cursor's fetchall() returns each ID as a row with one column.
+            numbers += row_numbers(id)
         elif not isinstance(id, uuid.UUID):
             text = bytes(id).decode("latin-1") if isinstance(id, _BINARY) else str(id)
             if match := _WHOLE_NUMBER.fullmatch(text):
