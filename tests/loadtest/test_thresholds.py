@@ -96,6 +96,14 @@ def test_neither_idle_turns_nor_fast_steps_hide_a_slow_one_and_joins_count_only_
     assert unknown.measured == "anwser.p95 had no sample (these rows have some: login, play, answer)"
 
 
+@pytest.mark.parametrize(("in_a_turn", "expected"), [(1, 5000), (0, 100)])
+def test_a_threshold_on_join_limits_the_step_of_that_name_in_the_turns(in_a_turn, expected):
+    result = GameResult(plan_with("join.max<1s"), "here")
+    counts = {"step join": 1, "step join (step)": 1, "in a turn step join (step)": in_a_turn}
+    result.add(0, meter_with({"step join": [0.1], "step join (step)": [5]}, **counts))
+    assert [each.value for each in result.evaluations] == pytest.approx([expected], rel=0.01)
+
+
 def test_a_step_named_return_is_not_the_time_to_come_back():
     result = GameResult(plan_with("return.max<1s", "come back.max<1s"), "here")
     result.add(0, meter_with({"step return": [0.1], "return": [5]}, **{"step return": 1}))

@@ -130,7 +130,12 @@ class GameResult(Result):
         rows["play"] = self.measured.took.get(ACTIVE_TURN, Latencies())
         if not self._has_step_named_silence:
             rows[SILENCE] = self.total.took.get(SILENCE, Latencies())
-        return Samples(self.measured.error_percent, rows, in_turns, {LATENCY_LABELS["return"]: return_row})
+        aliases = {LATENCY_LABELS["return"]: return_row}
+        if "join (step)" in in_turns:
+            # The script's join() ends before the turns begin, so a limit on it would leave this step unchecked.
+            rows.pop("join", None)
+            aliases["join"] = "join (step)"
+        return Samples(self.measured.error_percent, rows, in_turns, aliases)
 
     @property
     def plotted(self) -> dict[str, str]:
