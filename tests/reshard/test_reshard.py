@@ -361,6 +361,22 @@ def test_after_a_change_of_the_key_prefix_only_the_new_one_is_accepted(make, com
 
 
 @pytest.mark.extended
+def test_replaying_a_dead_letter_does_not_bring_back_its_key_prefix(make, command, engine, redis_client):
+    record(make(key_prefix="shop"), engine)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER'")
+    after = make(key_prefix="store")
+    record(after, engine, "B")
+    after.run_once()
+    published_at = redis_client.time()
+    wait_until(lambda: redis_client.time() > (published_at[0], published_at[1] + 1000))
+    assert after.dead_letters.replay([each.event_id for each in after.dead_letters.list()]) == 1
+    after.run_once()
+    assert command(key_prefix="store").reshard("room", 2)
+    with pytest.raises(ReshardError, match="key_prefix store"):
+        command(key_prefix="shop").reshard("room", 3)
+
+
+@pytest.mark.extended
 def test_a_command_with_a_shorter_dedup_window_moves_all_deduplication_keys(make, command, redis_client):
     relay = make(dedup_window=3600)
     ids = {f"room:{room}": str(uuid.uuid4()) for room in ROOMS}

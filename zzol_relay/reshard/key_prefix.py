@@ -27,13 +27,21 @@ _NO_ENTRY = "0-0"
 
 def require_key_prefix(database: Database, stream: str, own: str, views: Mapping[str, ShardView]) -> None:
     """Raise ``ReshardError`` if the stream's prefix isn't ``own``. ``views`` describes the shards under ``own``."""
-    newest = _newest_entries(database, stream)
+    store = ReshardStore(database)
+    in_use = store.keys_in_use(stream)
+    newest = _newest_entries(database, stream, in_use)
     has_groups = any(view.groups for view in views.values())
     own_newest = later(newest.get(own, _NO_ENTRY), *(view.last_id for view in views.values()))
     has_events = own_newest != _NO_ENTRY
     is_known = own in newest or has_groups or has_events
     stored = max(sorted(newest), key=lambda prefix: entry_order(newest[prefix]), default=own)
-    if stored == own or (is_known and entry_order(own_newest) >= entry_order(newest[stored])):
+    last_recorded = store.last_recorded_key(stream)
+    if last_recorded and later(own_newest, *newest.values()) in {entry_id for _, entry_id in in_use}:
+        # A replay or a repair publishes an old row late, under its old prefix, so the order of recording decides.
+        stored = prefix_of(last_recorded)
+    elif is_known and entry_order(own_newest) >= entry_order(newest.get(stored, _NO_ENTRY)):
+        stored = own
+    if stored == own:
         return
     # A prefix that was just changed has no events yet. The default prefix is also known if a worker merely lacked the
     # setting, but such a worker creates no consumer groups.
@@ -46,11 +54,11 @@ def require_key_prefix(database: Database, stream: str, own: str, views: Mapping
     )
 
 
-def _newest_entries(database: Database, stream: str) -> dict[str, str]:
+def _newest_entries(database: Database, stream: str, in_use: list[tuple[str, str]]) -> dict[str, str]:
     """Return the ID of the stream's newest entry under each prefix that the database knows."""
     states = VerificationStore(database).read().shards
     entries = [(key, state.witness.entry_id) for key, state in states.items() if logical_stream(key) == stream]
-    entries += ReshardStore(database).keys_in_use(stream)
+    entries += in_use
     newest: dict[str, str] = {}
     for key, entry_id in entries:
         prefix = prefix_of(key)

@@ -108,6 +108,14 @@ class ReshardStore:
             found += [(key, "") for key in bytes(keys).decode().split()]
         return found
 
+    def last_recorded_key(self, stream: str) -> str | None:
+        """Return the shard key of the stream's most recently recorded event that is published, among recent rows."""
+        c = self._t.outbox.c
+        recent = select(c.id, c.stream_key, c.status).order_by(c.id.desc()).limit(_NEWEST_ROWS).subquery()
+        last = select(recent.c.stream_key).where(recent.c.status == Status.PUBLISHED.value)
+        last = last.group_by(recent.c.stream_key).order_by(func.max(recent.c.id).desc())
+        return next((key for (key,) in self._db.read("reshard", last) if f":{{{stream}:" in key), None)
+
     def channels_with_dead_letters(self) -> set[str]:
         """Return the channels with outbox dead letters, across all streams. Consumer dead letters are ignored."""
         c = self._t.outbox.c
