@@ -96,7 +96,7 @@ def test_ScheduledEventsLate(start, prometheus, runbook, engine):
         app.record(forgotten, "room:A", "tap")
         execute(engine, "UPDATE zzol_outbox_scheduled SET due_at = due_at - INTERVAL 62 MINUTE")
         prometheus.expect("ScheduledEventsLate", after=3)
-        assert "Scheduled events are late" in runbook.run()
+        assert "Scheduled events are up to" in runbook.run()
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 2}, 60)
     prometheus.expect(after=1)
 
@@ -134,7 +134,7 @@ def test_RedisUnavailable(start, prometheus, runbook, engine, redis_server):
     record(app, engine)
     wait_until(lambda: prometheus.highest("circuit_open{") == 1)
     prometheus.expect("RedisUnavailable", after=20)
-    assert "Redis does not answer" in runbook.run(code=3)
+    assert "Redis is unavailable" in runbook.run(code=3)
     redis_server.start()
     wait_until_published(engine)
     wait_until(lambda: prometheus.highest("circuit_open{") == 0)
@@ -181,7 +181,7 @@ def test_LossCheckBehind(start, prometheus, runbook, engine):
         wait_until_published(engine)
         execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 61 SECOND")
         prometheus.expect("LossCheckBehind", after=6)
-        assert "A loss would not be repaired" in runbook.run()
+        assert "they wouldn't be resent" in runbook.run()
     worker.run_once()
     prometheus.expect(after=1)
 

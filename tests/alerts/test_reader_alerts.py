@@ -48,7 +48,7 @@ def test_StreamHeldUp(start, prometheus, runbook, redis_client):
         start("slow", streams, lambda session, event: released.wait(100))
         wait_until(lambda: prometheus.highest("consumer_oldest_age") > 300)
         prometheus.expect("StreamHeldUp", after=6)
-        assert "The consumer ranking is 6" in runbook.run()
+        assert "Consumer ranking is 6" in runbook.run()
         start("second", streams, Handler()).facts.wait_for(ConsumerBehind)
     finally:
         released.set()
@@ -133,7 +133,7 @@ def test_StreamTrimmedByTime(start, stop, prometheus, runbook, engine, redis_cli
 
     wait_until(is_noticed)
     prometheus.expect("StreamTrimmedByTime", after=1)
-    assert f"trimmed by time, but consumers read them: {KEY}" in runbook.run()
+    assert f"streams with consumers are trimmed by age alone: {KEY}" in runbook.run()
     record(start("corrected", CONSUMED), engine)
     wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 0)
     prometheus.expect(after=1)
@@ -193,5 +193,5 @@ async def test_HubOverloaded(start, prometheus, runbook):
         await until(lambda: "overload" in [finding.name for finding in app.diagnose()], 60)
     prometheus.repeat(8)
     prometheus.expect("HubOverloaded")
-    assert "Overloaded processes" in runbook.run()
+    assert "because of overload" in runbook.run()
     prometheus.expect(after=3)

@@ -51,7 +51,7 @@ def test_a_server_that_can_lose_or_refuse_commits(request, redis_server):
         migrate(ignored)
         assert cautions(server.url, redis_server) == {}
 
-        assert "leaves out the database relay" in cautions(ignored, redis_server)["log filters"]
+        assert "excludes database relay" in cautions(ignored, redis_server)["log filters"]
         assert list(cautions(server.url, redis_server, ZZOL_SCHEMA="relay")) == ["log filters"]
         may_not_ask = create_user(create_engine(ignored, poolclass=NullPool))
         assert cautions(may_not_ask, redis_server) == {}
@@ -64,7 +64,7 @@ def test_a_server_that_can_lose_or_refuse_commits(request, redis_server):
         assert f"rpl_semi_sync_{source}_wait_point = AFTER_SYNC" in cautions(ordinary, redis_server)["replication"]
         # No replica answers, so this commit ends the waiting.
         execute(engine, "CREATE TABLE late (id INT PRIMARY KEY)")
-        assert "waits for no replica" in cautions(ordinary, redis_server)["replication"]
+        assert "waiting for any replica" in cautions(ordinary, redis_server)["replication"]
         execute(engine, f"SET GLOBAL rpl_semi_sync_{source}_enabled = OFF")
 
         with engine.connect() as administrator:
@@ -141,7 +141,7 @@ def test_only_running_processes_count(instances, warns):
     [
         ("1d", {}, 0, True, True, None),
         (0, {}, 0, True, True, None),
-        ("3d", {}, 0, True, False, "cannot be repaired"),
+        ("3d", {}, 0, True, False, "can't be resent"),
         ("3d", {"retention": "3d"}, 0, True, True, None),
         ("3d", {}, 0, False, True, None),
         ("30d", {}, 0, False, False, None),

@@ -161,7 +161,7 @@ def test_missing_redis_privileges_are_named(sqlite, redis_server, redis_client):
     answer = check(sqlite, url)
     assert bad(answer) == {"database version": "warn", "persistence": "warn", "redis commands": "fail"}
     assert found(answer, "redis commands").startswith("denied: SET, XADD")
-    assert "RDB is unknown" in found(answer, "persistence"), "CONFIG is not needed"
+    assert "report whether RDB is on" in found(answer, "persistence"), "CONFIG is not needed"
     redis_client.acl_setuser("relay", enabled=True, commands=["+xadd", "+set", "-evalsha"])
     assert bad(check(sqlite, url))["publish script"] == "fail"
     redis_client.acl_setuser("relay", enabled=True, commands=["+evalsha"])

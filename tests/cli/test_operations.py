@@ -57,7 +57,7 @@ def test_status_of_an_outbox(relay, cli_env):
     plain = run_cli("status", **cli_env)
     assert plain.code == 0
     assert ["pending", "3"] in plain.rows
-    assert plain.rows[0] == ["critical", "The process box:1 is not ready: not started."]
+    assert plain.rows[0] == ["critical", "Process box:1 is not ready: not started."]
     assert plain.rows[-1][0] == "box:1"
 
 

@@ -53,14 +53,14 @@ def test_no_data_breaks_a_line_of_the_export_or_commands_the_terminal(run, sqlit
 
 @pytest.mark.extended
 def test_a_discard_needs_a_confirmation_and_ends_the_finding(run):
-    assert "Undone events: 2" in run("status", "--health").out
+    assert "2 undone events" in run("status", "--health").out
     assert run("undone", "discard", "--all").code == 2
     some = run("undone", "discard", "1", "3", "--yes")
     assert (some.code, some.out) == (0, "discarded 1\n")
     assert "1 of 2 are not on the list" in some.err
     assert run("undone", "discard", "--all", "--type", "other", "--yes").code == 1
     assert run("undone", "discard", "--all", "--yes").out == "discarded 1\n"
-    assert "Undone" not in run("status", "--health").out
+    assert "undone event" not in run("status", "--health").out
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A consumer that ignores most entries of a busy stream says so, in the log and in the finding about its lag."""
+"""A consumer that ignores most of the events in a busy stream says so, in the log and in the finding about its lag."""
 
 import time
 
@@ -12,7 +12,7 @@ from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.monitoring.ignored_entries import IgnoredEntries
 from zzol_relay.consumers.redis.group import Received
 
-PHRASE = "ignores most entries of a busy stream"
+PHRASE = "ignores most of the events in a busy stream"
 
 
 def count(ignored, *, frames, gap_ms, types=frozenset({"paid"})):

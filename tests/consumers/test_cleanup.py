@@ -181,15 +181,15 @@ def test_a_stream_that_is_trimmed_by_time_causes_a_warning(
         finding = answer.line("trimming")
         return f"{finding['verdict']}: {finding['found']}"
 
-    assert told() == "ok: keeps the events that consumers still have to read"
+    assert told() == "ok: Redis keeps events until consumers have handled them"
     with caplog.at_level(logging.WARNING, "zzol_relay.consumer"):
         make_relay(engine, [Stream(name="orders", retention=60)], worker=False).stop()
-        assert told() == "ok: keeps the events that consumers still have to read"
+        assert told() == "ok: Redis keeps events until consumers have handled them"
         # A process of release 1.2 writes its own retention, and this one takes some time to set it back.
         with process_of(relay).deployment.settings_sync._lock, redis.Redis.from_url(redis_server.url) as client:
             client.hset(f"{KEY}:shard", "retention_ms", 60_000)
             wait_until(lambda: "without groups=True" in caplog.text)
-            assert told() == f"warn: trimmed by time, but consumers read them: {KEY}"
+            assert told() == f"warn: streams with consumers are trimmed by age alone: {KEY}"
 
 
 DAY = 86400.0

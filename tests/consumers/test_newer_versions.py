@@ -35,8 +35,8 @@ def test_each_counts_once_and_other_types_do_not(start_consumer, redis_client, c
 
     (finding,) = skipped(start_consumer())
     assert finding.level == "warning"
-    assert "has skipped: 3." in finding.problem
-    assert "order.paid in version 2" in finding.problem
+    assert "skipped 3 events" in finding.problem
+    assert "order.paid version 2" in finding.problem
     assert 0 < redis_client.ttl(SKIPPED) <= 24 * 3600
     (logged,) = [each for each in caplog.records if "newer version" in each.getMessage()]
     assert (logged.levelname, logged.type, logged.schema_version) == ("WARNING", "order.paid", 2)

@@ -387,7 +387,7 @@ def test_an_event_that_always_loses_its_connection_is_named_and_can_be_discarded
     retry = the_retry(relay, tries=3)
     assert (retry.sequence, retry.last_error.startswith("Interrupted: ")) == (2, True)
     found = findings(relay)
-    assert "The database answers" in found["interrupted:billing"].problem
+    assert "the database is available" in found["interrupted:billing"].problem
     assert f"on event {retry.event_id}" in found["interrupted:billing"].problem
     assert "This event is the cause" in found["interrupted:billing"].problem
     assert "failing:billing" not in found
@@ -442,8 +442,8 @@ def test_the_command_says_how_many_it_has_spared(three_spared_and_two_others, da
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     result = run_cli("retries", "discard", "--all", "--yes", **env)
     assert (result.code, result.out) == (0, "discarded 2\n")
-    assert "zzol-relay: spared 3 event(s)" in result.err
-    assert "have ended" not in result.err
+    assert "zzol-relay: skipped 3 events waiting" in result.err
+    assert "could not discard" not in result.err
 
 
 @pytest.mark.extended

@@ -47,7 +47,7 @@ def test_events_from_before_the_dashboard_was_opened_are_measured(database, visi
     visitor = visit()
     visitor.log_in()
     page = visitor.get("/").text
-    assert figure(page, "Commit to publish") == "7.5 ms"
+    assert figure(page, "Publish latency") == "7.5 ms"
     assert "since the processes started" in page
 
 
@@ -71,14 +71,14 @@ def test_dead_letters_of_consumers_count_as_dead_letters(producer, engine, visit
 
 @pytest.mark.extended
 def test_each_list_of_dead_letters_names_the_other(producer, engine, admin):
-    assert "There are also" not in admin.get("/dead-letters").text
+    assert 'class="others"' not in admin.get("/dead-letters").text
     add_consumer_dead_letter(engine, 1)
     page = text_of(admin.get("/dead-letters").text)
     assert "No dead letters in the outbox." in page
-    assert "There are also consumer dead letters: 1" in page
+    assert "There is also 1 consumer dead letter" in page
     record(producer, engine, count=2)
     make_dead(engine)
-    assert "There are also dead letters in the outbox: 2" in text_of(admin.get("/consumer-dead-letters").text)
+    assert "There are also 2 dead letters in the outbox" in text_of(admin.get("/consumer-dead-letters").text)
 
 
 def entrance(page):
@@ -96,7 +96,7 @@ def test_the_menu_counts_both_kinds_of_dead_letters_and_leads_to_the_longer_list
     make_dead(engine)
     page = admin.get("/consumer-dead-letters").text
     assert entrance(page) == ("/dead-letters", "Dead letters 5")
-    assert "In the outbox 4 Of consumers 1" in text_of(page)
+    assert "In the outbox 4 From consumers 1" in text_of(page)
 
 
 def unfolded(page):
@@ -133,7 +133,7 @@ def test_events_that_wait_for_a_consumer_are_counted(database, redis_client, adm
         redis_client.xadd("zzol:{orders:0}", {"data": "1"})
     redis_client.xreadgroup("billing", "one", {"zzol:{orders:0}": ">"}, count=2)
     page = admin.get("/").text
-    assert (figure(page, "Waiting for Redis"), figure(page, "Consumer backlog")) == ("0", "7")
+    assert (figure(page, "Outbox backlog"), figure(page, "Consumer backlog")) == ("0", "7")
 
 
 @pytest.mark.extended
@@ -143,7 +143,7 @@ def test_like_problems_share_their_advice_and_come_after_the_figures(database, a
     page = admin.get("/").text
     assert page.count("Fix the handler, its data") == 1
     assert page.index('id="charts"') < page.index("Fix the handler, its data")
-    assert len(set(re.findall(r"The consumer (c\d+) has failed", page))) == 20
+    assert len(set(re.findall(r"Consumer (c\d+) has failed", page))) == 20
     assert len(json.loads(admin.get("/state.json").text)["findings"]) == 20
 
 
@@ -162,7 +162,7 @@ def test_many_pauses_take_few_lines_on_other_pages(database, engine, admin):
     assert page.count("is paused:") == 2
     assert "4 more" in page
     page = admin.get("/").text
-    assert page.count("Resume it when") == 1
+    assert page.count("When the pause is no longer needed") == 1
     assert len(set(re.findall(r"zzol-relay resume consumer c\d", page))) == 6
 
 
@@ -181,8 +181,8 @@ def test_every_new_dashboard_shows_the_last_hour(producer, engine, visit):
         visitor.log_in()
         page = visitor.get("/").text
         assert bars(page, "Published / s") == {"38 min ago": "2.0", "last minute": "1.0"}
-        assert bars(page, "Waiting for Redis") == {"40 min ago": "120", "39 min ago": "120", "38 min ago": "120"}
-        assert bars(page, "Longest wait")["38 min ago"] == "2 min"
+        assert bars(page, "Outbox backlog") == {"40 min ago": "120", "39 min ago": "120", "38 min ago": "120"}
+        assert bars(page, "Longest outbox wait")["38 min ago"] == "2 min"
         assert bars(page, "New dead letters") == {"10 min ago": "1"}
         assert figure(page, "Published / s") == "1.0", "no two heartbeats were seen yet"
 
@@ -200,7 +200,7 @@ def test_without_the_database_nothing_is_shown_as_zero(database, admin, database
     beat(database, "box")
     admin.get("/")
     database_server.kill()
-    wait_until(lambda: "The database does not answer" in admin.get("/").text)
+    wait_until(lambda: "The database is unavailable" in admin.get("/").text)
     page = admin.get("/").text
     assert [figure(page, title) for title in ("Dead letters", "Published / s")] == ["-", "-"]
     assert "No process has sent a heartbeat" not in page
@@ -240,9 +240,9 @@ def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engi
     table = page.partition('<section id="consumers">')[2].partition("</section>")[0]
     stopped, running = map(text_of, table.partition("</tbody>")[0].split("<tr>")[2:])
     assert stopped == "billing not running 0 - - - - 1 2"
-    assert "2 replays wait" in page
+    assert "2 replays waiting" in page
     assert running == "mail 4 slow calls 3 (1 not measured) 30.0 8 80 ms 98 ms 0 0"
-    assert "of-one, in the process one. It is at shop/mail.py:7 in send. This is the oldest of 4 slow calls." in page
+    assert "of-one in process one. It is currently at shop/mail.py:7 in send. This is the oldest of 4 slow" in page
 
 
 @pytest.mark.extended

@@ -102,8 +102,8 @@ def test_an_outage_of_the_database_is_shown(admin, database_server):
     admin.get("/")
     database_server.kill()
     assert admin.get("/dead-letters").status == 503
-    wait_until(lambda: "The database does not answer" in admin.get("/").text)
-    assert "Bring MySQL back" in admin.get("/").text
+    wait_until(lambda: "The database is unavailable" in admin.get("/").text)
+    assert "Bring the database back" in admin.get("/").text
 
 
 @pytest.mark.extended
@@ -121,7 +121,7 @@ def test_a_bug_shows_an_error_page_and_is_logged(producer, admin, monkeypatch, c
     monkeypatch.setattr(producer._process.operator.parts.audit, "page", fail)
     answer = admin.get("/audit")
     assert answer.status == 500
-    assert "This page has a bug" in answer.text
+    assert "The dashboard hit an unexpected error" in answer.text
     assert "s3cret" not in answer.text
     assert answer.headers["Content-Security-Policy"] == POLICY
     assert "a page of the dashboard failed" in caplog.text
@@ -134,7 +134,7 @@ def test_the_dashboard_works_on_sqlite(sqlite_engine, make_relay, visit):
     execute(sqlite_engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER', last_error = 'too large'")
     visitor = visit(relay)
     visitor.log_in()
-    assert "Dead letters in the outbox: 1." in visitor.get("/").text
+    assert "The outbox has 1 dead letter." in visitor.get("/").text
     assert "<title>last minute: 1</title>" in visitor.get("/").text
     for path in ("/dead-letters?error=large", f"/events/{event.event_id}", "/find?q=room:A"):
         assert str(event.event_id) in visitor.get(path).text, path

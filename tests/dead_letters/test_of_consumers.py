@@ -150,7 +150,7 @@ def test_a_failing_consumer_is_reported_at_once(
     assert ("no such customer" if fault == "the handler raises" else "customer") in finding.problem
     assert "a payload" not in finding.problem
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
-    assert "The consumer billing has failed" in run_cli("status", **env).out
+    assert "Consumer billing has failed" in run_cli("status", **env).out
 
     broken.clear()
     wait_until(lambda: effects.of("A") == [1, 2] and not attempts())

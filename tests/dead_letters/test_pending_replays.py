@@ -105,7 +105,7 @@ def test_a_discard_begins_with_the_newest_and_skips_a_running_handler(engine, st
 def test_a_waiting_replay_holds_up_later_ones_until_its_discard(policy, engine, start_consumer, effects, run):
     add_replays(engine, [("A", 1), ("A", 2)])
     relay = start_consumer(wait_on_first, declare={"on_dead_letter": policy})
-    held = "later events of their channels wait" if policy == "block" else "live events go on"
+    held = "later events in the same channel also wait" if policy == "block" else "but live events don"
     wait_until(lambda: held in str(finding(relay, "waiting:billing")))
     assert run(f"{DISCARD} {numbers(engine)[0]}").out == "discarded 1\n"
     assert relay.retries.list() == []
@@ -199,10 +199,10 @@ def test_the_timeline_ends_with_a_replay_that_waits(engine, start_consumer, run)
     relay.stop()
     run("dead-letters replay --all --consumers --yes")
     timeline = run(f"find {event.event_id}").out
-    assert timeline.endswith("The replay waits for billing\n")
+    assert timeline.endswith("The replay is waiting for billing\n")
     assert "declined" not in timeline
     run(f"{DISCARD} --all --consumers")
-    assert "replay waits" not in run(f"find {event.event_id}").out
+    assert "replay is waiting" not in run(f"find {event.event_id}").out
 
 
 @ON_ONE_DATABASE

@@ -61,7 +61,7 @@ def test_mails_survive_an_outage_and_a_deploy(page, run_program, mail_service, e
     wait_until(lambda: each_has_waited(1) and application.consumer_dead_letters.count())
     with served(application.dashboard(no_auth=True)) as port:
         visitor = Visitor(port)
-        assert "the handler of mails has asked for it: 10" in visitor.get("/").text
+        assert "Consumer mails has 10 events waiting because its handler asked" in visitor.get("/").text
         assert "the mail service answers 503" in visitor.get("/retries").text
         assert "HTTP Error" in visitor.get("/consumer-dead-letters").text
         wait_until(lambda: "refuses the address" in visitor.get(f"/events/{refused.event_id}").text)

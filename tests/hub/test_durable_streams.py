@@ -53,7 +53,7 @@ def test_operators_are_warned_of_workers_that_ignore_keep(engine, database, make
     assert warnings() == []
     for number, (name, role) in enumerate((("old-worker", "app+worker"), ("old-app", "app"))):
         InstanceStore(database).beat(bytes([number]) * 16, name, "0.2.0", role, "closed", {"respects_pauses": True})
-    assert warnings() == ["Some workers ignore keep of the streams room: old-worker."]
+    assert warnings() == ["The keep option of stream room is ignored by worker old-worker."]
     declare(database, keep="1h")
     assert warnings() == []
 

@@ -67,7 +67,7 @@ def test_retries_are_an_alert_unless_redis_has_lost_all_their_events(
     operator = Operator(settings, [], ActionLog(tmp_path / "log"), 0)
     for lost, alerted in ((ids[:2], True), (ids, False)):
         alerts, _ = operator.status(set(map(str, lost)))
-        assert any("will be tried again" in each for each in alerts) == alerted
+        assert any("will be retried" in each for each in alerts) == alerted
 
 
 @pytest.mark.regular

@@ -94,7 +94,7 @@ async def test_a_slow_handler_is_reported_with_its_line(kind, engine, database, 
     assert (logged.levelno, logged.consumer, logged.channel) == (logging.WARNING, "billing", "room:A")
     assert logged.location.startswith("metrics/test_durations.py:")
     assert finding.level == "warning"
-    assert f"on the event {logged.event_id}, in the process box." in finding.problem
+    assert f"on event {logged.event_id} in process box." in finding.problem
     assert "secret" not in f"{finding} {vars(logged)}"
 
 

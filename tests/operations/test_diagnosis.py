@@ -100,6 +100,26 @@ def test_the_worst_problem_comes_first():
     assert "over 100,000" in second.problem
 
 
+@pytest.mark.parametrize(
+    ("counts", "problem"),
+    [
+        ({"results": 1}, "Consumer results has 1 dead letter."),
+        ({"results": 1200}, "Consumer results has 1,200 dead letters."),
+        ({"results": 1, "mail": 1, "billing": 1}, "Consumers billing, mail and results have 3 dead letters in total."),
+    ],
+)
+def test_a_finding_is_a_sentence_with_the_right_plural(counts, problem):
+    (found,) = findings(overview=overview(backlog={"consumer_dead_letters": counts}))
+    assert found.problem == problem
+
+
+@pytest.mark.parametrize(("consumer", "on_replay"), [("billing", "decline"), ("billing", "apply"), ("mail", "decline")])
+def test_declined_replays_are_explained_only_for_a_consumer_that_declines_them(consumer, on_replay):
+    process = instance(settings={f"consumers.{consumer}.on_replay": on_replay})
+    (found,) = findings(overview=overview(backlog={"consumer_dead_letters": {"billing": 1}}), instances=(process,))
+    assert ("declined" in found.advice) == ((consumer, on_replay) == ("billing", "decline"))
+
+
 def test_rates_come_from_the_last_two_heartbeats():
     trends = Trends()
 
@@ -187,7 +207,7 @@ def test_the_advice_for_retries_never_pauses_a_stream(retrying):
     [
         (failing(1), "a failing event"),
         (failing(9), "a failing event"),
-        (instance(declared={"consumers": {"billing": {"on_dead_letter": "block"}}}), "its dead letters"),
+        (instance(declared={"consumers": {"billing": {"on_dead_letter": "block"}}}), "dead letters first"),
         (instance(held={"billing": {"count": 1, "seconds": 90.0}}), "open transaction"),
         (instance(failing={"mail": {"event_id": "e", "attempts": 9, "error": "no"}}), "more shards"),
         (instance(age=900.0, failing={"billing": {"event_id": "e", "attempts": 9, "error": "no"}}), "more shards"),
@@ -229,7 +249,7 @@ def test_a_refused_login_is_not_called_an_outage(server, error, is_login):
     (found,) = findings(**{f"{server}_error": error, missing: None})
     assert (found.name, found.level) == (server, "critical")
     assert error.rstrip(".") in found.problem
-    assert ("does not answer" not in found.problem) is is_login
+    assert ("is unavailable" not in found.problem) is is_login
     assert (f"{server}_url" in found.advice) is is_login
 
 

@@ -53,4 +53,4 @@ def test_a_connected_dashboard_warns_and_estimates_the_need():
     process = instance(declared={"streams": {"room": 128}, "consumers": {"billing": {"stream": "room"}}})
     (finding,) = findings(redis=state, instances=(process,))
     assert (finding.name, finding.level) == ("maxclients", "warning")
-    assert "about 276 connections, 256 of them for consumers" in finding.advice
+    assert "about 276 connections, including 256 for consumers" in finding.advice

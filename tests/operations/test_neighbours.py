@@ -88,7 +88,7 @@ def test_plain_workers_are_told_of_the_streams_of_their_procedures(
     started(make_relay(staging, streams=()))
     (finding,) = shares(production)
     assert staging.url.database in finding.problem
-    assert "streams room" in finding.problem
+    assert "(stream room)" in finding.problem
     assert "sql-api install --change" in finding.advice
     assert "another deployment uses the same streams" in caplog.text
     mark_migrated(engine)

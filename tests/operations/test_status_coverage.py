@@ -59,7 +59,7 @@ def test_replays_for_a_stopped_consumer_are_a_warning(engine, relay_tables, make
     wait_until(lambda: all(each.level != "critical" for each in relay.diagnose()))
     add_dead_letters(engine, "billing", 37, "PENDING")
     status = run_cli("status", "--health", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_server.url)
-    assert "Replays that wait for the consumer billing: 37," in status.out
+    assert "Consumer billing has 37 pending replays." in status.out
     assert "all is well" not in status.out
     assert status.code == 0
     assert relay.status().backlog.consumer_replays == {"billing": 37}
@@ -100,12 +100,12 @@ def test_a_replay_explains_only_its_own_channel_and_only_while_it_advances(engin
     held = {"billing": {"count": 2, "examples": ["orders:A", "orders:B"], "seconds": 9.0}}
     InstanceStore(database).beat(b"o" * 16, "other", "1.3.0", "app", "closed", {"held": held, "interval": 60.0})
     assert "orders:A." in found(idle)["replaying:billing"].problem
-    assert "wait: 1 (orders:B)" in found(idle)["held:billing"].problem
+    assert "1 channel (orders:B)" in found(idle)["held:billing"].problem
 
     with engine.begin() as connection:
         connection.execute(update(TABLES.inbox_dead_letter).values(updated_at=datetime(2020, 1, 1)))
     assert "replaying:billing" not in found(idle)
-    assert "wait: 2 (orders:A, orders:B)" in found(idle)["held:billing"].problem
+    assert "2 channels (orders:A, orders:B)" in found(idle)["held:billing"].problem
 
 
 @pytest.mark.extended
@@ -124,8 +124,8 @@ def test_a_blocked_channel_behind_many_dead_letters(engine, idle, monkeypatch):
         connection.execute(update(TABLES.outbox).values(status="DEAD_LETTER"))
     record(idle, engine, [order("A", 0), order("A", 0), order("B", 0)])
     few_wait = found(idle)
-    assert few_wait["blocked"].problem.endswith(": 1.")
-    assert few_wait["dead-letters"].problem.endswith(": 210.")
+    assert few_wait["blocked"].problem.startswith("1 channel is blocked")
+    assert few_wait["dead-letters"].problem.endswith(" 210 dead letters.")
     assert "unchecked:blocked" not in few_wait
 
     record(idle, engine, [order("B", number) for number in range(200)])
@@ -143,7 +143,7 @@ def test_waiting_events_beyond_the_limit_are_counted(relay_tables, start_consume
     relay = start_consumer(handler)
     for channel in "ABCD":
         add_numbers(redis_client, channel, [1])
-    wait_until(lambda: "asked for it: 4," in str(found(relay).get("waiting:billing")))
+    wait_until(lambda: "4 events waiting because its handler asked" in str(found(relay).get("waiting:billing")))
     assert "retries" not in found(relay)
 
 

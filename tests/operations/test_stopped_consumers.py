@@ -51,11 +51,11 @@ def test_status_check_and_the_dashboard_say_it_until_the_consumer_runs(
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     migrate(database_url)
     add_old_entry(redis_client)
-    problem = "No process runs the consumer billing"
+    problem = "No process is running consumer billing"
     status = run_cli("status", "--health", **env)
     assert status.code == 1
     assert any(row[0] == "critical" and problem in row[1] for row in status.rows), status.out
-    assert f"XGROUP DESTROY KEY billing' in Redis for each key: {KEY}." in status.out
+    assert f"XGROUP DESTROY KEY billing' in Redis for each of these keys: {KEY}." in status.out
     line = run_cli("check", "--json", **env).line("waiting events")
     assert line["verdict"] == "warn"
     assert problem in line["found"]
@@ -74,11 +74,11 @@ def test_check_says_it_at_once_but_does_not_warn_of_a_restart(
     monkeypatch.setattr("zzol_relay.operations.diagnosis.consumers.LATE_WARNING_SECONDS", 3600.0)
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     migrate(database_url)
-    assert run_cli("check", "--json", **env).line("waiting events")["found"] == "nothing holds them up"
+    assert run_cli("check", "--json", **env).line("waiting events")["found"] == "nothing is holding up events"
     add_old_entry(redis_client)
     line = run_cli("check", "--json", **env).line("waiting events")
     assert line["verdict"] == "ok"
-    assert "no process runs now: billing" in line["found"]
+    assert "no process is running consumer billing" in line["found"]
 
 
 @pytest.mark.extended

@@ -61,7 +61,7 @@ def test_an_undone_event_is_not_taken_for_a_direct_one(relay_tables, producer, e
     assert history.entry == "absent"
     assert {step.text for step in history.steps()} == {
         "Added to its stream",
-        "The database has lost its commit: it is undone event 1",
+        "The database lost its commit, so it became undone event 1",
         "Discarded from the undone events by ann",
     }
 
@@ -163,7 +163,7 @@ def test_a_redis_that_was_left_and_has_a_worker_again_is_critical_after_a_minute
 
 def test_a_move_names_the_processes_that_have_to_stop():
     (finding,) = findings(instances=(OLD_APP, OLD_WORKER, NEXT))
-    assert finding.problem.endswith("old:1, old:2.")
+    assert finding.problem.endswith("old:1 and old:2.")
 
 
 @pytest.mark.parametrize("standing", ["next", "retired"])

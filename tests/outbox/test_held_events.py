@@ -144,7 +144,7 @@ def test_an_application_that_cannot_deliver_says_so_and_stays_in_service(engine,
     record(relay, engine)
     wait_until(lambda: relay.health().problems)
     assert relay.health().ready
-    wait_until(lambda: any("shop cannot deliver" in each.problem for each in relay.diagnose()))
+    wait_until(lambda: any("shop can't deliver" in each.problem for each in relay.diagnose()))
 
 
 @pytest.mark.extended

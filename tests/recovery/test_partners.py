@@ -175,9 +175,9 @@ def test_status_names_other_shards_and_a_consumer_in_both(engine, west_engine, m
     wait_for_both(start(engine, "east", news=1))
     url = engine.url.render_as_string(False)
     said = " ".join(run_cli("status", ZZOL_DATABASE_URL=url, ZZOL_REDIS_URL=redis_server.url).out.split())
-    assert "shards of news is 1 here, and 2 in" in said
-    assert "consumer billing of room runs here and in" in said
-    assert (said.count("number of shards of"), said.count("runs here and in")) == (1, 1)
+    assert "shard count of stream news is 1 in this database, but 2 in" in said
+    assert "Consumer billing of stream room runs against both" in said
+    assert (said.count("shard count of stream"), said.count("runs against both")) == (1, 1)
 
 
 @pytest.mark.extended
@@ -197,6 +197,6 @@ def test_reshard_refuses_only_a_stream_that_the_other_database_uses(engine, west
     wait_until_listed(west)
     east = make_relay(engine, [Stream(name="room"), Stream(name="news")], source="east")
     wait_for_both(east)
-    with pytest.raises(ReshardError, match="sends to the stream room too"):
+    with pytest.raises(ReshardError, match="also publishes to the stream room"):
         east.reshard("room", 2)
     assert east.reshard("news", 2)

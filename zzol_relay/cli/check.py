@@ -54,7 +54,7 @@ def check_all(settings: Settings, role: Role = "app", engine: Engine | None = No
     checks = check_servers(settings, role, engine)
     failed = [each.name for each in checks if each.verdict == "fail" and each.name in _NEEDED_FOR_DELIVERY]
     if failed:
-        return checks + not_checked(DELIVERY_LINES, f'the check "{failed[0]}" has failed')
+        return checks + not_checked(DELIVERY_LINES, f'the check "{failed[0]}" failed')
     return checks + check_delivery(settings, engine)
 
 
@@ -67,7 +67,7 @@ def check_servers(settings: Settings, role: Role = "app", engine: Engine | None 
     database = evaluate_database(facts, max_payload_bytes=settings.max_payload_bytes)
     failed = [each.name for each in database if each.verdict == "fail"]
     if not facts.sqlite and failed:
-        database += not_checked(["procedures"], f'the check "{failed[0]}" has failed')
+        database += not_checked(["procedures"], f'the check "{failed[0]}" failed')
     elif not facts.sqlite:
         running = [Stream(name=name, shards=shards) for name, shards in facts.declared]
         database.append(sql_api.check(settings, running, engine))

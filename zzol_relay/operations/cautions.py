@@ -23,7 +23,7 @@ def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
     if not running or any("worker" in each.role for each in running):
         return []
     fix = "start 'zzol-relay worker'; without one, nothing is retried, repaired or cleaned up"
-    return [Caution("workers", "warn", "processes run, but none of them is a worker", fix)]
+    return [Caution("workers", "warn", "none of the running processes is a worker", fix)]
 
 
 def retention_mismatch(
@@ -48,16 +48,20 @@ def retention_mismatch(
         inbox_retention = max_hold_seconds(worker_settings, keep)
         if trimming.retention > outbox_retention and has_outbox_events(keys):
             harm = (
-                f"the outbox only for {format_duration(outbox_retention)}, so a loss of older ones cannot be repaired"
+                f"the outbox keeps them for only {format_duration(outbox_retention)}, so older events can't be resent"
+                " if Redis loses them"
             )
         elif trimming.retention > inbox_retention and stream in consumed:
-            harm = f"the inbox only for {format_duration(inbox_retention)}, so a consumer can handle older ones twice"
+            harm = (
+                f"the inbox remembers them for only {format_duration(inbox_retention)}, so a consumer could handle"
+                " older events twice"
+            )
         else:
             continue
-        problems.append(f"Redis keeps the events of {stream} for {format_duration(trimming.retention)}, but {harm}")
+        problems.append(f"Redis keeps events in stream {stream} for {format_duration(trimming.retention)}, but {harm}")
     if not problems:
         return []
-    fix = "give each of these streams a keep that is as long as its retention, or shorten its retention"
+    fix = "set each stream's keep to at least its retention, or shorten its retention"
     return [Caution("retention", "warn", first_five(problems, "; "), fix)]
 
 

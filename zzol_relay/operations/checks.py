@@ -21,7 +21,7 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.base.requirements.server_requirements import Check, not_checked
 from zzol_relay.operations.cautions import missing_worker, retention_mismatch
 from zzol_relay.operations.diagnosis.report import diagnose
-from zzol_relay.operations.formatting import first_five
+from zzol_relay.operations.formatting import first_five, format_names
 from zzol_relay.operations.operator import DashboardTools, Operator
 from zzol_relay.operations.redis.diagnostics import RedisState, early_shards, unknown_formats
 from zzol_relay.operations.sample import Sample
@@ -30,7 +30,7 @@ from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
 DELIVERY_LINES = ("formats", "old shards", "stream keys", "shared streams", "settings", "waiting events")
 
-_SCAN_ADVICE = "check again with a user who may run SCAN, and if Redis has many keys, with a longer redis_timeout"
+_SCAN_ADVICE = "check again as a user who may run SCAN; if Redis has many keys, also raise redis_timeout"
 _CAUSES = (
     "paused", "no-worker", "circuit", "health", "stalled", "blocked", "retries", "late", "setback", "redis-move",
     "redis-retired", "redis-split",
@@ -63,7 +63,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         problems = first_five([each.problem for each in found], " ")
         return Check(name, "fail" if fails else "warn", problems, found[0].advice)
 
-    shared = line("shared streams", ("shared-streams",), "no other deployment of this service uses them")
+    shared = line("shared streams", ("shared-streams",), "no other deployment of this service uses the same streams")
     if sample.neighbours_error is not None:
         (shared,) = not_checked([shared.name], sample.neighbours_error)
 
@@ -72,10 +72,14 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
     return [
         _formats(settings, sample.redis),
         *check_old_shards(settings, report_incomplete=True),
-        line("stream keys", ("shard",), "no other program uses them", fails=True),
+        line("stream keys", ("shard",), "no other program has taken the shards' Redis keys", fails=True),
         shared,
-        line("settings", ("setting", "contradiction", "settings-ignored"), "the running processes agree"),
-        line("waiting events", causes, _intended_waits(sample) or "nothing holds them up"),
+        line(
+            "settings",
+            ("setting", "contradiction", "settings-ignored"),
+            "the running processes agree on their settings",
+        ),
+        line("waiting events", causes, _intended_waits(sample) or "nothing is holding up events"),
         # If events are waiting, the "waiting events" check already reports a missing worker.
         *([] if waiting else missing_worker(sample, settings)),
         *retention_mismatch(sample, settings, functools.partial(_has_sent, source, settings)),
@@ -100,7 +104,8 @@ def _intended_waits(sample: Sample) -> str:
     """Describe the delays that don't warrant a warning: pauses, and consumers that may just be restarting."""
     waits = [str(pause) for pause in sample.pauses]
     if sample.unattended and not sample.is_another_redis:
-        waits.append(f"some wait for consumers that no process runs now: {', '.join(sorted(sample.unattended))}")
+        consumers = format_names(sorted(sample.unattended), "consumer")
+        waits.append(f"events are waiting because no process is running {consumers}")
     return "; ".join(waits)
 
 
@@ -109,12 +114,12 @@ def _formats(settings: Settings, redis: RedisState) -> Check:
     search = unknown_formats(settings)
     unknown = list(dict.fromkeys(of_shards + search.found))
     if unknown:
-        return Check(
-            "formats", "fail", first_five(unknown, ". "), "upgrade all processes, and do not delete these keys"
-        )
+        return Check("formats", "fail", first_five(unknown, ". "), "upgrade all processes, and don't delete these keys")
     if search.incomplete_reason:
-        return not_checked(["formats"], f"{search.incomplete_reason}; the shards in use are fine", _SCAN_ADVICE)[0]
-    return Check("formats", "ok", "none that this release does not know")
+        return not_checked(
+            ["formats"], f"{search.incomplete_reason}; the shards in use have supported formats", _SCAN_ADVICE
+        )[0]
+    return Check("formats", "ok", "this release supports all stored formats")
 
 
 def check_old_shards(settings: Settings, *, report_incomplete: bool = False) -> list[Check]:

@@ -30,16 +30,16 @@ _ACTIONS = {
     "discard": "Discarded",
     "consumer-replay": "Replayed for a consumer",
     "consumer-discard": "Discarded for a consumer",
-    "retries-retry": "Retried at once",
-    "retries-discard": "Discarded between two attempts",
+    "retries-retry": "Retried immediately",
+    "retries-discard": "Discarded while waiting for a retry",
     "undone-discard": "Discarded from the undone events",
-    "republish": "Sent again",
+    "republish": "Republished",
 }
 _OUTCOMES: dict[str, tuple[str, Tone]] = {
     "applied": ("handled it", "good"),
     "rejected": ("rejected it", "bad"),
     "dead": ("gave up, and made it a dead letter", "bad"),
-    "discarded": ("skips it, because it was discarded", ""),
+    "discarded": ("will skip it because it was discarded", ""),
     "stale": ("ignored it, because it had handled a later event", ""),
     "declined": ("declined the replay", ""),
 }
@@ -132,7 +132,7 @@ class EventHistory:
         steps = [*_publishing(self.record), *(step for failure in self.failures for step in _attempts(failure))]
         steps += [Step(each.at, f"{_ACTIONS.get(each.action, each.action)} by {each.actor}") for each in self.audit]
         steps += [
-            Step(each.found_at, f"The database has lost its commit: it is undone event {each.id}", "bad")
+            Step(each.found_at, f"The database lost its commit, so it became undone event {each.id}", "bad")
             for each in self.undone
         ]
         for each in self.deliveries:
@@ -200,13 +200,13 @@ def _publishing(record: OutboxRecord | DirectEvent) -> Iterator[Step]:
     if record.status is Status.PUBLISHED:
         yield Step(reached_redis_at(record), f"Published{_PATHS.get(record.published_by, '')}", "good")
     elif record.status is Status.DEAD_LETTER:
-        yield Step(record.due_at, "It is a dead letter, and waits for an operator", "next")
+        yield Step(record.due_at, "It is a dead letter, waiting to be replayed or discarded", "next")
     elif record.status is Status.PENDING:
         if record.last_error and not record.retry_count:
             yield Step(record.created_at, f"The last error was: {record.last_error}")
         if record.due_at <= PARKED_UNTIL:
             yield Step(
-                record.created_at, "It waits for a pause, a broken shard or a dead letter; see the overview", "next"
+                record.created_at, "It is held up by a pause, a broken shard or a dead letter; see the overview", "next"
             )
         else:
             yield Step(record.due_at, "The poller may publish it", "next")
@@ -216,7 +216,7 @@ def _replay(letter: ConsumerDeadLetter) -> Iterator[Step]:
     if (letter.last_error or "").startswith(REPLAY_DECLINED):
         yield _decline(letter)
     if letter.status == Status.PENDING:
-        yield Step(letter.updated_at, f"The replay waits for {letter.consumer}", "next")
+        yield Step(letter.updated_at, f"The replay is waiting for {letter.consumer}", "next")
 
 
 def _decline(letter: ConsumerDeadLetter) -> Step:

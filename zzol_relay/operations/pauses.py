@@ -74,7 +74,9 @@ class Pauses:
 
 def _validate(kind: str, name: str) -> None:
     if kind == "reshard":
-        raise ConfigurationError(f"only 'zzol-relay reshard {name} SHARDS' lifts this pause; run it if it has stopped")
+        raise ConfigurationError(
+            f"only 'zzol-relay reshard {name} SHARDS' lifts this pause; run it again if resharding was interrupted"
+        )
     if kind not in ("consumer", "stream", "all") or (kind == "all") == bool(name):
         raise ConfigurationError("give 'consumer' or 'stream' with a name, or 'all' without one")
     try:

@@ -62,8 +62,8 @@ class Retries(FailedEvents[Retry, int]):
         spared = self.store.count_spared(which) if isinstance(which, DeadLetterFilter) else 0
         if spared:
             _log.warning(
-                "the discard spares events that wait for a release or through an outage or a pause;"
-                " discard them by their ids",
+                "the discard skips events that are waiting for a newer release or for an outage or pause to end; to"
+                " discard them, pass their IDs",
                 extra={"spared": spared},
             )
         return super().discard(which, limit=limit, actor=actor, progress=progress, tag=tag)

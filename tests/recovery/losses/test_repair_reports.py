@@ -44,13 +44,14 @@ def test_a_repaired_loss_is_healthy(engine, make_relay, redis_client, database_u
     wait_until(lambda: len(entries(redis_client)) == 3)
     wait_until(lambda: [finding.name for finding in relay.diagnose()] == ["repaired"])
 
+    notice = "Redis lost 3 recorded events in stream room."
     answer = run_cli("status", "--health", ZZOL_DATABASE_URL=database_url, ZZOL_REDIS_URL=redis_server.url)
-    assert (answer.code, "all is well" in answer.out, "3 (room)" in answer.out) == (0, True, True), answer
+    assert (answer.code, "all is well" in answer.out, notice in answer.out) == (0, True, True), answer
     with served(relay.dashboard(password=PASSWORD)) as port:
         visitor = Visitor(port)
         visitor.log_in()
         page = visitor.get("/").text
-    assert ("All is well" in page, "3 (room)" in page) == (True, True)
+    assert ("All is well" in page, notice in page) == (True, True)
 
 
 def test_shards_that_are_out_of_use_are_not_shown(engine, make_relay):

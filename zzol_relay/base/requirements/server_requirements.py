@@ -66,7 +66,7 @@ class Caution(Check):
     """A warning that never affects the exit code, even with Django's ``--fail-level``. It has no "ok" counterpart."""
 
 
-def not_checked(names: Iterable[str], why: str, fix: str = "remove the cause, and check again") -> list[Check]:
+def not_checked(names: Iterable[str], why: str, fix: str = "fix the cause, then check again") -> list[Check]:
     """Return report lines for checks that couldn't run. Omitting them would suggest that they had passed."""
     return [NotChecked(name, "warn", f"not checked: {why}", fix) for name in names]
 
@@ -135,8 +135,10 @@ class RedisFacts:
 
 def evaluate_database(facts: DatabaseFacts, *, max_payload_bytes: int) -> list[Check]:
     if facts.error:
-        failed = Check("database", "fail", facts.error, "start it, or correct database_url (in Django: DATABASES)")
-        return [failed, *not_checked(_SQLITE_CHECKS if facts.sqlite else _MYSQL_CHECKS, "the database cannot be read")]
+        failed = Check(
+            "database", "fail", facts.error, "start the database, or correct database_url (in Django: DATABASES)"
+        )
+        return [failed, *not_checked(_SQLITE_CHECKS if facts.sqlite else _MYSQL_CHECKS, "the database is unavailable")]
     if facts.sqlite:
         advice = "use MySQL or MariaDB in production; SQLite is only for trying things out with one process"
         return [Check("database version", "warn", f"SQLite {facts.version}", advice), *_schema(facts)]
@@ -178,9 +180,9 @@ def _severity(check: Check) -> tuple[int, bool]:
 
 def _evaluate_node(facts: RedisFacts) -> list[Check]:
     if facts.error:
-        fix = "raise maxclients" if is_client_limit(facts.error) else "start it, or correct redis_url"
+        fix = "raise maxclients" if is_client_limit(facts.error) else "start Redis, or correct redis_url"
         failed = Check("redis", "fail", facts.error, fix)
-        return [failed, *not_checked(_REDIS_CHECKS, "Redis cannot be read")]
+        return [failed, *not_checked(_REDIS_CHECKS, "Redis is unavailable")]
     return [
         _version("redis version", "Valkey" if facts.valkey else "Redis", facts.version),
         _role(facts),
@@ -216,18 +218,28 @@ def _schema(facts: DatabaseFacts) -> list[Check]:
 
 def _privileges(facts: DatabaseFacts) -> Check:
     if facts.denied:
-        fix = "grant what docs/reference/grants.md lists for this role, or choose another one with --role"
+        fix = (
+            "grant the privileges that docs/reference/grants.md lists for this role, or choose another one with --role"
+        )
         return Check("privileges", "fail", f"denied: {', '.join(facts.denied)}", fix)
     if facts.schema_fault is not None:
-        return Check("privileges", "warn", "not checked, because tables are missing", "migrate, then check again")
-    return Check("privileges", "ok", "the relay may read and write its tables")
+        return Check(
+            "privileges",
+            "warn",
+            "not checked, because the relay's tables are missing or outdated",
+            "run 'zzol-relay migrate', then check again",
+        )
+    return Check("privileges", "ok", "the relay has the privileges that it needs on its tables")
 
 
 def _isolation(facts: DatabaseFacts) -> Check:
     found = facts.isolation or "an unknown level"
     if found.replace(" ", "-").upper() == "READ-COMMITTED":
         return Check("isolation", "ok", "the relay's own connections use READ COMMITTED")
-    fix = "the relay sets READ COMMITTED, but something (a proxy?) changes it; other levels block your transactions"
+    fix = (
+        "find out what overrides READ COMMITTED on the relay's connections, such as a proxy; at other levels, the"
+        " relay's locks block your transactions"
+    )
     return Check("isolation", "fail", f"the relay's own connections use {found}", fix)
 
 
@@ -243,7 +255,7 @@ def _binlog(facts: DatabaseFacts) -> Check:
 def _writable(facts: DatabaseFacts) -> Check:
     if facts.read_only:
         fix = "point database_url (in Django: DATABASES) at the primary"
-        return Check("database role", "fail", "read-only, perhaps a replica", fix)
+        return Check("database role", "fail", "the server is read-only, so it may be a replica", fix)
     return Check("database role", "ok", "accepts writes")
 
 
@@ -258,10 +270,10 @@ def _durable(facts: DatabaseFacts) -> Check:
     if not unsafe and facts.flush_at_commit is None:
         return _not_shown("durability", "innodb_flush_log_at_trx_commit")
     if not unsafe:
-        return Check("durability", "ok", "commits are written to disk")
+        return Check("durability", "ok", "every commit is flushed to disk")
     found = ", ".join(f"{name} = {value}" for name, value in unsafe.items())
     wanted = " and ".join(f"{name} = 1" for name in unsafe)
-    return Check("durability", "warn", found, f"set {wanted}, or accept that a crash may lose the last commits")
+    return Check("durability", "warn", found, f"set {wanted}, or accept that a crash may lose the most recent commits")
 
 
 def _cluster(facts: DatabaseFacts) -> list[Check]:
@@ -276,7 +288,7 @@ def _packet(facts: DatabaseFacts, max_payload_bytes: int) -> Check:
         return _not_shown("packet size", "max_allowed_packet")
     found = f"max_allowed_packet = {facts.max_packet}"
     if facts.max_packet < max_payload_bytes * _PACKET_HEADROOM:
-        fix = f"raise it above {max_payload_bytes * _PACKET_HEADROOM}, or lower max_payload_bytes"
+        fix = f"raise max_allowed_packet above {max_payload_bytes * _PACKET_HEADROOM}, or lower max_payload_bytes"
         return Check("packet size", "fail", found, fix)
     return Check("packet size", "ok", found)
 
@@ -287,20 +299,28 @@ def _timeouts(facts: DatabaseFacts) -> Check:
     wanted = "read_timeout = 60"
     if seconds is None or seconds > _MAX_IDLE_TRANSACTION_SECONDS:
         wanted += " and SET wait_timeout = 60"
-    lasts = "until wait_timeout" if seconds is None else f"for {seconds} s"
-    found = f"by default, your commits wait for a silent server, and a vanished application keeps its locks {lasts}"
-    fix = f"give your application's connections {wanted}, which this check cannot see; see docs/running/connections.md"
+    lasts = "until wait_timeout expires" if seconds is None else f"for {seconds} s"
+    found = (
+        "by default, your commits wait indefinitely for an unresponsive server, and an application that loses its"
+        f" network connection keeps its locks {lasts}"
+    )
+    fix = (
+        f"if you haven't already, configure your application's connections with {wanted} (this check can't inspect"
+        " them); see docs/running/connections.md"
+    )
     return Check("timeouts", "ok", found, fix)
 
 
 def _not_shown(name: str, variable: str) -> Check:
-    return not_checked([name], f"the server does not show {variable}", "look its value up at your provider")[0]
+    return not_checked(
+        [name], f"the server doesn't report {variable}", "look up the value in your hosting provider's settings"
+    )[0]
 
 
 def _clock(name: str, ahead: float) -> Check:
-    found = f"{abs(ahead):.3f} s {'ahead of' if ahead >= 0 else 'behind'} this host's"
+    found = f"{abs(ahead):.3f} s {'ahead of' if ahead >= 0 else 'behind'} this host's clock"
     if abs(ahead) > _MAX_CLOCK_SKEW_SECONDS:
-        return Check(name, "warn", found, "run NTP on all hosts; the latencies in metrics are wrong by this much")
+        return Check(name, "warn", found, "run NTP on all hosts; until then, latency metrics are off by this amount")
     return Check(name, "ok", found)
 
 
@@ -314,7 +334,7 @@ def _role(facts: RedisFacts) -> Check:
 def _policy(facts: RedisFacts) -> Check:
     if facts.policy == "noeviction":
         return Check("eviction", "ok", "noeviction")
-    fix = "set maxmemory-policy noeviction; other policies delete streams and the data that prevents duplicates"
+    fix = "set maxmemory-policy to noeviction; other policies can delete streams and deduplication keys"
     return Check("eviction", "fail", facts.policy or "unknown", fix)
 
 
@@ -325,21 +345,28 @@ def _persistence(facts: RedisFacts) -> Check:
     if facts.aof:
         return Check("persistence", "ok", "AOF")
     if facts.rdb is None:
-        return Check("persistence", "warn", "no AOF; RDB is unknown", "make sure that AOF or RDB is on")
+        return Check(
+            "persistence",
+            "warn",
+            "AOF is off, and the server doesn't report whether RDB is on",
+            "make sure that AOF or RDB is on",
+        )
     if facts.rdb:
-        return Check("persistence", "ok", "RDB; a crash loses the events since the last snapshot")
-    fix = "set appendonly yes; without it, a restart loses all direct events, and the relay must resend the others"
-    return Check("persistence", "warn", "neither AOF nor RDB", fix)
+        return Check("persistence", "ok", "RDB only, so a crash loses the events since the last snapshot")
+    fix = (
+        "set appendonly yes; otherwise, a restart loses all direct events, and the relay must resend the recorded ones"
+    )
+    return Check("persistence", "warn", "neither AOF nor RDB is on", fix)
 
 
 def _commands(facts: RedisFacts) -> Check:
     if facts.denied:
-        fix = "allow these commands for keys that start with key_prefix; docs/reference/grants.md has each role's ACL"
+        fix = "allow these commands on keys that start with key_prefix; docs/reference/grants.md lists each role's ACL"
         return Check("redis commands", "fail", f"denied: {', '.join(facts.denied)}", fix)
     if facts.refused:
         found = f"writes are refused: {facts.refused}"
         return Check("redis commands", "fail", found, "check the server's memory and disk")
-    return Check("redis commands", "ok", "the relay may read and write its keys")
+    return Check("redis commands", "ok", "the relay can run the commands that it needs on its keys")
 
 
 def _scripts(facts: RedisFacts) -> Check:
@@ -352,11 +379,13 @@ def _scripts(facts: RedisFacts) -> Check:
 
 def _trimming(facts: RedisFacts) -> Check:
     if facts.by_time is None:
-        return not_checked(["trimming"], "the streams that have consumers cannot be read")[0]
+        return not_checked(["trimming"], "the list of streams with consumers couldn't be read")[0]
     if facts.by_time:
         fix = (
-            "declare these streams with groups=True in your application, and upgrade processes of release 1.2 or"
-            " earlier; otherwise consumers may miss events"
+            "declare these streams with groups=True in your application, and upgrade processes that run release 1.2 or"
+            " earlier; otherwise, consumers may miss events"
         )
-        return Check("trimming", "warn", f"trimmed by time, but consumers read them: {', '.join(facts.by_time)}", fix)
-    return Check("trimming", "ok", "keeps the events that consumers still have to read")
+        return Check(
+            "trimming", "warn", f"streams with consumers are trimmed by age alone: {', '.join(facts.by_time)}", fix
+        )
+    return Check("trimming", "ok", "Redis keeps events until consumers have handled them")

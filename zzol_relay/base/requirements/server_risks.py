@@ -48,34 +48,43 @@ def _log_filters(facts: RiskFacts) -> Iterator[Risk]:
     if facts.logged_databases:
         # With binlog-do-db set, the server ignores binlog-ignore-db. Case sensitivity depends on the server's platform.
         is_logged = facts.database.lower() in (name.lower() for name in facts.logged_databases)
-        cure = "add it with another binlog-do-db"
+        cure = "add a binlog-do-db option for this database"
     else:
         is_logged = facts.database not in facts.unlogged_databases
-        cure = "remove its binlog-ignore-db"
+        cure = "remove the binlog-ignore-db option for this database"
     if facts.database and not is_logged:
-        found = f"the binary log leaves out the database {facts.database}, which has the relay's tables"
-        yield Risk("log filters", found, f"{cure}, and copy it to the replicas; otherwise a failover loses its events")
+        found = f"the binary log excludes database {facts.database}, which contains the relay's tables"
+        yield Risk(
+            "log filters",
+            found,
+            f"{cure}, and copy the database to the replicas; otherwise, a failover loses its events",
+        )
 
 
 def _replication(facts: RiskFacts) -> Iterator[Risk]:
     if not facts.semi_sync:
         return
-    harm = "a failover can undo a commit whose event is already sent"
+    harm = "a failover can lose a commit whose events were already published"
     if facts.semi_sync_gave_up:
-        found = "semi-synchronous replication is enabled, but the server waits for no replica now"
-        yield Risk("replication", found, f"bring a semi-synchronous replica back; until then, {harm}")
+        found = "semi-synchronous replication is enabled, but the server isn't currently waiting for any replica"
+        yield Risk("replication", found, f"bring a semi-synchronous replica back online; until then, {harm}")
     elif facts.wait_point == "AFTER_COMMIT":
-        found = "with AFTER_COMMIT, a worker sees an event before a replica has it"
+        found = (
+            "the semi-synchronous wait point is AFTER_COMMIT, so a worker can see an event before any replica has it"
+        )
         yield Risk(
-            "replication", found, f"set rpl_semi_sync_{facts.semi_sync}_wait_point = AFTER_SYNC; otherwise {harm}"
+            "replication", found, f"set rpl_semi_sync_{facts.semi_sync}_wait_point = AFTER_SYNC; otherwise, {harm}"
         )
 
 
 def _connections(facts: RiskFacts) -> Iterator[Risk]:
     # Connection_errors_max_connections is unreliable here: MariaDB doesn't count connections it refuses during login.
     if 0 < facts.max_connections <= facts.peak_connections:
-        found = f"since its start, the server has reached max_connections = {facts.max_connections}"
-        fix = "raise it, or use smaller pools: the server refuses further connections; see docs/running/connections.md"
+        found = f"the server has reached max_connections = {facts.max_connections} at least once since it started"
+        fix = (
+            "raise max_connections or use smaller connection pools, because the server refuses connections at this"
+            " limit; see docs/running/connections.md"
+        )
         yield Risk("connections", found, fix)
 
 
@@ -83,9 +92,12 @@ def _collation(facts: RiskFacts) -> Iterator[Risk]:
     if not facts.non_binary_columns:
         return
     listed = ", ".join(f"{table} ({', '.join(columns)})" for table, columns in facts.non_binary_columns.items())
-    found = f"these columns have lost their binary collation, so names like room:ann and room:Ann are equal: {listed}"
+    found = (
+        "these columns have lost their binary collation, so names like room:ann and room:Ann compare as equal:"
+        f" {listed}"
+    )
     fix = (
-        "first read 'Repair the collation' in docs/running/migrations.md; for each of these tables, run"
-        " 'ALTER TABLE <table> CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_bin'"
+        "read 'Repair the collation' in docs/running/migrations.md, then run 'ALTER TABLE <table> CONVERT TO CHARACTER"
+        " SET utf8mb4 COLLATE utf8mb4_bin' for each of these tables"
     )
     yield Risk("collation", found, fix)

@@ -240,9 +240,9 @@ def _search(
                 cursor, names = cast("tuple[int, list[str]]", reply)
                 found.update(filter(None, (inspect_key(client, name) for name in names)))
             if cursor != 0:
-                incomplete_reason = f"the search of all keys did not end within {seconds:g} s"
+                incomplete_reason = f"the key scan didn't finish within {seconds:g} s"
     except RedisError as error:
-        incomplete_reason = f"the search of all keys failed: {describe(error)}"
+        incomplete_reason = f"the key scan failed: {describe(error)}"
     finally:
         servers.close()
     return Search(sorted(found), incomplete_reason)
@@ -365,8 +365,8 @@ def _saves_dumps(client: redis.Redis) -> bool | None:
 
 def _persistence_failure(info: dict[str, Any]) -> str:
     failures = {
-        "rdb_last_bgsave_status": "the last dump failed",
-        "aof_last_write_status": "the last write of AOF failed",
+        "rdb_last_bgsave_status": "the last RDB snapshot failed",
+        "aof_last_write_status": "the last AOF write failed",
     }
     return "; ".join(text for name, text in failures.items() if info.get(name, "ok") != "ok")
 
