@@ -7,11 +7,13 @@ import socket
 
 import pytest
 
+from zzol_relay.hub.refusal_warnings import RefusalWarnings
 from zzol_relay.server.listener import Listener
 
 
 class NoHub:
     websocket_options = None
+    _warnings = RefusalWarnings()
 
 
 @pytest.fixture
