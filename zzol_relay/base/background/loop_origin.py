@@ -45,18 +45,21 @@ class LoopOrigin:
 
         This doesn't raise, because a test suite or a forked job may start its application without needing any events.
         """
+        about = {"reader": subject}
         if self.is_inherited:
             _log.error(
-                "%s was running when the process forked, so it receives no events here; start it only after the fork",
-                subject,
+                "a hub or projection was running when the process forked, so it receives no events here; start it only"
+                " after the fork",
+                extra=about,
             )
         elif self.loop.is_closed():
             _log.error(
-                "%s was left running on an event loop that has closed, so it receives no events; stop it before its"
-                " loop ends, or create a new one",
-                subject,
+                "a hub or projection was left running on an event loop that has closed, so it receives no events; stop"
+                " it before its loop ends, or create a new one",
+                extra=about,
             )
         elif self.runs_in_another_thread:
             _log.warning(
-                "%s already runs on another event loop; use it only there, or make one relay per loop", subject
+                "a hub or projection already runs on another event loop; use it only there, or make one relay per loop",
+                extra=about,
             )
