@@ -172,8 +172,8 @@ def test_the_arena_survives_faults_on_two_servers(loadtest, fault):
     code, report = loadtest(f"--seconds 12 --fault {fault}")
 
     assert code == 0, report
-    assert "It survived" in report
-    assert "check() holds" in report
+    assert "The game survived" in report
+    assert "check() passed" in report
 
 
 @pytest.mark.parametrize(

@@ -232,7 +232,7 @@ def test_the_card_game_survives_the_standard_faults(project, monkeypatch):
 
     load = project.run("GAME_TURN_SECONDS", "--seconds", "12", "--rooms", "2", "--patience", "15")
 
-    assert "It survived 4 faults. check() holds." in load
+    assert "The game survived 4 faults. check() passed." in load
 
 
 @pytest.mark.timeout(300)

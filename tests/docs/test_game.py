@@ -132,7 +132,7 @@ async def test_the_guide(first_page, servers, browser, engine, port):
     load = project.run("zzol-relay loadtest players.py --target", "--rooms", "2", "--seconds", "3", "--patience", "30")
     assert re.search(r"^roll +[1-9]", load, re.MULTILINE), load
     assert "\nPassed: nothing was lost" in load
-    assert "outbox" not in load.partition("Not judged")[2]
+    assert "outbox" not in load.partition("Not checked")[2]
     wait_until(ranking_is_complete, 60)
     stop(worker)
 
@@ -177,7 +177,7 @@ def test_the_game_survives_the_standard_faults(project, monkeypatch):
 
     load = project.run("zzol-relay loadtest players.py --setup", "--seconds", "16", "--rooms", "2", "--patience", "15")
 
-    assert "It survived 4 faults. check() holds." in load
+    assert "The game survived 4 faults. check() passed." in load
 
 
 @pytest.mark.release

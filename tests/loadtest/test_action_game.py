@@ -127,7 +127,7 @@ async def test_the_player_of_the_guide_sends_15_inputs_a_turn(arena, options):
 async def test_sends_do_not_hide_that_the_game_accepts_no_input(arena):
     file = "async def play(player):\n    await player.send({'number': 1})\n    await player.rpc('refuse')\n"
     answer = await arena.play(file, "--players 1")
-    assert (answer.code, "the game accepted none" in answer.err) == (1, True), answer.err
+    assert (answer.code, "the game accepted no inputs" in answer.err) == (1, True), answer.err
 
 
 async def test_the_headline_names_a_lockout_and_redirects(arena):

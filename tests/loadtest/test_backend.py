@@ -79,7 +79,7 @@ def test_the_command_of_the_manual_finds_a_timer_in_the_memory_of_the_node_game(
         {"kill-busy-worker", "kill-instance", "redis-down", "mysql-restart"},
     )
     # The headline would name each flaw of the deliveries first.
-    assert "Failed: check() says" in done.stderr
+    assert "Failed: check() reported" in done.stderr
     # Players who have not seen the game work again give up 35 seconds after the last fault.
     assert report["seconds"] < report["faults"][-1]["over"] + 34, done.stderr
 
@@ -132,13 +132,13 @@ def test_a_backend_that_keeps_no_connection_is_accepted_and_waited_for_after_a_k
 
 @ON_ONE_DATABASE
 def test_a_backend_that_does_not_use_the_private_database_is_refused(start):
-    with pytest.raises(PlanError, match="has not logged in to the private database"):
+    with pytest.raises(PlanError, match="did not log in to the temporary database"):
         start("listens", seconds=0)
 
 
 @ON_ONE_DATABASE
 def test_the_login_of_a_migration_before_the_backend_is_no_proof(start):
-    with pytest.raises(PlanError, match="has not logged in to the private database"):
+    with pytest.raises(PlanError, match="did not log in to the temporary database"):
         start("listens", seconds=0.5, after_a_migration=True)
 
 

@@ -88,7 +88,7 @@ def test_the_headline_has_the_turns_of_the_deciding_step_without_its_warm_up(thr
         result.add(3, meter_with({}, **{"turns ok": 5, "turns refused": 2, "turns not_begun": 3}))
 
     found = search(overload, threshold, max_rooms=1, is_slow=lambda rooms: True).as_json()
-    assert "Of 10 planned taps at 5 players, 20 % were refused, 30 % were never begun" in found["headline"]
+    assert "Of 10 planned taps at 5 players, 2 were refused and 3 were skipped" in found["headline"]
     assert found["steps"][-1]["turns"] == {"planned": 10, "ok": 5, "errors": 0, "refused": 2, "not_begun": 3}
 
 
@@ -100,7 +100,7 @@ def test_a_result_that_is_not_confirmed_is_lowered():
 def test_the_result_is_one_sentence():
     capacity = search()
     assert capacity.headline == (
-        "Holds 50 players in 10 rooms at p95 < 250 ms and errors < 1 %; at 55, tap.p95 was 1,002 ms."
+        "Holds 50 players in 10 rooms with p95 < 250 ms and errors < 1 %; at 55 players, tap.p95 was 1,002 ms."
     )
     assert len({step.result.plan.prefix for step in capacity.steps}) == len(capacity.steps)
     assert render_capacity(capacity).count("<svg") == 3
@@ -120,7 +120,7 @@ def test_the_maximum_is_never_exceeded_and_is_only_a_lower_bound():
 def test_the_limit_of_the_load_generator_is_not_that_of_the_game(overload):
     headline = search(overload).headline
     assert headline.startswith("Holds at least 50 players")
-    assert "To get further" in headline
+    assert "To test a higher load" in headline
 
 
 @pytest.mark.parametrize("flaw", ["lost", "duplicated", "inverted", "invented"])
@@ -181,7 +181,7 @@ def test_errors_that_no_threshold_limits_are_in_the_headline():
     def refuse(result):
         result.add(3, meter_with({}, errors=result.measured.requests, refused=result.measured.requests))
 
-    assert search(refuse, "p95<2s", max_rooms=16).headline.endswith(" Errors at 80 players: 50 % of requests.")
+    assert search(refuse, "p95<2s", max_rooms=16).headline.endswith(" The error rate at 80 players was 50 %.")
 
 
 def test_a_busy_load_generator_is_noticed_if_a_step_ends_in_its_ramp_up():
@@ -196,7 +196,7 @@ def test_a_busy_load_generator_is_noticed_if_a_step_ends_in_its_ramp_up():
 def test_a_wrong_name_ends_the_search_at_once():
     capacity = search(lambda result: None, "tapp.p95<1s")
     assert len(capacity.steps) == 1
-    assert capacity.headline == "Failed: tapp.p95 had no sample (these rows have some: tap)."
+    assert capacity.headline == "Failed: tapp.p95 had no samples; rows with samples: tap."
 
 
 def test_a_game_that_holds_nothing_fails():

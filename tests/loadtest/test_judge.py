@@ -84,14 +84,14 @@ def test_a_room_that_plays_on_does_not_raise_the_rate():
     result = GameResult(plan, "here")
     for second in range(6):
         result.add(second, Meter(Counter(delivered=10)))
-    assert dict(result.summary)["deliveries"].endswith(", 10 a second")
+    assert dict(result.summary)["deliveries"].endswith(", 10 received per second")
 
 
 @pytest.mark.parametrize(
     ("failed", "ending"),
-    [(47, "Of 48 planned turns, 97.9 % were refused."), (2, "4.17 % were refused."), (0, "could be judged.")],
+    [(47, "Of 48 planned turns, 47 were refused."), (2, ", 2 were refused."), (0, "could be checked.")],
 )
-def test_the_headline_gives_each_share_that_is_not_zero(failed, ending):
+def test_the_headline_gives_each_count_that_is_not_zero(failed, ending):
     plan = LoadPlan(rooms=1, players=1, publishers=1, rate=1, size=60, seconds=2, drops=0, patience=1)
     result = GameResult(plan, "here")
     counts = {

@@ -172,14 +172,14 @@ async def test_the_load_test_says_what_it_could_not_judge(play):
     answer = await play(file, publish=publish, render=render, snapshot=lambda member: Snapshot({}))
     assert (answer.code, flaws(answer)) == (0, {}), answer.err
     hidden, messages = answer.json["not_judged"]
-    assert "no player ever got: answered" in hidden
+    assert "no player ever received: answered" in hidden
     assert "member.send()" in messages
-    assert "could be judged" in answer.err
+    assert "as far as the test could check" in answer.err
 
 
 async def test_without_the_database_a_loss_for_all_is_not_judged(play):
     answer = await play(JOIN + FIVE_TURNS, database=False, tamper=spoil("lost", "answered", "012"))
-    assert "lack 1 sequence numbers. Set ZZOL_DATABASE_URL" in answer.json["not_judged"][0]
+    assert "No player received 1 sequence number. Set ZZOL_DATABASE_URL" in answer.json["not_judged"][0]
 
 
 async def test_players_take_turns_and_change_rooms(play):
@@ -194,7 +194,7 @@ async def test_players_take_turns_and_change_rooms(play):
 @pytest.mark.parametrize(
     ("wrong", "right", "said"),
     [
-        ('{"y": 1}', '{"x": 1}', ["the game accepted none of", "players.py:14: publish: 422 send a position"]),
+        ('{"y": 1}', '{"x": 1}', ["the game accepted no inputs", "players.py:14: publish: 422 send a position"]),
         ('"choice": 9', '"choice": 2', ["the step 'answer' never succeeded", "players.py:16: HTTP 409"]),
         ('data["name"]', 'data["player"]', ['"players.py", line 17, in <lambda>', "KeyError: 'name'"]),
         ("    player.publish", "    await player.publish", ["'await'"]),
@@ -211,14 +211,14 @@ async def test_a_turn_that_never_ends_fails_the_run_although_the_others_play(pla
     answer = await play(file)
     assert (answer.code, answer.json["exact"]) == (1, False), answer.err
     assert '"players.py", line 19, in play' in answer.json["traceback"]
-    assert "play() was not over after 6 s" in answer.json["traceback"]
+    assert "play() did not finish within 6 s" in answer.json["traceback"]
 
 
 async def test_a_join_that_never_ends_names_its_line(play):
     answer = await play(f"import asyncio\nasync def join(player):\n    await asyncio.Future()\nplay = join{SOONER}")
     assert answer.code == 2, answer.err
     assert '"players.py", line 3, in join' in answer.err
-    assert "join() was not over after 6 s" in answer.err
+    assert "join() did not finish within 6 s" in answer.err
 
 
 async def test_a_file_that_blocks_its_process_ends_a_long_run(play, monkeypatch):
@@ -244,7 +244,7 @@ async def test_a_server_that_falls_silent_fails_although_nobody_waits_for_an_eve
 
     answer = await play(JOIN + FORGIVING, f"--players 1 --patience {SHORT}", tamper=after_three_events, silent=silent)
     assert (answer.code, flaws(answer)) == (1, {"stranded": 1}), answer.err
-    assert "inputs got no clear answer" in answer.err
+    assert "inputs got no clear response" in answer.err
 
 
 @pytest.mark.parametrize(
@@ -302,7 +302,7 @@ async def test_a_server_without_tls_is_explained():
         (JOIN, "", 2, "no function play"),
         (JOIN + "def play(player): ...", "", 2, "line 13: write 'async def play(player)'"),
         (JOIN + "async def play(): ...", "", 2, "line 13: write 'async def play(player)'"),
-        (PLAYERS, "--size 100", 2, "--size is not for"),
+        (PLAYERS, "--size 100", 2, "--size can't be used with a players file"),
         (PLAYERS, "", 3, "cannot connect to 127.0.0.1"),
     ],
     ids=["syntax", "import", "missing", "plain def", "no argument", "option", "no server"],
@@ -387,8 +387,8 @@ async def play(player):
     answer = await play(JOIN + turn, "--threshold errors<1% --threshold p95<300s --html report.html", rpc=rpc)
     assert (answer.code, answer.json["exact"], answer.json["passed"]) == (1, True, False)
     assert [each["passed"] for each in answer.json["thresholds"]] == [False, True]
-    assert "errors < 1 %: missed, errors were 40 %" in answer.err
-    assert "<td>errors were 40 %</td>" in (tmp_path / "report.html").read_text()
+    assert "errors < 1 %: missed, the error rate was 40 %" in answer.err
+    assert "<td>the error rate was 40 %</td>" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.timed
@@ -413,8 +413,8 @@ async def play(player):
     assert planned == pytest.approx(30, abs=2)
     assert answer.json["turns"] == {"planned": planned, "ok": 1, "errors": 3, "refused": 2, "not_begun": planned - 6}
     for report in (answer.err, (tmp_path / "report.html").read_text()):
-        assert f"Of {planned} planned turns, {300 / planned:.3g} % had errors, " in report
-        assert f"{planned - 6} turns were left out" in report
+        assert f"Of {planned} planned turns, 2 were refused and {planned - 6} were skipped" in report
+        assert f"Players skipped {planned - 6} turns" in report
 
 
 async def test_a_timeout_of_the_file_itself_is_one_error_whether_it_is_caught_or_not(play):

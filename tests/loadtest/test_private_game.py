@@ -44,8 +44,8 @@ def test_a_sound_game_survives_the_faults_that_the_standard_set_lacks():
     answer = loadtest(*WHOLE, *faults, "--seconds", "7", "--drops", "20")
     assert (answer.code, answer.json["check"]["passed"]) == (0, True), answer.err
     assert sorted(fault["kind"] for fault in answer.json["faults"]) == sorted(kinds)
-    assert "It survived 5 faults" in answer.err
-    assert answer.err.index("must take their addresses from ZZOL_DATABASE_URL") < answer.err.index("Running")
+    assert "The game survived 5 faults" in answer.err
+    assert answer.err.index("must read the server addresses from ZZOL_DATABASE_URL") < answer.err.index("Running")
 
 
 def test_a_game_that_fails_every_move_after_its_restart_fails_although_the_load_was_over(monkeypatch):
@@ -65,10 +65,10 @@ def roll(member):
 def test_a_publish_after_the_commit_fails_in_the_words_of_the_game():
     plant('    relay.record(connection, member.channel, "rolled")', 'relay.publish_sync(member.channel, "rolled")')
     answer = loadtest(*WHOLE, "--fault", "redis-down@0.5:3", "--seconds", "5")
-    assert (answer.code, "check() says: the ranking lacks rolls" in answer.err) == (1, True), answer.err
-    assert f"The log of the command {SERVER!r} ends" in answer.err
+    assert (answer.code, "check() reported: the ranking lacks rolls" in answer.err) == (1, True), answer.err
+    assert f"Last output of the command {SERVER!r}" in answer.err
     (fault,) = answer.json["faults"]
-    assert (fault["disturbed_seconds"] > 0, "internal errors" in fault["meanwhile"][0]) == (True, True)
+    assert (fault["disturbed_seconds"] > 0, "with an internal error" in fault["meanwhile"][0]) == (True, True)
 
 
 @pytest.mark.parametrize("commands", [WHOLE, WITHOUT_WORKER], ids=["in a worker", "in the web server"])
@@ -84,13 +84,13 @@ player.rolls = getattr(player, "rolls", 0) + 1
     plant('save(session, "ranking")', 'with engine.begin() as own: save(own, "ranking")\n        time.sleep(0.05)')
     options = ("--fault", "kill-busy-worker@0.5:2", "--seconds", "3", "--rooms", "6")
     answer = loadtest(*commands, *options, ZZOL_DATABASE_URL="mysql+pymysql://")
-    assert (answer.code, "check() says: the ranking has too many rolls" in answer.err) == (1, True), answer.err
+    assert (answer.code, "check() reported: the ranking has too many rolls" in answer.err) == (1, True), answer.err
     assert answer.json["unhandled"] == 0
 
 
 @pytest.mark.parametrize(
     ("attempts", "flaw", "said"),
-    [("1", "dead_letters", "has given up on 'rolled'"), ("1000", "unhandled", "still wait for the consumer 'ranking'")],
+    [("1", "dead_letters", "has given up on 'rolled'"), ("1000", "unhandled", "Consumer 'ranking' still has")],
 )
 def test_what_a_consumer_has_not_handled_fails_the_run(attempts, flaw, said, monkeypatch):
     monkeypatch.setattr("zzol_relay.loadtest.game.private.session.MAX_WAIT_FACTOR", 0.2 if flaw == "unhandled" else 10)
@@ -178,17 +178,17 @@ def test_a_fault_that_starts_a_command_again_does_not_hide_that_it_had_ended():
         worker.kill()
         worker.start()
         (crash,) = deployment.crashes()
-    assert crash.endswith("has ended. Its log ends:\n  last words")
+    assert crash.endswith("exited unexpectedly. Its last output:\n  last words")
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (("--setup", "echo no such revision; exit 3", "--run", SERVER), "exit code 3. Its output ends:\n  no such rev"),
-        (("--setup", "true", "--run", SERVER), "--setup has made no table"),
-        (("--run", "echo no module game; exit 1 # {port}"), "ends:\n  no module game"),
+        (("--setup", "echo no such revision; exit 3", "--run", SERVER), "exit code 3. Its last output:\n  no such rev"),
+        (("--setup", "true", "--run", SERVER), "--setup created none of your tables"),
+        (("--run", "echo no module game; exit 1 # {port}"), "last output:\n  no module game"),
         (("--run", "echo $ZZOL_DATABASE_URL # {port}"), "  sqlite+pysqlite:///"),
-        (("--run", f"{PYTHON} -m http.server -b 127.0.0.1 {{port}}", "--patience", "1"), "has not shown up"),
+        (("--run", f"{PYTHON} -m http.server -b 127.0.0.1 {{port}}", "--patience", "1"), "wrote no heartbeat"),
         (("--run", SERVER, "--fault", "mysql-restart@0"), "mysql-restart needs MariaDB or MySQL"),
     ],
     ids=["setup fails", "no table", "command fails", "driver", "another database", "sqlite"],
@@ -202,17 +202,17 @@ def test_the_load_test_stops_if_the_game_uses_another_redis():
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         answer = loadtest("--run", f"ZZOL_REDIS_URL=redis://127.0.0.1:{bound.getsockname()[1]} {SERVER}")
-    assert (answer.code, "not use the private Redis" in answer.err) == (2, True), answer.err
+    assert (answer.code, "not use the temporary Redis" in answer.err) == (2, True), answer.err
     assert not Path("joined").exists()
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (("--target", "TARGET", "--fault", "redis-down@0"), "never breaks your servers"),
-        (("--target", "TARGET", "--fault", "standard"), "never breaks your servers"),
+        (("--target", "TARGET", "--fault", "redis-down@0"), "never injects faults into servers"),
+        (("--target", "TARGET", "--fault", "standard"), "never injects faults into servers"),
         (("--target", "TARGET", "--run", SERVER), "leave out --target"),
-        (("--setup", SETUP), "let --run start the game"),
+        (("--setup", SETUP), "start the game with --run"),
         (("--run", WORKER), "exactly one --run must have {port}"),
         (("--run", SERVER, "--fault", "kill-worker@0"), "no worker to kill"),
         (("--run", SERVER, "--fault", "kill-backend@0"), "no backend to kill"),
@@ -272,8 +272,8 @@ def test_the_report_says_if_no_consumer_was_ever_at_work():
     assert (runner.found_no_work, done[-3:]) == (True, ["keep_busy", "worker.kill", "worker.start"])
     result = result_with([("kill-busy-worker", 5.0, 8.0)])
     result.found_no_work = True
-    assert "No consumer was at work" in result.headline
-    assert "None had handled an event" in " ".join(result.not_judged)
+    assert "No consumer had handled an event" in result.headline
+    assert "to handle an event, but none did" in " ".join(result.not_judged)
 
 
 def result_with(faults, broken=()):
@@ -300,7 +300,7 @@ def test_turns_may_break_only_around_a_fault(fault, broken, headline):
     assert result_with([("redis-down", *fault)], broken).headline.startswith(headline)
 
 
-@pytest.mark.parametrize(("over", "said"), [(10.0, "the game may stand still"), (26.0, "raise --seconds")])
+@pytest.mark.parametrize(("over", "said"), [(10.0, "the game may be stuck"), (26.0, "Raise --seconds")])
 def test_the_report_says_why_no_turn_shows_whether_the_game_has_recovered(over, said):
     result = result_with([("redis-down", 5.0, over)])
     result.turns = Counter(Turn(second, second) for second in range(5))
@@ -319,33 +319,33 @@ def test_a_game_need_not_rest_if_it_keeps_up_with_its_timers(longest_wait, since
     backlog.leftovers.return_value = Leftovers(3, Counter(ticks=1), 0, [], longest_wait, since_last_timer)
     result = result_with([])
     _GameWithFaults(result, None, backlog).verify(Mock(began=0))
-    assert (result.exact, "never came to rest" in " ".join(result.not_judged)) == (passes, passes)
+    assert (result.exact, "never became idle" in " ".join(result.not_judged)) == (passes, passes)
 
 
 def test_the_report_says_how_long_each_fault_has_disturbed_the_players():
     result = result_with([("redis-down", 5.0, 8.0), ("cut-redis", 15.0, 15.0)], broken=range(5, 10))
     assert [fault.disturbed_seconds for fault in result.disturbances] == [5, 0]
     page = render(result)
-    assert "from 5.0 s to 8.0 s, players disturbed for 5 s" in page
-    assert ("5 without an answer" in page, "Players noticed nothing" in page) == (True, True)
+    assert "from 5.0 s to 8.0 s, players affected for 5 s" in page
+    assert ("5 without a clear response" in page, "Players saw no internal errors" in page) == (True, True)
 
 
 def test_a_game_that_refuses_every_turn_after_a_fault_is_not_said_to_have_survived():
     result = result_with([("kill-instance", 5.0, 6.0)])
-    assert "It survived 1 fault" in result.headline
+    assert "The game survived 1 fault" in result.headline
     result.turns = Counter(Turn(second, second, refused=second >= 5) for second in range(30))
     result.last_successes = {0: 4}
     assert "survived" not in result.headline
     assert "No turn succeeded after the last fault" in result.headline
-    assert "the game may stand still" in " ".join(result.not_judged)
+    assert "the game may be stuck" in " ".join(result.not_judged)
 
 
 @pytest.mark.parametrize(
     ("last_successes", "said"),
     [
         ({}, "No turn succeeded after the last fault"),
-        ({0: 7, 1: 7}, "not seen to work"),
-        ({0: 7, 1: 29}, "Only 1 of 2 rooms"),
+        ({0: 7, 1: 7}, "couldn't be confirmed"),
+        ({0: 7, 1: 29}, "confirmed in only 1 of 2 rooms"),
     ],
     ids=["nobody moves", "one more move", "one room is stuck"],
 )
@@ -365,7 +365,7 @@ def test_refusals_do_not_hide_that_each_real_move_breaks_after_the_last_fault():
 def test_a_move_right_after_the_last_fault_does_not_end_the_load():
     result = result_with([("kill-instance", 26.0, 27.0)])
     assert not result.works_again(complete_until=30.0)
-    assert "not seen to work" in result.headline
+    assert "couldn't be confirmed" in result.headline
 
 
 def test_polls_do_not_hide_that_most_moves_break_after_the_last_fault():
@@ -456,7 +456,7 @@ def test_a_turn_that_outlasts_a_fault_counts_for_that_fault():
 def test_the_report_of_a_fault_counts_the_refusals_of_the_game():
     result = result_with([("redis-down", 5.0, 8.0)])
     result.add(6, Meter(Counter({"sent": 9, "refused": 9, "internal errors": 2})))
-    assert "7 refused, 2 internal errors" in result.disturbances[0].meanwhile[0]
+    assert "7 refused, 2 refused with an internal error" in result.disturbances[0].meanwhile[0]
 
 
 def test_a_seed_script_that_records_events_is_told_to_migrate_first():

@@ -20,7 +20,7 @@ BOXES = "all => all.map(each => each.getBoundingClientRect().toJSON())"
 def report():
     plan = LoadPlan(rooms=1, players=2, publishers=1, rate=1, size=10, seconds=30, drops=0, patience=1)
     result = Result(plan, "a private deployment", whole_seconds=30, faults=FAULTS, verdict=Counter(expected=1))
-    result.notes.append("The log of the server ends:\n  its last line")
+    result.notes.append("Last output of the server:\n  its last line")
     result.cpu[0] = [0.2 + second / 100 for second in range(30)]
     return render(result)
 
@@ -46,7 +46,7 @@ def test_no_tile_stands_alone(page, width):
 def test_a_log_is_folded_away_until_it_is_asked_for(page):
     log = page.get_by_text("its last line")
     assert not log.is_visible()
-    page.get_by_text("The log of the server ends").click()
+    page.get_by_text("Last output of the server").click()
     assert log.is_visible()
 
 

@@ -89,7 +89,7 @@ def test_a_rolling_restart_does_not_hide_an_earlier_crash(servers):
     os.killpg(servers[0].pid, signal.SIGKILL)
     wait_until(lambda: not servers[0].running)
     assert errors_of(begin(servers)) == [""]
-    assert ["has ended" in each.crash for each in servers] == [True, False]
+    assert ["exited unexpectedly" in each.crash for each in servers] == [True, False]
 
 
 def test_a_game_on_two_servers_survives_a_rolling_restart():
@@ -97,7 +97,7 @@ def test_a_game_on_two_servers_survives_a_rolling_restart():
         "        yield\n", '        hub.drain_on(15)\n        yield\n    open(f"exited-{os.getpid()}", "w").close()\n'
     )
     answer = loadtest(*WHOLE, "--servers", "2", "--fault", "rolling-restart@0.5", ZZOL_DATABASE_URL="mysql+pymysql://")
-    assert (answer.code, "It survived 1 fault" in answer.err) == (0, True), answer.err
+    assert (answer.code, "The game survived 1 fault" in answer.err) == (0, True), answer.err
     assert len(list(Path().glob("exited-*"))) == 2
 
 

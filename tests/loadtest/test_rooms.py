@@ -99,7 +99,7 @@ async def test_an_announced_loss_passes_but_not_in_the_old_command(relay):
         done = await rooms(f"--target {served.url} --secret {KEY} --drops 600")
     assert (answer.code, answer.json["lost"]) == (0, 0), answer.err
     assert answer.json["announced"] > 0
-    assert "told so" in answer.err
+    assert "the hub reported the gaps" in answer.err
     assert (done.exit_code, json.loads(done.stdout)["lost"] > 0) == (1, True)
 
 
@@ -113,7 +113,7 @@ async def test_a_player_that_is_sent_away_has_lost_nothing(relay):
         answer = await loadtest(f"--target {served.url} --token-key {KEY}")
     assert (answer.code, answer.json["stranded"], answer.json["lost"]) == (1, 1, 0)
     assert "4500 out" in answer.err
-    assert "were never begun" in answer.err
+    assert "were skipped" in answer.err
 
 
 async def test_a_refused_tap_is_an_error_unless_a_rule_of_the_game_refused_it(relay):
@@ -147,13 +147,13 @@ async def test_what_an_overloaded_hub_refuses_is_not_lost(relay, monkeypatch):
         answer = await loadtest(f"--target {served.url} --token-key {KEY} --players 3 --publishers 2 --seconds 2")
     assert (answer.code, answer.json["stranded"], answer.json["recovered"]) == (0, 0, 1), answer.err
     assert answer.json["taps"]["refused"] > 0
-    assert "taps: it was overloaded" in answer.err
+    assert "taps because it was overloaded" in answer.err
     assert "refused 3 connections" in answer.err
 
 
 @pytest.mark.parametrize(
     ("refuses_first_try", "code", "said"),
-    [(True, 2, "describe a player"), (False, 1, "Failed: the server accepted none")],
+    [(True, 2, "use a players file"), (False, 1, "Failed: the server accepted no taps")],
 )
 async def test_recorded_events_do_not_pass_a_game_that_refuses_all_taps(
     make_relay, sqlite_engine, sqlite_url, refuses_first_try, code, said
@@ -197,8 +197,8 @@ async def test_a_first_try_says_what_to_change(make_relay, sqlite_engine, dead_p
     relay = make_relay(sqlite_engine, [Stream(name=name) for name in ("room", *rules)], worker=False, redis_timeout=10)
     async with serving(relay, publish=publish, rules=rules) as served:
         for options, code, said in [
-            ("", 2, "It needs tokens"),
-            (f"--token-key {'w' * 32}", 2, "key is not the server's"),
+            ("", 2, "The server requires tokens"),
+            (f"--token-key {'w' * 32}", 2, "server rejected the token"),
             (f"--token-key {KEY} --stream chat", 2, "no stream 'chat'"),
             (f"--token-key {KEY} --stream shut", 2, "Let tokens subscribe"),
             (f"--token-key {KEY} --stream read", 2, "may not publish"),
@@ -214,13 +214,13 @@ async def test_a_first_try_says_what_to_change(make_relay, sqlite_engine, dead_p
 @pytest.mark.parametrize(
     ("options", "file", "said"),
     [
-        ("--target 127.0.0.1:PORT --fault flush-redis@0", "", "never breaks yours"),
-        ("--fault flush-redis@0", "port = PORT\n[streams.room]", "never breaks yours"),
+        ("--target 127.0.0.1:PORT --fault flush-redis@0", "", "never injects faults into servers"),
+        ("--fault flush-redis@0", "port = PORT\n[streams.room]", "never injects faults into servers"),
         ("--fault flood@0", "", "choose one of"),
         ("--fault flush-redis@5", "", "after the load"),
-        (f"--token-key {KEY}", "", "address of your deployment"),
+        (f"--token-key {KEY}", "", "need an existing deployment"),
         ("--target ftp://127.0.0.1:PORT", "", "not the address"),
-        ("--target 127.0.0.1:PORT --transactions 5", "", "needs the database"),
+        ("--target 127.0.0.1:PORT --transactions 5", "", "needs the target's database"),
         ("--publishers 3", "", "must not exceed"),
         ("--seconds inf", "", "must be a number"),
         ("--html no/where.html", "", "cannot write"),
@@ -242,7 +242,7 @@ async def test_without_the_extra_it_says_what_to_install(monkeypatch):
     monkeypatch.delitem(sys.modules, "zzol_relay.loadtest.page", raising=False)
     monkeypatch.setitem(sys.modules, "jinja2", None)
     answer = await loadtest("")
-    assert (answer.code, "extra [loadtest]" in answer.err) == (2, True)
+    assert (answer.code, "[loadtest] extra" in answer.err) == (2, True)
 
 
 @pytest.mark.release
@@ -312,7 +312,7 @@ async def test_the_file_of_a_server_is_enough(database_url, redis_server, tmp_pa
     assert answer.code == 0, answer.err
     assert answer.json["channels"].startswith("news:load-")
     assert "through the HTTP API" in answer.err
-    assert "no zzol_record" not in answer.err
+    assert "zzol_record stored procedure isn't available" not in answer.err
     assert {"tap", "recorded", "commit"} <= answer.json["latency_ms"].keys()
     assert (wrong.code, "refuses the key" in wrong.err) == (2, True)
 
@@ -323,7 +323,7 @@ def test_the_load_test_breaks_its_own_deployment_and_has_a_verdict_after_ctrl_c(
     options = "--db sqlite --durable --rooms 2 --drops 60 --seconds 100 --fault flush-redis@0.5 --fault redis-down@1:90"
     command = sys.executable, "-m", "zzol_relay", "loadtest", *options.split(), "--json", "--html", tmp_path / "a.html"
     with program(*command, ZZOL_REDIS_URL=own_redis.url) as child:
-        line_with(child, "Fault: redis-down")
+        line_with(child, "Injecting the fault redis-down")
         # A terminal sends it to all processes of the group.
         os.killpg(child.pid, signal.SIGINT)
         assert child.wait(100) == 130, child.lines

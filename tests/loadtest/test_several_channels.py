@@ -220,7 +220,7 @@ async def play(player):
 """
     answer = await play(file)
     assert (answer.code, "turns ended in an internal error" in answer.err) == (1, True), answer.err
-    assert "of these refusals were internal errors" in answer.err
+    assert "with an internal error." in answer.err
 
 
 @pytest.mark.release
@@ -254,7 +254,7 @@ async def play(player):
 @pytest.mark.parametrize(
     ("watcher", "said"),
     [
-        ('lambda data: data != {"in": f"user:#{player.name}"}', "watch() has returned False for load-"),
+        ('lambda data: data != {"in": f"user:#{player.name}"}', "watch() callback returned False for load-"),
         ("no_deck", "AssertionError: it has got the deck"),
     ],
     ids=["an event that nobody waits for", "a snapshot during the joins"],

@@ -63,7 +63,7 @@ def test_percentiles_are_exact_to_a_percent():
 
 
 @pytest.mark.parametrize(
-    ("cpu", "lag", "said"), [(0.3, 0.001, ""), (0.95, 0.2, "more --processes"), (0.3, 0.2, "wait for the CPU")]
+    ("cpu", "lag", "said"), [(0.3, 0.001, ""), (0.95, 0.2, "Raise --processes"), (0.3, 0.2, "wait for the CPU")]
 )
 def test_a_slow_load_generator_is_named(cpu, lag, said):
     plan = LoadPlan(rooms=1, players=1, publishers=1, rate=1, size=60, seconds=2, drops=0, patience=1)

@@ -73,8 +73,8 @@ def test_the_ramp_up_is_left_out_and_the_drain_is_not():
     assert [each.value for each in result.evaluations] == pytest.approx([0, 10, 3000, 500], rel=0.01)
     assert result.exact
     assert not result.passed
-    assert result.headline.startswith("Failed: missed max < 1,000 ms (tap.max was 3,0")
-    assert result.headline.endswith("Errors: 50 % (50 in 100 requests).")
+    assert result.headline.startswith("Failed: missed the threshold max < 1,000 ms (tap.max was 3,0")
+    assert result.headline.endswith("The error rate was 50 % (50 errors in 100 requests).")
 
 
 def test_a_player_that_never_got_in_does_not_hide_the_failed_join():
@@ -93,7 +93,7 @@ def test_neither_idle_turns_nor_fast_steps_hide_a_slow_one_and_joins_count_only_
         {"answer": 400, "play": 300, "login": 5000}, rel=0.01
     )
     assert not unknown.passed
-    assert unknown.measured == "anwser.p95 had no sample (these rows have some: login, play, answer)"
+    assert unknown.measured == "anwser.p95 had no samples; rows with samples: login, play, answer"
 
 
 @pytest.mark.parametrize(("in_a_turn", "expected"), [(1, 5000), (0, 100)])

@@ -40,10 +40,11 @@ _INCOMPATIBLE_WITH_SCRIPT = ("token_key", "stream", "api", "api_key", "size", "t
 _ONLY_IF_PRIVATE = ("servers", "db", "fault", "seed")
 _ONLY_WITH_RUN = ("setup", "ws_path")
 _FAULT_HELP = (
-    "Private: inject a fault at a given second. Append :SECONDS to set its duration. Repeatable."
+    "Inject a fault into the temporary deployment at a given second. Append :SECONDS to set its duration. Repeatable."
     f" Kinds: {', '.join(FAULTS)}. With --run, you can also use"
     f" {', '.join(WORKER_FAULTS)}, or '{standard.STANDARD}' for a preset series of faults under a lighter load."
 )
+_NO_FAULTS_IN_TARGETS = "The test never injects faults into servers that are already running."
 _RUN_HELP = (
     "Shell command that starts your game. Repeat the option for workers or a backend."
     " The web server's command must contain {port}."
@@ -53,7 +54,7 @@ _RUN_HELP = (
 def loadtest(
     context: typer.Context,
     script: Annotated[
-        Path | None, Argument(metavar="[PLAYERS.py]", help="A file that describes a player of your own game.")
+        Path | None, Argument(metavar="[PLAYERS.py]", help="A players file, which simulates your game's players.")
     ] = None,
     path: Annotated[Path | None, Option("--config", "-c", metavar="FILE", help="Your server's TOML file.")] = None,
     target: Annotated[list[str] | None, Option(metavar="URL", help="Your server's URL. Repeatable.")] = None,
@@ -62,38 +63,51 @@ def loadtest(
         list[str] | None, Option(metavar="COMMAND", help="With --run: a command that creates your tables. Repeatable.")
     ] = None,
     ws_path: Annotated[str, Option(metavar="PATH", help="With --run: the path of your WebSocket.")] = "/ws",
-    token_key: Annotated[str | None, Option(help="Token signing secret. ZZOL_TOKEN_KEY is safer.")] = None,
+    token_key: Annotated[
+        str | None, Option(help="Token signing secret. Prefer ZZOL_TOKEN_KEY, which process lists don't show.")
+    ] = None,
     stream: Annotated[
         str | None, Option(metavar="NAME", help="The stream to use. Default: one from --config, otherwise room.")
     ] = None,
-    api: Annotated[str, Option(metavar="URL", help="Publish via this HTTP API: http://127.0.0.1:8000/api.")] = "",
-    api_key: Annotated[str | None, Option(help="HTTP API key. ZZOL_API_KEY is safer.")] = None,
+    api: Annotated[
+        str, Option(metavar="URL", help="Send taps through this HTTP API, such as http://127.0.0.1:8000/api.")
+    ] = "",
+    api_key: Annotated[
+        str | None, Option(help="HTTP API key. Prefer ZZOL_API_KEY, which process lists don't show.")
+    ] = None,
     rooms: Annotated[int, Option(min=1, help="Number of rooms (channels).")] = 20,
     players: Annotated[int, Option("--players", "--subscribers", min=1, help="Players in each room.")] = 5,
     publishers: Annotated[int | None, Option(min=0, help="Publishing players per room. Default: all.")] = None,
-    rate: Annotated[float, Option(min=0.01, help="Messages or play() calls per second, per publisher.")] = 2.0,
-    size: Annotated[int, Option(min=60, help="Approximate message size in bytes.")] = 130,
-    drops: Annotated[float, Option(min=0, help="Reconnects per player per minute.")] = 2.0,
+    rate: Annotated[float, Option(min=0.01, help="Taps or play() calls per second, per publishing player.")] = 2.0,
+    size: Annotated[int, Option(min=60, help="Approximate size of a tap, in bytes.")] = 130,
+    drops: Annotated[float, Option(min=0, help="Deliberate reconnects per player per minute.")] = 2.0,
     transactions: Annotated[
         float | None, Option(min=0, help="Transactions per second that record an event. Default: 20 with a database.")
     ] = None,
     seconds: Annotated[
-        float, Option(min=1, help="Load duration. With --find-capacity, the duration of each step (10 unless set).")
+        float, Option(min=1, help="Duration of the load, or of each --find-capacity step (10 unless set).")
     ] = 20.0,
-    patience: Annotated[float, Option(min=1, help="Timeout in seconds for joins and missing events.")] = 10.0,
+    patience: Annotated[float, Option(min=1, help="Timeout in seconds for joins, responses and events.")] = 10.0,
     protobuf: Annotated[bool, Option("--protobuf", help="Use Protobuf instead of JSON.")] = False,
     processes: Annotated[int, Option(min=1, help="Number of load generator processes.")] = 1,
     servers: Annotated[
-        int | None, Option(min=1, help="Private: number of servers. Default: 2; 1 on SQLite or with --run.")
+        int | None,
+        Option(min=1, help="Web servers in the temporary deployment. Default: 2, or 1 with SQLite or --run."),
     ] = None,
     db: Annotated[
         Literal["mariadb", "mysql", "sqlite"] | None,
-        Option(case_sensitive=False, help="Private: the database. Default: the first that is installed."),
+        Option(case_sensitive=False, help="The temporary deployment's database. Default: the first one installed."),
     ] = None,
-    durable: Annotated[bool, Option("--durable", help="Private: make the stream durable.")] = False,
+    durable: Annotated[
+        bool,
+        Option(
+            "--durable",
+            help="Make the temporary deployment's stream durable: players recover missed events from the outbox.",
+        ),
+    ] = False,
     fault: Annotated[list[str] | None, Option(metavar="KIND@SECOND", help=_FAULT_HELP)] = None,
     seed: Annotated[
-        int, Option(help="Private: random seed for which server is killed and when standard faults occur.")
+        int, Option(help="Random seed for --fault: which server is killed, and when the standard faults occur.")
     ] = 0,
     html: Annotated[Path | None, Option(metavar="FILE", help="Report path. Default: loadtest-ID.html.")] = None,
     json: Json = False,
@@ -115,23 +129,28 @@ def loadtest(
     max_rooms: Annotated[
         int | None,
         Option(
-            min=1, help=f"Room limit for --find-capacity. Required with a target; otherwise {_MAX_PRIVATE_ROOMS:,}."
+            min=1,
+            help="Room limit for --find-capacity. Required with --target or --config."
+            f" Default: {_MAX_PRIVATE_ROOMS:,}.",
         ),
     ] = None,
 ) -> None:
     """Run a load test with simulated players. Verifies that no event is lost, duplicated or out of order.
 
-    To test your own game, pass a Python file that defines join(player) and play(player), and set --target to the game's
-    WebSocket URL.
+    To test your own game, pass a players file (a Python file that defines join(player) and play(player)), and set
+    --target to the game's WebSocket URL.
 
-    Alternatively, use --setup and --run to start the game with a private database and Redis, and add --fault standard
+    Alternatively, use --setup and --run to start the game with a temporary database and Redis, and add --fault standard
     to inject faults. Your commands must read the server addresses from ZZOL_DATABASE_URL and ZZOL_REDIS_URL. A backend
     that doesn't embed a relay must listen on ZZOLTEST_BACKEND_PORT, and read its database settings from
     ZZOLTEST_DB_HOST, _PORT, _DATABASE, _USERNAME and _PASSWORD.
 
-    Without a Python file, the players just publish small messages ("taps") to dedicated test channels. Select a
-    deployment with --config, or with --target and its token key. If you don't, the command starts a temporary, private
-    deployment. Options marked "Private", such as --fault, apply only to a deployment that this command starts.
+    Without a players file, built-in players publish small messages ("taps") to dedicated test channels. Select your
+    deployment with --config, or with --target and its token key. Otherwise, the command starts a temporary deployment:
+    its own database, Redis and web servers, which it removes afterward.
+
+    The options --fault, --seed, --servers and --db apply only to a temporary deployment, including one started with
+    --run. The command never injects faults into servers that were already running.
 
     Use --threshold to gate a release, and --find-capacity to learn how many players your game supports.
 
@@ -167,7 +186,10 @@ def loadtest(
         elif target or path or file:
             plan = _plan_for_target(plan, options, file, keys, target or [], stream)
         elif keys or api or options.given & {"database_url", "redis_url"}:
-            raise PlanError("give the address of your deployment too, with --target or --config")
+            raise PlanError(
+                "--token-key, --api-key, --api, --database-url and --redis-url need an existing deployment:"
+                " add --target or --config"
+            )
         else:
             plan = dataclasses.replace(plan, stream=Stream(name=stream or plan.stream).name)
         _check(plan, needs_database=bool(transactions))
@@ -179,14 +201,14 @@ def loadtest(
         _fail(str(error), Exit.UNREACHABLE)
     except EntryError as error:
         _fail(
-            f"not all players could join ({error}). The servers are full or overloaded: look at their limit"
-            " 'connections' and their ulimit -n. Or raise --patience.",
+            f"not all players could join ({error}). The servers are full or overloaded. Check their 'connections' limit"
+            " and their open file limit (ulimit -n), or raise --patience.",
             Exit.USAGE,
         )
     except (PlanError, EmbeddedServiceError) as error:
         _fail(str(error), Exit.USAGE)
     except KeyboardInterrupt:
-        _fail("interrupted, so there is no verdict", _EXIT_INTERRUPTED)
+        _fail("interrupted, so there is no report", _EXIT_INTERRUPTED)
     raise typer.Exit(code)
 
 
@@ -199,20 +221,20 @@ def _check_combination(
     context: typer.Context, script: Path | None, *, targets: bool, run: bool, faults: list[str]
 ) -> None:
     if run and targets:
-        raise PlanError("--run starts the game itself, so leave out --target. This command never breaks your servers.")
+        raise PlanError(f"--run starts the game itself, so leave out --target. {_NO_FAULTS_IN_TARGETS}")
     if run and not script:
-        raise PlanError("--run needs the file that describes a player: zzol-relay loadtest players.py --run ...")
+        raise PlanError("--run needs a players file: zzol-relay loadtest players.py --run ...")
     if run:
         return
     needs_run = (*_ONLY_WITH_RUN, *_ONLY_IF_PRIVATE) if script else _ONLY_WITH_RUN
     for name in needs_run:
         if _is_given(context, name):
             raise PlanError(
-                f"--{name.replace('_', '-')} is not for a game that runs already, or for taps. Give a file of players,"
-                " and let --run start the game in place of --target. This command never breaks your servers."
+                f"--{name.replace('_', '-')} needs --run here. Pass a players file, and start the game with --run"
+                f" instead of --target. {_NO_FAULTS_IN_TARGETS}"
             )
     if standard.STANDARD in faults:
-        raise PlanError(f"--fault {standard.STANDARD} is for your own game: give a file of players, and --run")
+        raise PlanError(f"--fault {standard.STANDARD} tests your own game, so it needs a players file and --run")
 
 
 def _own_game(run: list[str], setup: list[str], path: str, faults: list[str]) -> OwnGame:
@@ -223,7 +245,7 @@ def _own_game(run: list[str], setup: list[str], path: str, faults: list[str]) ->
     if len(servers) != 1:
         raise PlanError(
             f"exactly one --run must have {PORT}, as in --run 'uvicorn game.app:app --port {PORT}'. For several web"
-            " servers, add --servers. A backend beside 'zzol-relay serve' takes its port from ZZOLTEST_BACKEND_PORT."
+            " servers, add --servers. A separate backend must read its port from ZZOLTEST_BACKEND_PORT."
         )
     if not workers and any(fault.partition("@")[0] == "kill-worker" for fault in faults):
         raise PlanError(
@@ -250,11 +272,11 @@ def _plan_for_script(
 
     for name in _INCOMPATIBLE_WITH_SCRIPT:
         if _is_given(context, name):
-            raise PlanError(f"--{name.replace('_', '-')} is not for the players of a file: leave it out")
+            raise PlanError(f"--{name.replace('_', '-')} can't be used with a players file")
     if not targets and not plan.private.game:
         raise PlanError(
-            f"{script} needs the address of your game's WebSocket, like --target ws://127.0.0.1:8000/ws, or its command"
-            " as --run"
+            f"{script} needs a game to play. Pass its WebSocket URL, as in --target ws://127.0.0.1:8000/ws, or start it"
+            " with --run."
         )
     if not plan.publishers:
         raise PlanError("there is nothing to send: with --publishers 0, no player would play")
@@ -283,8 +305,8 @@ def _plan_for_target(
 
     if plan.private != Private():
         raise PlanError(
-            "--fault, --seed, --servers, --db and --durable are for a private deployment: leave out --target and"
-            " --config. This command never breaks yours, but you can do that while it runs."
+            "--fault, --seed, --servers, --db and --durable apply only to a temporary deployment, so they can't be"
+            f" used with --target or --config. {_NO_FAULTS_IN_TARGETS} You can cause faults yourself during the test."
         )
     settings = load_settings(file, {name: getattr(options.settings, name) for name in options.given} | keys)
     if file.get("streams"):
@@ -307,21 +329,21 @@ def _check(plan: LoadPlan, *, needs_database: bool) -> None:
     if plan.publishers > plan.players:
         raise PlanError("--publishers must not exceed --players, because publishers are players too")
     if needs_database and not has_database:
-        raise PlanError("--transactions needs the database of the target: set ZZOL_DATABASE_URL, or use --config")
+        raise PlanError("--transactions needs the target's database: set ZZOL_DATABASE_URL, or use --config")
     if not plan.publishers and not (plan.transactions and has_database):
         raise PlanError("there is nothing to send: --publishers 0 needs a database and --transactions")
     if plan.api and not plan.api_key:
         raise PlanError("--api needs its key: set ZZOL_API_KEY, or use --config")
     for fault in plan.private.faults:
         if fault.at >= plan.seconds:
-            raise PlanError(f"the fault {fault} would come after the load, which lasts {plan.seconds:g} --seconds")
+            raise PlanError(f"the fault {fault} would start after the load has ended (--seconds {plan.seconds:g})")
 
 
 def _check_search(plan: LoadPlan, *, find_capacity: bool, max_rooms: int | None, has_faults: bool) -> None:
     if max_rooms and not find_capacity:
         raise PlanError("--max-rooms is for --find-capacity. For a single run, use --rooms.")
     if find_capacity and has_faults:
-        raise PlanError("a fault would fail the steps of --find-capacity. Find the capacity first, without --fault.")
+        raise PlanError("faults would distort --find-capacity. Find the capacity first, without --fault.")
     if find_capacity and plan.targets and not max_rooms:
         raise PlanError(
             "--find-capacity overloads the target, which may have real players. Set a limit with --max-rooms."
@@ -391,7 +413,7 @@ def _needs_the_extra() -> Iterator[None]:
         yield
     except ModuleNotFoundError as error:
         raise ConfigurationError(
-            f"the load test needs {error.name}: install zzol-relay with its extra [loadtest]"
+            f"the load test needs {error.name}: install zzol-relay with the [loadtest] extra"
         ) from None
 
 

@@ -104,13 +104,13 @@ def line_chart(
     return str(plot.render(is_unicode=True))
 
 
-def distribution_chart(percentiles: Mapping[str, Callable[[float], float]]) -> Markup:
+def distribution_chart(percentiles: Mapping[str, Callable[[float], float]], **options: Any) -> Markup:
     """Plot latency by percentile, spacing p90, p99 and p99.9 evenly so that the tail is visible."""
     lines = {
         name: [(float(at), of(fraction)) for at, fraction in enumerate(_QUANTILES)] for name, of in percentiles.items()
     }
-    labels = [{"value": at, "label": f"{fraction * 100:g} %"} for at, fraction in enumerate(_QUANTILES)]
-    return log_chart(lines, (), x_labels=labels, x_title="percentile")
+    labels = [{"value": at, "label": f"p{fraction * 100:g}"} for at, fraction in enumerate(_QUANTILES)]
+    return log_chart(lines, (), x_labels=labels, x_title="percentile", **options)
 
 
 def linear_chart(lines: _Lines, faults: Sequence[FaultMark], **options: Any) -> Markup:

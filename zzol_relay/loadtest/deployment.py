@@ -47,7 +47,7 @@ class Program(Server):
         child = self._resources.child
         if self._earlier_crash or child is None or child.running:
             return self._earlier_crash
-        return f"A {self.name} has ended. Its log ends:\n{tail(self.log)}"
+        return f"The {self.name} exited unexpectedly. Its last output:\n{tail(self.log)}"
 
     def kill(self) -> None:
         # Remember any crash now, because the fault will restart the process with a new log.
@@ -128,7 +128,7 @@ class Deployment(NamedTuple):
 
     def log_tails(self) -> list[str]:
         """Return the log tail of each running server."""
-        return [f"The log of the {each.name} ends:\n{tail(each.log)}" for each in self.servers if each.running]
+        return [f"Last output of the {each.name}:\n{tail(each.log)}" for each in self.servers if each.running]
 
 
 @contextlib.contextmanager
@@ -145,7 +145,7 @@ def private_deployment(plan: LoadPlan) -> Iterator[Deployment]:
         database = exits.enter_context(temporary_database(private.database))
         count = private.servers or (2 if database.server else 1)
         if database.server is None and (count > 1 or any("mysql" in fault.kind for fault in private.faults)):
-            raise PlanError(f"several servers and mysql-restart need MariaDB or MySQL; this is {database.description}")
+            raise PlanError(f"mysql-restart and multiple servers need MariaDB or MySQL, not {database.description}")
         settings = Settings(database_url=database.url, redis_url=redis.url, token_key=secrets.token_hex(32))
         schema.install(settings, config)
         tables = {
@@ -173,7 +173,7 @@ def private_deployment(plan: LoadPlan) -> Iterator[Deployment]:
         urls = tuple(f"ws://{HOST}:{server.port}{SOCKET_PATH}" for server in servers)
         yield Deployment(
             dataclasses.replace(plan, targets=urls, secret=settings.token_key, claims={}, settings=settings),
-            f"{count} private server{'s' * (count > 1)}, {database.description}, Redis {redis.version}",
+            f"{count} temporary server{'s' * (count > 1)}, {database.description}, Redis {redis.version}",
             Targets(redis, database.server, servers, flush=lambda: redis._send_commands(["FLUSHALL"], timeout=30.0)),
             servers,
         )

@@ -74,13 +74,13 @@ def parse_fault(text: str, kinds: Kinds = FAULTS) -> Fault:
     """Parse ``kind@second[:seconds]``. Raises ``PlanError``."""
     match = _FAULT.match(text)
     if match is None:
-        raise PlanError(f"{text!r} is no fault; write KIND@SECOND or KIND@SECOND:SECONDS, for example redis-down@30:15")
+        raise PlanError(f"invalid fault {text!r}; write KIND@SECOND or KIND@SECOND:SECONDS, as in redis-down@30:15")
     kind, at, seconds = match.groups()
     if kind not in kinds:
-        raise PlanError(f"{kind!r} is no fault; choose one of: {', '.join(kinds)}")
+        raise PlanError(f"unknown fault {kind!r}; choose one of: {', '.join(kinds)}")
     default, _ = kinds[kind]
     if default is None and seconds is not None:
-        raise PlanError(f"{kind} has no length; write {kind}@{at}")
+        raise PlanError(f"{kind} takes no duration; write {kind}@{at}")
     return Fault(kind, float(at), float(seconds) if seconds is not None else default or 0.0)
 
 

@@ -11,11 +11,13 @@ from jinja2 import Environment, FileSystemLoader
 from zzol_relay.loadtest.charts import TEMPLATES, FaultMark, distribution_chart, linear_chart, log_chart
 from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.result import Result
+from zzol_relay.loadtest.result import INPUT_OUTCOMES, Result
 from zzol_relay.version import __version__
 
 PAGES = Environment(loader=FileSystemLoader(TEMPLATES), autoescape=True, trim_blocks=True, lstrip_blocks=True)
 _MAX_POINTS = 300
+_LEGEND = {"truncate_legend": 40, "legend_columns": 3}
+"""Leaves room for the names that the tables use."""
 
 
 def footer() -> str:
@@ -48,18 +50,16 @@ def render(result: Result) -> str:
     marks = [FaultMark(kind, at, over) for kind, at, over in result.faults]
     took = result.total.took
     latencies = {
-        f"{label} p{p}": latency(metric, p / 100) for label, metric in result.plotted.items() for p in (50, 99)
+        f"{label}: p{p}": latency(metric, p / 100) for label, metric in result.plotted.items() for p in (50, 99)
     }
     distributions = {
         label: took[metric].percentile for label, metric in result.distribution_metrics.items() if took.get(metric)
     }
     inputs = rates(
-        acknowledged=result.input_name,
+        **{name: f"{result.input_name} {label}" for name, label in INPUT_OUTCOMES.items()},
         sends="sends",
-        refused="refused",
-        uncertain="uncertain",
-        committed="commits",
-        failed="failed",
+        committed="transactions committed",
+        failed="transactions failed",
     )
     cpu = over_time(
         lambda _, span: max(100 * statistics.fmean(of[span.start : span.stop]) for of in result.cpu.values())
@@ -68,11 +68,11 @@ def render(result: Result) -> str:
         result=result,
         footer=footer(),
         plots=[
-            ("Latency in each second, ms", log_chart(latencies, marks)),
-            ("Latency as a distribution, ms", distribution_chart(distributions)),
-            ("Sent in each second", linear_chart(inputs, marks)),
-            ("Delivered in each second", linear_chart(rates(delivered="deliveries"), marks)),
-            ("Players in their rooms", linear_chart(rates(inside="players"), marks)),
-            ("The load generator, % of a core", linear_chart({"busiest process": cpu}, marks)),
+            ("Latency over time, ms", log_chart(latencies, marks, **_LEGEND)),
+            ("Latency by percentile, ms", distribution_chart(distributions, **_LEGEND)),
+            ("Requests per second", linear_chart(inputs, marks, **_LEGEND)),
+            ("Deliveries per second", linear_chart(rates(delivered="deliveries"), marks)),
+            ("Connected players", linear_chart(rates(inside="players"), marks)),
+            ("Load generator CPU, % of a core", linear_chart({"busiest process": cpu}, marks)),
         ],
     )

@@ -18,6 +18,7 @@ from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded, warnings_about
 from zzol_relay.loadtest.turns import TurnCounts
+from zzol_relay.loadtest.wording import deliveries, quantity
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:
@@ -32,25 +33,36 @@ LATENCY_LABELS = {
     "return": "come back",
     "missed": "what a player had missed",
 }
+"""The names in tables and charts. Thresholds accept them too, so they must not change."""
 FLAWS = {
-    "lost": "lost",
-    "duplicated": "duplicated",
-    "out_of_order": "out of order",
-    "invented": "invented",
-    "stuck": "stuck in the outbox",
-    "overdue": "overdue",
-    "stranded": "players not back",
+    "lost": ("lost", "lost"),
+    "duplicated": ("duplicated", "duplicated"),
+    "out_of_order": ("out of order", "out of order"),
+    "invented": ("unexpected delivery", "unexpected deliveries"),
+    "stuck": ("event stuck in the outbox", "events stuck in the outbox"),
+    "overdue": ("overdue delivery", "overdue deliveries"),
+    "stranded": ("player disconnected at the end", "players disconnected at the end"),
 }
+"""The singular and plural label of each flaw."""
+INPUT_OUTCOMES = {"acknowledged": "accepted", "refused": "refused", "uncertain": "without a clear response"}
+RECOVERY_SECONDS = 5.0
+"""Failures this soon after a fault are still attributed to it. Relays and clients back off for up to 2 seconds."""
 BUSY = 0.7
 """A player process that uses more than this fraction of a core inflates the measured latencies."""
 
+_LATENCY_MEANINGS = {
+    "commit": "from the start of a transaction until it has committed",
+    "return": "from reconnecting until the player is in its room again",
+    "missed": "from sending a message until a player who was disconnected receives it",
+}
+_DELIVERY_FLAWS = ("lost", "duplicated", "out_of_order")
 _LATE_MS = 25.0
 _LAST_RAMP_UP_SECONDS = 5
 SHORTFALL = 0.1
 _REFUSALS = {
-    "100 ": "it was overloaded, or could not reach Redis",
-    "111 ": "a player was above its limit messages_per_second",
-    "HTTP 429": "there were more calls than its limit api_calls",
+    "100 ": "it was overloaded or couldn't reach Redis",
+    "111 ": "a player exceeded the messages_per_second limit",
+    "HTTP 429": "the HTTP API calls exceeded the api_calls limit",
 }
 _LOSES_UNREAD = ("flush-redis", "redis-restart", "redis-down")
 _IN_DOUBT_SECONDS = 3.0
@@ -90,7 +102,7 @@ def counted(*parts: tuple[int, str]) -> str:
 class Result:
     """The result of a run, updated while the test runs."""
 
-    flaw_names: ClassVar[dict[str, str]] = FLAWS
+    flaw_names: ClassVar[dict[str, tuple[str, str]]] = FLAWS
     input_name: ClassVar[str] = "taps"
 
     plan: LoadPlan
@@ -166,9 +178,8 @@ class Result:
         load = [f"{plan.rooms * plan.publishers * plan.rate:,g} taps"] * bool(plan.publishers)
         load += [f"{plan.transactions:,g} transactions"] * bool(self.recording)
         return (
-            f"{plan.clients:,} players in {plan.rooms:,} room{'s' * (plan.rooms > 1)}"
-            f" ({plan.prefix}*), {' and '.join(load)} a second for {self._length()},"
-            f" on {self.where}."
+            f"{quantity(plan.clients, 'player')} in {quantity(plan.rooms, 'room')} (channels {plan.prefix}*),"
+            f" with {' and '.join(load)} per second for {self._length()}, on {self.where}."
         )
 
     def _length(self) -> str:
@@ -213,18 +224,36 @@ class Result:
         return [threshold.evaluate(self.samples) for threshold in self.plan.thresholds]
 
     @property
+    def missed_error_threshold(self) -> bool:
+        return any(each.threshold.percentile is None and not each.passed for each in self.evaluations)
+
+    @property
     def flaws(self) -> dict[str, int]:
         return {name: self.verdict["inverted" if name == "out_of_order" else name] for name in self.flaw_names}
+
+    @property
+    def flaw_labels(self) -> dict[str, str]:
+        """The label that follows each count in ``flaws``."""
+        return {name: self.flaw_names[name][count != 1] for name, count in self.flaws.items()}
+
+    def _describe_flaws(self) -> list[str]:
+        """Return a headline phrase for each flaw that occurred."""
+        labels = self.flaw_labels
+        return [
+            f"{deliveries(count)} {labels[name]}" if name in _DELIVERY_FLAWS else f"{count:,} {labels[name]}"
+            for name, count in self.flaws.items()
+            if count
+        ]
 
     @property
     def untested(self) -> str:
         """A message if some part of the requested load never happened, or an empty string."""
         counts = self.total.counts
         if self.plan.publishers and not counts["acknowledged"]:
-            return f"the server accepted none of {counts['sent']:,} taps"
+            return f"the server accepted no taps ({counts['sent']:,} sent)"
         if self.recording and not counts["committed"]:
             return "no transaction was committed"
-        return "" if self.verdict["expected"] else "no tap was acknowledged and no event committed"
+        return "" if self.verdict["expected"] else "no tap was accepted and no event was committed"
 
     @property
     def not_judged(self) -> list[str]:
@@ -254,24 +283,48 @@ class Result:
         """The first part of the headline: whether the run has passed, and why."""
         headline = self.delivery_headline
         missed = [f"{each.threshold} ({each.measured})" for each in self.evaluations if not each.passed]
+        thresholds = f"the threshold{'s' * (len(missed) > 1)} {', '.join(missed)}"
         if missed and self.exact:
-            headline = f"Failed: missed {', '.join(missed)}. Delivery passed{headline.removeprefix('Passed')}"
+            headline = f"Failed: missed {thresholds}. The other checks passed{headline.removeprefix('Passed')}"
         elif missed:
-            headline = f"{headline.removesuffix('.')}. It also missed {', '.join(missed)}."
+            headline = f"{headline.removesuffix('.')}. The run also missed {thresholds}."
         if self.passed and (late := self.total.counts["late rooms"]):
-            headline = f"{headline} But {late:,} rooms joined only after the ramp-up."
+            headline = f"{headline} However, {quantity(late, 'room')} finished joining only after the ramp-up."
         return headline
 
     @property
     def failure_summary(self) -> str:
-        """The second part of the headline: the percentages of unsuccessful turns and requests, and any warnings."""
-        sentences = []
-        if turns := TurnCounts.of(self.total).describe(self.load_name):
-            sentences.append(turns)
-        if percent := self.total.error_percent:
-            counts = f"{self.total.counts['errors']:,} in {self.total.requests:,} requests"
-            sentences.append(f"Errors: {rounded(percent)} % ({counts}).")
-        return " ".join([*sentences, *self.warnings])
+        """The second part of the headline: the error rate, the refused and skipped turns, and any warnings."""
+        turns = TurnCounts.of(self.total).describe(self.load_name)
+        sentences = [self._describe_errors(), self._describe_errors_in_faults(), turns, *self.warnings]
+        return " ".join(filter(None, sentences))
+
+    def _describe_errors(self) -> str:
+        percent = self.total.error_percent
+        if not percent:
+            return ""
+        counts = f"{quantity(self.total.counts['errors'], 'error')} in {quantity(self.total.requests, 'request')}"
+        # A missed threshold has already put a rate into the headline. That one excludes the ramp-up, so it may differ.
+        if self.missed_error_threshold:
+            return f"The whole run had {counts}."
+        return f"The error rate was {rounded(percent)} % ({counts})."
+
+    def _describe_errors_in_faults(self) -> str:
+        kinds: dict[str, None] = {}
+        in_faults = 0
+        for second, meter in sorted(self.timeline.items()):
+            active = [kind for kind, at, over in self.faults if int(at) <= second < over + RECOVERY_SECONDS]
+            if active and meter.counts["errors"]:
+                in_faults += meter.counts["errors"]
+                kinds |= dict.fromkeys(active)
+        if not in_faults:
+            return ""
+        errors = self.total.counts["errors"]
+        subject = "The error" if errors == 1 else "All errors"
+        if in_faults < errors:
+            subject = f"{in_faults:,} of the errors"
+        faults = "an injected fault" if len(kinds) == 1 else "injected faults"
+        return f"{subject} occurred during or just after {faults} ({', '.join(kinds)})."
 
     @property
     def warnings(self) -> list[str]:
@@ -280,18 +333,18 @@ class Result:
 
     @property
     def delivery_headline(self) -> str:
-        flaws = [f"{count:,} {self.flaw_names[name]}" for name, count in self.flaws.items() if count]
+        flaws = self._describe_flaws()
         if self.join_failure and not self.problems:
             flaws.insert(0, "not all players could join")
         if flaws:
             return f"Failed: {', '.join(flaws)}."
         if self.problems:
-            return "Failed: the private deployment broke."
+            return "Failed: the temporary deployment had an unexpected failure."
         if self.untested:
-            consequence = "the requested load did not happen" if self.verdict["expected"] else "nothing was tested"
+            consequence = "part of the load wasn't tested" if self.verdict["expected"] else "nothing was tested"
             return f"Failed: {self.untested}, so {consequence}."
         if self.verdict["announced"] or self.verdict["live_only"]:
-            return "Passed: nothing was lost silently, duplicated or out of order."
+            return "Passed: nothing was lost unexpectedly, duplicated or out of order."
         return "Passed: nothing was lost, duplicated or out of order."
 
     @property
@@ -330,14 +383,20 @@ class Result:
         return [Row(LATENCY_LABELS[metric], figures) for metric, figures in self.latencies.items()]
 
     @property
+    def row_meanings(self) -> dict[str, str]:
+        """What a row in the latency table measures, for the labels that don't make it obvious."""
+        return {LATENCY_LABELS[metric]: text for metric, text in _LATENCY_MEANINGS.items() if metric in self.latencies}
+
+    @property
     def plotted(self) -> dict[str, str]:
         """The latencies to plot over time, most important first, as a mapping from label to metric name."""
-        return {metric: metric for metric in ("tap", "recorded") if metric != "tap" or self.plan.publishers}
+        metrics = ("tap", "recorded") if self.plan.publishers else ("recorded",)
+        return {LATENCY_LABELS[metric]: metric for metric in metrics}
 
     @property
     def distribution_metrics(self) -> dict[str, str]:
         """The latencies for the distribution chart, in the same form as ``plotted``."""
-        return {metric: metric for metric in ("tap", "recorded", "commit", "join", "return")}
+        return {LATENCY_LABELS[metric]: metric for metric in ("tap", "recorded", "commit", "join", "return")}
 
     @property
     def remarks(self) -> list[str]:
@@ -355,47 +414,54 @@ class Result:
     def _remarks_on_thresholds_and_ramp_up(self) -> list[str]:
         remarks = []
         if self.join_failure:
-            remarks.append(f"The load has ended, because a room could not join.\n{self.join_failure}")
+            remarks.append(f"The test stopped early because a room's players couldn't join.\n{self.join_failure}")
         if late := self.total.counts["late rooms"]:
-            remarks.append(f"{late:,} rooms were still joining after the ramp-up, so the load was lower than planned.")
+            rooms = quantity(late, "room was", "rooms were")
+            remarks.append(f"{rooms} still joining after the ramp-up, so the load was lower than planned.")
         if self.plan.thresholds and self.faults:
-            remarks.append("The thresholds include the time of the faults.")
+            remarks.append("The thresholds also apply to measurements taken during faults.")
         return [*remarks, *warnings_about(self.plan.thresholds)]
 
     def _remarks_on_deliveries(self) -> list[str]:
         verdict, remarks = self.verdict, []
         if self.interrupted:
-            remarks.append("The run was interrupted. The verdict is about what was sent until then.")
-        if verdict["stuck"]:
+            remarks.append("The run was interrupted, so the results cover only what had been sent by then.")
+        if verdict["invented"]:
             remarks.append(
-                f"{verdict['stuck']:,} recorded events still wait in the outbox. {self._advice_for_stuck_events()}"
+                "An unexpected delivery is a message that reached a player although it was refused, rolled back or"
+                " never sent."
             )
+        if verdict["stuck"]:
+            events = quantity(verdict["stuck"], "recorded event is", "recorded events are")
+            remarks.append(f"{events} still unpublished in the outbox. {self._advice_for_stuck_events()}")
         if verdict["overdue"]:
             remarks.append(
-                f"{verdict['overdue']:,} deliveries of recorded events did not come. They may still wait in the outbox:"
-                " the database was away at the end, or did not let this user read it. Look at 'zzol-relay status'."
+                f"Players are still waiting for {deliveries(verdict['overdue'])} of recorded events. The test couldn't"
+                " check whether these events are still in the outbox, because the database was unavailable or denied"
+                " access. Run 'zzol-relay status' to find out."
             )
         if verdict["stranded"]:
             remarks.append(
-                f"{verdict['stranded']:,} players were not in their rooms at the end, and lack {verdict['unreached']:,}"
-                " deliveries. The errors say why. If the servers only need more time, raise --patience."
+                f"{quantity(verdict['stranded'], 'player was', 'players were')} still disconnected at the end, and"
+                f" missed {deliveries(verdict['unreached'])}. See the errors for the cause. If the servers just need"
+                " more time, raise --patience."
             )
         if verdict["lost"] and self.durable and self.plan.publishers:
-            remarks.append("On a durable stream, players are not told if a failure of Redis has taken direct events.")
+            remarks.append("On a durable stream, players aren't notified when a Redis failure loses direct events.")
         if verdict["announced"]:
             remarks.append(
-                f"Players missed {verdict['announced']:,} deliveries, and were told so (recovered: false). A real"
-                " client then loads its room again. A durable stream would bring the recorded events."
+                f"Players missed {deliveries(verdict['announced'])}, but the hub reported the gaps (recovered: false),"
+                " so a real client would reload its state. A durable stream would recover the recorded events."
             )
         if verdict["live_only"]:
             remarks.append(
-                f"Players missed {verdict['live_only']:,} direct events while they or Redis were away. A durable stream"
-                " recovers only recorded events."
+                f"Players missed {deliveries(verdict['live_only'])} of direct events while they were disconnected or"
+                " during a Redis fault. This is expected, because a durable stream recovers only recorded events."
             )
         return remarks
 
     def _advice_for_stuck_events(self) -> str:
-        return "'zzol-relay status' says why."
+        return "Run 'zzol-relay status' to see why."
 
     def _remarks_on_inputs(self) -> list[str]:
         counts, remarks = self.total.counts, []
@@ -405,10 +471,10 @@ class Result:
                 for code, reason in _REFUSALS.items()
                 if any(error.startswith(f"publish: {code}") for error in self.total.errors)
             ]
-            why = "; ".join(reasons) or "the errors say why"
+            why = f"because {', or '.join(reasons)}" if reasons else "(see the errors)"
             remarks.append(
-                f"The server refused {counts['refused']:,} of {counts['sent']:,} taps: {why}. Their players were told,"
-                " so these are not lost."
+                f"The server refused {counts['refused']:,} of {quantity(counts['sent'], 'tap')} {why}."
+                " Refused taps don't count as lost, because their senders received an error."
             )
         return remarks
 
@@ -417,34 +483,36 @@ class Result:
         lag = self.total.percentile("lag", 0.95) or 0.0
         if self.client_cpu > BUSY:
             remarks.append(
-                f"The load generator was the bottleneck: a process of the players used {self.client_cpu:.0%} of a"
-                " core, so the latencies are too high. Use more --processes (at most one for each room), or a larger"
-                " machine."
+                f"The load generator was the bottleneck: its busiest process used {self.client_cpu:.0%} of a core,"
+                " which inflates the latencies. Raise --processes (up to one per room), or use a larger machine."
             )
         elif lag > _LATE_MS:
             remarks.append(
-                f"The load generator had to wait for the CPU ({lag:.0f} ms at p95), so the latencies are too high."
-                " Run it on a machine that has nothing else to do."
+                f"The load generator had to wait for the CPU ({lag:.0f} ms at p95), which inflates the latencies."
+                " Run it on an otherwise idle machine."
             )
         if counts["turned_away"]:
             remarks.append(
-                f"The servers refused {counts['turned_away']:,} connections: they were overloaded, full or restarting."
-                " Their players tried again. A player taps on its WebSocket only while it is in its room."
+                f"The servers refused {quantity(counts['turned_away'], 'connection attempt')} because they were"
+                " overloaded, full or restarting. The players retried, and sent no taps over WebSocket meanwhile."
             )
         if not_begun := TurnCounts.of(self.total).not_begun:
+            noun = self.load_name.removesuffix("s")
             remarks.append(
-                f"{not_begun:,} {self.load_name} were left out, because a player waits for its previous one, and for"
-                " its connection. So the load was lower than planned, and the latencies have no samples of them."
+                f"Players skipped {quantity(not_begun, noun)} while waiting for their previous {noun} or for a"
+                f" connection. The load was therefore lower than planned, and the latencies omit skipped {noun}s."
             )
         done = counts["committed"] + counts["rolled_back"]
         planned = plan.transactions * plan.load_seconds(self.seconds)
         if self.recording and done + 1 < (1 - SHORTFALL) * planned:
-            remarks.append(f"Only {done:,} of {planned:,.0f} planned transactions were made: the others failed, or the"
-                           " database was too slow.")  # fmt: skip
+            remarks.append(
+                f"Only {done:,} of {planned:,.0f} planned transactions completed. The others failed, or the database"
+                " was too slow to keep up."
+            )
         if self.recording == "library":
             remarks.append(
-                "This database has no zzol_record for the stream, so the recorded events waited for the poller. A"
-                " running Relay sends its own events sooner."
+                "The zzol_record stored procedure isn't available for this stream, so each recorded event waited for"
+                " the poller. Events that a running Relay records are normally published sooner, right after commit."
             )
         return remarks
 
@@ -482,7 +550,7 @@ class Result:
         counts = self.total.counts
         lines = []
         if self.plan.publishers:
-            lines.append(("taps", counted(*((counts[n], n) for n in ("sent", "acknowledged", "refused", "uncertain")))))
+            lines.append(("taps", self._summary_of_inputs()))
         if self.recording:
             rolled_back = counts["rolled_back"], "rolled back on purpose"
             lines.append(
@@ -490,18 +558,27 @@ class Result:
             )
         return [*lines, *self._summary_of_deliveries()]
 
+    def _summary_of_inputs(self) -> str:
+        counts = self.total.counts
+        return counted((counts["sent"], "sent"), *((counts[name], label) for name, label in INPUT_OUTCOMES.items()))
+
     def _deliveries_per_second(self) -> float:
         return self.total.counts["delivered"] / self.seconds
 
     def _summary_of_deliveries(self) -> list[tuple[str, str]]:
         counts, verdict = self.total.counts, self.verdict
-        missed = [(verdict["announced"], "missed and announced"), (verdict["live_only"], "missed and live only")]
-        per_second = round(self._deliveries_per_second()), "a second"
+        missed = [
+            (verdict["announced"], "missed in gaps that the hub reported"),
+            (verdict["live_only"], "missed (unrecoverable direct events)"),
+        ]
+        per_second = round(self._deliveries_per_second()), "received per second"
+        recovered = quantity(counts["recovered"], "reconnect")
+        labels = self.flaw_labels
         return [
             (
                 "deliveries",
                 counted((verdict["expected"], "expected"), per_second, *(each for each in missed if each[0])),
             ),
-            ("came back", counted((counts["recovered"], "recovered"), (counts["not_recovered"], "told to load again"))),
-            ("verdict", counted(*((count, self.flaw_names[name]) for name, count in self.flaws.items()))),
+            ("came back", f"{recovered} with successful recovery, {counts['not_recovered']:,} that required a reload"),
+            ("verdict", counted(*((count, labels[name]) for name, count in self.flaws.items()))),
         ]

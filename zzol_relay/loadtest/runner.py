@@ -30,12 +30,12 @@ from zzol_relay.loadtest.temporary import deleted_after_a_kill
 
 GRACE_SECONDS = 120.0
 """Extra time added to each deadline, so that a process can compute its results."""
-NO_ANSWER = "a process of the players does not answer"
+NO_ANSWER = "a load generator process has stopped responding"
 
 _START_TIMEOUT_SECONDS = 120.0
 _OTHER_FILES = 64
 _POLL_INTERVAL_SECONDS = 0.05
-_STOPPING = "Stopping, and waiting for what is on its way. Press Ctrl-C again to end without a verdict."
+_STOPPING = "Stopping, and waiting for outstanding events. Press Ctrl-C again to quit without a report."
 
 
 class Watcher:
@@ -222,7 +222,7 @@ class Load:
     def _show_new_faults(self, faults: FaultRunner) -> None:
         for occurrence in faults.occurrences[self._faults_shown :]:
             self._faults_shown += 1
-            self._watcher.say(f"Fault: {occurrence.fault}")
+            self._watcher.say(f"Injecting the fault {occurrence.fault}")
 
     def _record_faults(self, faults: FaultRunner) -> None:
         self._result.backlogs_at_kills = faults.backlogs_at_kills
@@ -231,7 +231,7 @@ class Load:
         for each in faults.occurrences:
             self._result.faults.append((each.fault.kind, each.began - self._unix_began, each.over - self._unix_began))
             if each.went_wrong:
-                self._result.problems.append(f"The fault {each.fault} went wrong: {each.went_wrong}")
+                self._result.problems.append(f"The fault {each.fault} didn't complete: {each.went_wrong}")
 
 
 def check_open_files(plan: LoadPlan) -> None:
@@ -292,7 +292,7 @@ def _enter(plan: LoadPlan, groups: Processes, watcher: Watcher, *, timeout: floa
             if inside:
                 watcher.joined(inside, plan.clients)
             if entered.problem:
-                raise EntryError(f"{entered.problem}; {inside:,} of {plan.clients:,} players got in")
+                raise EntryError(f"{entered.problem}; {inside:,} of {plan.clients:,} players joined")
         if time.monotonic() > reported_at + timeout + _START_TIMEOUT_SECONDS:
             raise TimeoutError(NO_ANSWER)
 

@@ -47,8 +47,8 @@ def stream_of(config: Config, wanted: str | None) -> str:
         raise PlanError(f"players may not subscribe to any stream of the file; add {_OWN_STREAM}")
     if not quiet:
         raise PlanError(
-            f"your consumers, webhooks or backend would get the load of each stream of the file. Add {_OWN_STREAM}, or"
-            f" choose one all the same: --stream {usable[0].name}"
+            "every stream in the file would pass the test's load on to your consumers, webhooks or backend."
+            f" Add {_OWN_STREAM}, or choose a stream anyway: --stream {usable[0].name}"
         )
     return min(quiet, key=lambda each: (each.name != "loadtest", each.publish == "nobody", bool(each.durable))).name
 
@@ -59,8 +59,8 @@ def secret_of(settings: Settings) -> str:
     secrets = [key for key in keys if "-----BEGIN" not in key]
     if not secrets and (keys or settings.token_jwks_url):
         raise PlanError(
-            "the players need tokens, and a public key or a JWKS URL cannot sign any. For the test, give your servers"
-            " a secret as second_token_key ('openssl rand -hex 32' makes one), and give it here too."
+            "the test can't sign the players' tokens with a public key or a JWKS URL. Generate a secret with"
+            " 'openssl rand -hex 32', and set it as second_token_key for both your servers and the test."
         )
     return secrets[0] if secrets else ""
 

@@ -15,6 +15,7 @@ from rich.text import Text
 from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Watcher
+from zzol_relay.loadtest.wording import quantity
 
 
 class ProgressDisplay(Watcher):
@@ -44,14 +45,14 @@ class ProgressDisplay(Watcher):
     def second(self, result: Result, number: int) -> None:
         meter, seconds = result.timeline[number], math.ceil(result.seconds)
         counts = meter.counts
-        parts = [f"{counts['inside']:,} players", f"{counts['delivered']:,} deliveries/s"]
+        parts = [quantity(counts["inside"], "player"), f"{counts['delivered']:,} deliveries/s"]
         if (p99 := meter.percentile(next(iter(result.plotted.values())), 0.99)) is not None:
             parts.append(f"p99 {p99:,.1f} ms")
         if errors := result.total.errors.total():
-            parts.append(f"{errors:,} errors")
+            parts.append(quantity(errors, "error or refusal", "errors or refusals"))
         if waiting := result.verdict["stuck"]:
-            parts.append(f"{waiting:,} in the outbox")
-        when = f"{number + 1:>{len(str(seconds))}}/{seconds} s" if number < seconds else "waiting for the rest"
+            parts.append(f"{quantity(waiting, 'event')} in the outbox")
+        when = f"{number + 1:>{len(str(seconds))}}/{seconds} s" if number < seconds else "finishing"
         every = min(10, max(1, seconds // self._lines_per_load))
         self._show(min(1.0, (number + 1) / seconds), f"{when}: {', '.join(parts)}", (number + 1) % every == 0)
 
@@ -78,9 +79,11 @@ def print_result(result: Result, *, stderr: bool) -> None:
         if row.failed is not None:
             cells.append(f"{row.failed:>8,}")
         console.print(f"{row.label:<{width}}{count:>10,}{''.join(cells)}")
+    for label, meaning in result.row_meanings.items():
+        console.print(f"  ({label}: {meaning})", style="dim")
     console.print()
     for fault in result.disturbances:
-        noticed = f", players disturbed for {fault.disturbed_seconds} s" if fault.disturbed_seconds else ""
+        noticed = f", players affected for {fault.disturbed_seconds} s" if fault.disturbed_seconds else ""
         console.print(f"{fault.kind} from {fault.at:.1f} s to {fault.over:.1f} s{noticed}", style="bold")
         console.print("".join(f"  {line}\n" for line in fault.meanwhile))
     errors = [("errors", f"{count:,} × {text}") for text, count in result.total.errors.most_common(10)]
@@ -105,6 +108,6 @@ def print_remarks(console: Console, remarks: list[str], not_judged: list[str]) -
     for remark in remarks:
         console.print(f"\n{remark}", style="yellow")
     if not_judged:
-        console.print("\nNot judged:", style="bold")
+        console.print("\nNot checked:", style="bold")
     for line in not_judged:
         console.print(f"- {line}")

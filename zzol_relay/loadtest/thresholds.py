@@ -115,10 +115,10 @@ class Evaluation(NamedTuple):
         """The measurement as text, such as "answer.p95 was 310 ms"."""
         threshold = self.threshold
         if self.value is None:
-            existing = f" (these rows have some: {', '.join(self.existing_rows)})" if self.existing_rows else ""
-            return f"{threshold.metric(threshold.row)} had no sample{existing}"
-        verb = "were" if threshold.percentile is None else "was"
-        return f"{threshold.metric(self.row)} {verb} {rounded(self.value)} {threshold.unit}"
+            existing = f"; rows with samples: {', '.join(self.existing_rows)}" if self.existing_rows else ""
+            return f"{threshold.metric(threshold.row)} had no samples{existing}"
+        subject = "the error rate" if threshold.percentile is None else threshold.metric(self.row)
+        return f"{subject} was {rounded(self.value)} {threshold.unit}"
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -134,7 +134,7 @@ def warnings_about(thresholds: Collection[Threshold]) -> list[str]:
     """Warn if no threshold limits errors, because a game could meet latency thresholds just by shedding load."""
     if not thresholds or any(each.percentile is None for each in thresholds):
         return []
-    return ["No threshold limits errors, and latencies leave out what has failed. Add --threshold 'errors<1%'."]
+    return ["No threshold limits errors, and the latencies exclude failed requests. Add --threshold 'errors<1%'."]
 
 
 def rounded(value: float) -> str:
@@ -157,7 +157,7 @@ def _parse(text: str) -> Threshold:
     if len(limits) > 1:
         raise ValueError("give each limit its own --threshold")
     if ">" in text and not limits:
-        raise ValueError("a threshold says what must hold, so write it with '<', as in 'p95<100ms'")
+        raise ValueError("a threshold is an upper limit, so write it with '<', as in 'p95<100ms'")
     parts = _THRESHOLD.fullmatch(text)
     if parts is None:
         raise ValueError(_EXAMPLES)
@@ -165,7 +165,7 @@ def _parse(text: str) -> Threshold:
     unit = parts["unit"].lower()
     inclusive = parts["operator"] != "<"
     if not limit and not inclusive:
-        raise ValueError("nothing is below 0; to allow no error, write 'errors<=0%'")
+        raise ValueError("no measurement can be below 0; to allow no errors, write 'errors<=0%'")
     if _ERRORS.fullmatch(parts["subject"]):
         return Threshold(_percent(limit, unit), inclusive)
     latency = _LATENCY.fullmatch(parts["subject"])
@@ -191,5 +191,5 @@ def _percentile(latency: re.Match[str]) -> float:
     percentile = float(latency["plain"] or latency["enclosed"])
     # Reject p(0.95): the user means a quantile, and as a percentile it would nearly always pass.
     if not 1 < percentile <= 100:
-        raise ValueError("a percentile is above 1 and at most 100, as in p95 or p99.9")
+        raise ValueError("a percentile must be above 1 and at most 100, as in p95 or p99.9")
     return percentile

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple, Self
 
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.thresholds import rounded
+from zzol_relay.loadtest.wording import quantity
 
 Outcome = Literal["ok", "errors", "refused", "not_begun"]
 
@@ -33,15 +33,15 @@ class TurnCounts(NamedTuple):
     def planned(self) -> int:
         return sum(self)
 
-    def describe(self, noun: str) -> str:
-        """Return a headline sentence with the nonzero failure percentages, or an empty string if all turns were OK."""
-        parts = (
-            (self.errors, "had errors"),
-            (self.refused, "were refused"),
-            (self.not_begun, "were never begun because players still waited"),
-        )
-        shares = [f"{rounded(100 * count / self.planned)} % {what}" for count, what in parts if count]
-        return f"Of {self.planned:,} planned {noun}, {', '.join(shares)}." if shares else ""
+    def describe(self, noun: str, where: str = "") -> str:
+        """Return a headline sentence about the refused and skipped turns, or an empty string if there were none.
+
+        ``noun`` is a plural. The sentence has no percentages, which readers would confuse with the error rate.
+        """
+        parts = ((self.refused, "refused"), (self.not_begun, "skipped because the player was still waiting"))
+        counts = [f"{quantity(count, 'was', 'were')} {what}" for count, what in parts if count]
+        planned = quantity(self.planned, f"planned {noun.removesuffix('s')}")
+        return f"Of {planned}{where}, {' and '.join(counts)}." if counts else ""
 
     def as_json(self) -> dict[str, int]:
         return {"planned": self.planned, **self._asdict()}

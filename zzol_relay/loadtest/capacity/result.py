@@ -9,6 +9,7 @@ from zzol_relay.loadtest.capacity.search import Trial, bounds_of, next_rooms
 from zzol_relay.loadtest.capacity.step import Step
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.thresholds import rounded, warnings_about
+from zzol_relay.loadtest.wording import quantity
 
 
 @dataclasses.dataclass(slots=True)
@@ -68,15 +69,16 @@ class Capacity:
 
     @property
     def failure_summary(self) -> str:
-        """The failure percentages and warnings of the step that decided the outcome. May be empty."""
+        """The error rate, refused and skipped turns, and warnings of the step that decided the outcome, if any."""
         sentences = []
         if step := self.failed_step or self.best:
-            at_size = f"at {step.players:,} players"
-            if shares := step.turns.describe(f"{step.result.load_name} {at_size}"):
-                sentences.append(shares)
-            # Also show the rate that thresholds check, which includes errors between turns, such as lost connections.
-            if percent := step.result.samples.error_percent:
-                sentences.append(f"Errors {at_size}: {rounded(percent)} % of requests.")
+            at_size = f" at {quantity(step.players, 'player')}"
+            is_in_outcome = step.result.missed_error_threshold and not (self.failure or step.generator_limit)
+            percent = step.result.samples.error_percent
+            if percent and not is_in_outcome:
+                sentences.append(f"The error rate{at_size} was {rounded(percent)} %.")
+            if turns := step.turns.describe(step.result.load_name, at_size):
+                sentences.append(turns)
             sentences += step.result.warnings
         return " ".join(sentences)
 
@@ -86,10 +88,10 @@ class Capacity:
             return f"Failed: {self.failure.removesuffix('.')}."
         best = self.best
         if best is None:
-            beginning = "Interrupted before a step had passed" if self.interrupted else "Failed: no step passed"
+            beginning = "Interrupted before any step passed" if self.interrupted else "Failed: no step passed"
             return f"{beginning}; {self._upper_end()}"
         at_least = "at least " if self.is_lower_bound else ""
-        return f"Holds {at_least}{size_of(best.result.plan)} at {self.conditions}; {self._upper_end()}"
+        return f"Holds {at_least}{size_of(best.result.plan)} with {self.conditions}; {self._upper_end()}"
 
     @property
     def remarks(self) -> list[str]:
@@ -103,13 +105,14 @@ class Capacity:
             remarks.append(f"Out of CPU at {self.limit.players:,} players: {', '.join(self.limit.out_of_cpu)}.")
         elif self.limit and self.limit.cpu.cores and not self.is_lower_bound:
             remarks.append(
-                f"No process was out of CPU at {self.limit.players:,} players. Look for a lock, a pool or a slow call."
+                f"No process was out of CPU at {self.limit.players:,} players."
+                " Look for lock contention, an exhausted connection pool or a slow call."
             )
         if self.best and self.best.falls_short:
             result = self.best.result
             remarks.append(
-                f"At {self.best.players:,} players, the load was only {result.achieved_rate:,.1f} of"
-                f" {result.offered_rate:,.1f} per second, because players wait for their answers."
+                f"At {self.best.players:,} players, the test achieved only {result.achieved_rate:,.1f} of the"
+                f" {result.offered_rate:,.1f} offered {result.load_name} per second, as players wait for responses."
             )
         if self.best:
             remarks += self.best.result.notes
@@ -119,7 +122,7 @@ class Capacity:
     def not_judged(self) -> list[str]:
         lines = list(self.best.result.not_judged) if self.best else []
         for players in sorted({step.players for step in self.steps if not step.has_drained}):
-            lines.append(f"The events that were still on their way after the step with {players:,} players.")
+            lines.append(f"Events that were still undelivered or unhandled after the step with {players:,} players.")
         return lines
 
     def as_json(self) -> dict[str, Any]:
@@ -149,12 +152,11 @@ class Capacity:
     def _upper_end(self) -> str:
         if limit := self.limit:
             reason = limit.generator_limit or f"{limit.failure}."
-            unit = "" if self.best else " players"
-            return f"at {limit.players:,}{unit}, {reason}"
+            return f"at {quantity(limit.players, 'player')}, {reason}"
         if self.best and self.best.rooms == self.max_rooms:
-            return "to try more, raise --max-rooms."
+            return "to test a higher load, raise --max-rooms."
         return "no step has failed so far."
 
 
 def size_of(plan: LoadPlan) -> str:
-    return f"{plan.clients:,} player{'s' * (plan.clients > 1)} in {plan.rooms:,} room{'s' * (plan.rooms > 1)}"
+    return f"{quantity(plan.clients, 'player')} in {quantity(plan.rooms, 'room')}"

@@ -25,6 +25,7 @@ from zzol_relay.loadtest.plan import LoadPlan, new_run_id
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Watcher
 from zzol_relay.loadtest.thresholds import parse_threshold, warnings_about
+from zzol_relay.loadtest.wording import quantity
 
 RunLoad = Callable[[LoadPlan, Watcher], Result]
 
@@ -41,7 +42,10 @@ def find_capacity(plan: LoadPlan, max_rooms: int, run: RunLoad, watcher: Watcher
     thresholds = plan.thresholds or tuple(map(parse_threshold, _DEFAULT_THRESHOLDS))
     plan = dataclasses.replace(plan, thresholds=thresholds, warm_up=_WARM_UP_SECONDS)
     capacity = Capacity(plan, max_rooms)
-    watcher.say(f"Searching up to {max_rooms:,} rooms, in steps of {plan.seconds:g} s, for {capacity.conditions}.")
+    watcher.say(
+        f"Searching for the highest load that meets {capacity.conditions}, up to {quantity(max_rooms, 'room')}."
+        f" Each step is measured for {plan.seconds:g} s."
+    )
     for warning in warnings_about(thresholds):
         watcher.say(warning)
     try:
@@ -108,7 +112,7 @@ def _has_unmatched_threshold(result: Result) -> bool:
 
 def _outcome_of(step: Step) -> str:
     result = step.result
-    load = f"{result.achieved_rate:,.1f} of {result.offered_rate:,.1f} {result.load_name} per second"
+    load = f"achieved {result.achieved_rate:,.1f} of {result.offered_rate:,.1f} {result.load_name} per second"
     if step.failure:
         return f"failed: {step.failure}; {load}"
     return f"passed: {', '.join(each.measured for each in result.evaluations)}; {load}"

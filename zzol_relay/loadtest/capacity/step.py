@@ -12,11 +12,12 @@ from zzol_relay.loadtest.capacity.cpu import CpuUse
 from zzol_relay.loadtest.result import BUSY, SHORTFALL, Result
 from zzol_relay.loadtest.thresholds import Threshold
 from zzol_relay.loadtest.turns import TurnCounts
+from zzol_relay.loadtest.wording import quantity
 
 _NEVER_ALLOWED = ("duplicated", "out_of_order", "invented")
 _BACKLOGS = ("stuck", "overdue", "unhandled", "still_arriving")
-_MORE_PROCESSES = "To get further, use more --processes, or run the load test on another machine, with --target."
-_OTHER_MACHINE = "To get further, use more cores, or run the load test on a machine of its own, with --target."
+_MORE_PROCESSES = "To test a higher load, raise --processes, or run the test from another machine with --target."
+_OTHER_MACHINE = "To test a higher load, add cores, or run the test from a separate machine with --target."
 
 
 @dataclasses.dataclass(slots=True)
@@ -69,7 +70,7 @@ class Step:
         if not result.exact:
             return result.delivery_headline.removeprefix("Failed: ").removesuffix(".")
         if late := result.total.counts["late rooms"]:
-            return f"{late:,} rooms were still joining after the ramp-up"
+            return f"{quantity(late, 'room was', 'rooms were')} still joining after the ramp-up"
         if self.falls_short and self.generator_limit:
             return "the planned load was not reached"
         return ""
@@ -89,7 +90,7 @@ class Step:
         if self.cpu.machine_is_saturated and not self.cpu.saturated:
             return f"the load generator's machine ran out of CPU. {_OTHER_MACHINE}"
         if self.result.generator_was_late:
-            return f"the load generator had to wait for the CPU, or for a blocking call of a player. {_OTHER_MACHINE}"
+            return f"the load generator was delayed by a CPU shortage or a player's blocking call. {_OTHER_MACHINE}"
         return ""
 
     @property

@@ -37,18 +37,18 @@ async def _run_check(script: Script, check: Callable[[], object], seconds: float
     except BaseException as error:
         # pytest.fail() raises a BaseException.
         if limit.expired():
-            return _failed(f"it was not over after {seconds:g} s")
+            return _failed(f"it did not finish within {seconds:g} s")
         return Checked(_in_the_users_words(script, error), script.traceback(error))
     # Treat False as a failure. Otherwise a check like "return ranking == scores" would always pass.
     return _failed("it returned False") if outcome is False else Checked()
 
 
 def _failed(reason: str) -> Checked:
-    return Checked(reason, f"check() has failed: {reason}.")
+    return Checked(reason, f"check() failed: {reason}.")
 
 
 def _in_the_users_words(script: Script, error: BaseException) -> str:
     first_line = str(error).partition("\n")[0]
     if isinstance(error, AssertionError):
-        return first_line or f"the assertion in {script.location(error)} is false"
+        return first_line or f"the assertion in {script.location(error)} failed"
     return f"{type(error).__name__}: {first_line}"

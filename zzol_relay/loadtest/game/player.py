@@ -330,7 +330,7 @@ class Player:
         steps = self._shared.steps
         steps.add(name)
         if len(steps) > _MAX_STEPS:
-            raise ValueError(f"there are over {_MAX_STEPS} names of steps; leave rooms and players out of {name!r}")
+            raise ValueError(f"more than {_MAX_STEPS} different step names; leave room and player IDs out of {name!r}")
         row = f"{name} (step)" if name in BUILT_IN_STEPS else name
         with timed_step(self._shared, self._device, row):
             yield
@@ -346,7 +346,7 @@ class Player:
                 raise TypeError(_NOT_ASYNC)
             # Treat False as a failure. Otherwise "lambda data: 'deck' not in data" would always pass.
             if outcome is False:
-                raise AssertionError(f"the function of watch() has returned False for {self.name}")
+                raise AssertionError(f"the watch() callback returned False for {self.name}")
         except KeyboardInterrupt:
             raise
         except BaseException as error:

@@ -15,8 +15,9 @@ from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, SILENCE
 from zzol_relay.loadtest.game.player import ACTIVE_TURN, BUILT_IN_STEPS, STEP
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Latencies
-from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, Result, Row, counted
+from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, Result, Row
 from zzol_relay.loadtest.thresholds import Samples
+from zzol_relay.loadtest.wording import quantity
 
 _MAX_PLOTTED_STEPS = 3
 """A chart has six colors, and each step needs two (p50 and p99)."""
@@ -36,16 +37,16 @@ def _mostly_broken(turns: Counter[Turn]) -> str:
     broken = sum(count for turn, count in turns.items() if turn.broken)
     if broken <= turns.total() / 2:
         return ""
-    return f"{broken:,} of {turns.total():,} turns ended in an internal error, a timeout or a lost connection"
+    return f"{broken:,} of {quantity(turns.total(), 'turn')} ended in an internal error, a timeout or a lost connection"
 
 
 @dataclasses.dataclass
 class GameResult(Result):
     """The result of a run with scripted players, updated while the test runs."""
 
-    flaw_names: ClassVar[dict[str, str]] = {
+    flaw_names: ClassVar[dict[str, tuple[str, str]]] = {
         **{name: FLAWS[name] for name in ("lost", "duplicated", "out_of_order", "stuck", "stranded")},
-        "unanswered": "waited for in vain",
+        "unanswered": ("wait_for timeout", "wait_for timeouts"),
     }
     input_name: ClassVar[str] = "inputs"
 
@@ -63,8 +64,8 @@ class GameResult(Result):
     def description(self) -> str:
         plan = self.plan
         return (
-            f"{plan.clients:,} players of {plan.script} in {plan.rooms:,} room{'s' * (plan.rooms > 1)},"
-            f" {plan.rooms * plan.publishers * plan.rate:,g} turns a second for {self._length()},"
+            f"{quantity(plan.clients, 'player')} from {plan.script} in {quantity(plan.rooms, 'room')},"
+            f" with {plan.rooms * plan.publishers * plan.rate:,g} turns per second for {self._length()},"
             f" on {self.where}."
         )
 
@@ -83,6 +84,13 @@ class GameResult(Result):
             label = "longest time without events" if self._has_step_named_silence else SILENCE
             rows.append(Row(label, self.figures(SILENCE), 0))
         return rows
+
+    @property
+    def row_meanings(self) -> dict[str, str]:
+        meanings = super().row_meanings
+        if SILENCE in self.latencies and not self._has_step_named_silence:
+            meanings[SILENCE] = "each player's longest time without an event"
+        return meanings
 
     @property
     def latencies(self) -> dict[str, dict[str, Any]]:
@@ -152,9 +160,9 @@ class GameResult(Result):
         if not counts["sent"] and not counts["sends"]:
             return "the players sent nothing"
         if counts["timed out"] and not counts["sent"]:
-            return f"the game answered none of {counts['timed out']:,} inputs"
+            return f"the game answered no inputs ({counts['timed out']:,} timed out)"
         if counts["sent"] and not counts["acknowledged"]:
-            return f"the game accepted none of {counts['sent']:,} inputs"
+            return f"the game accepted no inputs ({counts['sent']:,} sent)"
         # Search in reverse, because a named step is more informative than the "play" step that contains it.
         for name, row in reversed(self.steps.items()):
             if row.failed and not row.figures["count"]:
@@ -185,9 +193,9 @@ class GameResult(Result):
         if self.breakdown and super().exact:
             return f"Failed: {self.breakdown}."
         if self.exact and not self.verdict["expected"]:
-            return "Passed: the load ran, but no delivery could be judged."
+            return "Passed: the load ran, but no deliveries could be checked."
         if self.exact and self.not_judged:
-            return f"{super().delivery_headline.removesuffix('.')}, as far as that could be judged."
+            return f"{super().delivery_headline.removesuffix('.')}, as far as the test could check."
         return super().delivery_headline
 
     @property
@@ -195,51 +203,54 @@ class GameResult(Result):
         verdict = self.verdict
         lines = []
         if self.outbox_unknown:
-            skipped = f" All players lack {verdict['skipped']:,} sequence numbers." if verdict["skipped"] else ""
+            numbers = quantity(verdict["skipped"], "sequence number")
+            skipped = f" No player received {numbers}." if verdict["skipped"] else ""
             lines.append(
-                f"Whether all players of a room missed the same recorded event.{skipped} {self.outbox_unknown}"
+                f"Whether all players in a room missed the same recorded event.{skipped} {self.outbox_unknown}"
             )
         elif self.without_stream:
             lines.append(
-                f"Whether all players missed the same recorded event in {self.without_stream:,} channels whose names"
-                " have no stream."
+                f"Whether all players missed the same recorded event in {quantity(self.without_stream, 'channel')}."
+                " The test can't find a channel in the outbox if players subscribe without the stream prefix."
             )
         if self.hidden:
             lines.append(
-                f"{self.hidden.total():,} recorded events of types that no player ever got:"
-                f" {', '.join(sorted(self.hidden))}. That is right only if your render hides them."
+                f"{quantity(self.hidden.total(), 'recorded event')} of types that no player ever received:"
+                f" {', '.join(sorted(self.hidden))}. This is expected only if your render callback hides these types."
             )
         if unreceived := verdict["unreceived"]:
             lines.append(
-                f"{unreceived:,} recorded event{'s' * (unreceived > 1)} that reached no player. That is right only for"
-                " events from before the players entered a channel or after they left it, and for those that your"
-                " render hides. To check such an event, let a player wait for it."
+                f"{quantity(unreceived, 'recorded event')} that reached no player. This is expected only for events"
+                " from before the players entered a channel or after they left it, and for events that your render"
+                " callback hides. To check such an event, have a player wait for it."
             )
         if uncertain := verdict["uncertain_subscriptions"]:
             lines.append(
                 "Whether a player missed events just as it entered or left a channel. In"
-                f" {uncertain:,} subscription{'s' * (uncertain > 1)}, it lacks earlier or later events that other"
-                " players received."
+                f" {quantity(uncertain, 'subscription')}, other players received earlier or later events than it did."
             )
         if messages := self.total.counts["messages"]:
             lines.append(
-                f"{messages:,} messages of member.send() or hub.send(). They have no id, and may differ by player."
+                f"{quantity(messages, 'message')} from member.send() or hub.send(). Such messages have no ID and can"
+                " differ between players."
             )
         if verdict["replaced"]:
             lines.append(
-                f"{verdict['replaced']:,} direct events that a player lacked after it came back. That is right only if"
-                " you publish them with 'latest'."
+                f"{quantity(verdict['replaced'], 'direct event')} that a player didn't receive after reconnecting."
+                " This is expected only for events that you publish with 'latest'."
             )
         if verdict["replaced_in_subscribe"]:
             lines.append(
-                f"{verdict['replaced_in_subscribe']:,} direct events that were skipped while a player subscribed,"
-                " before a newer one of their type. That is right only if you publish them with 'latest'."
+                f"{quantity(verdict['replaced_in_subscribe'], 'direct event')} skipped in favor of a newer event of the"
+                " same type while a player subscribed. This is expected only for events that you publish with 'latest'."
             )
         if sends := self.total.counts["sends"]:
-            lines.append(f"Whether the game accepted {sends:,} sends, unless a player waited for their effect.")
+            lines.append(
+                f"Whether the game accepted {quantity(sends, 'send() call')}, unless a player waited for the result."
+            )
         if verdict["direct"]:
             lines.append(
-                "Whether all players of a room missed the same direct event, unless one of them waited for it."
+                "Whether all players in a room missed the same direct event, unless one of them waited for it."
             )
         if verdict["direct"] and self.durable:
             lines.append("Whether all players received a durable stream's direct events in the same wrong order.")
@@ -251,38 +262,40 @@ class GameResult(Result):
         idle_turns = self.figures(f"{STEP}play")["count"] - self.figures(ACTIVE_TURN)["count"]
         if idle_turns and any(each.row == "play" for each in self.evaluations):
             remarks.append(
-                f"Thresholds leave out the {idle_turns:,} turns in which a player waited for nothing; the row play"
-                " has them. To limit a single step, name it, as in 'STEP.p95<100ms'."
+                f"Thresholds ignore {quantity(idle_turns, 'turn')} in which the player didn't wait for a reply or"
+                " event, but the table's 'play' row includes all turns. To limit a single step, name it, as in"
+                " 'STEP.p95<100ms'."
             )
         if self.verdict["lost_by_all"]:
             remarks.append(
-                "Some lost events reached no player, although others of their type did. If your render hides them,"
-                " give them a type of their own, or run the test without the database."
+                "Some lost events reached no player, although other events of the same type did. If your render"
+                " callback hides them on purpose, give them their own type, or run the test without database access."
             )
         if self.verdict["unanswered"]:
             remarks.append(
-                "Players waited for events that did not come. The errors name the line. If the game is only slow,"
-                " raise --patience. If such an event need not come, catch TimeoutError."
+                "Players timed out in wait_for(). The errors show the line numbers. If the game is just slow, raise"
+                " --patience. If an event is optional, catch TimeoutError."
             )
         if counts["redirects"]:
             remarks.append(
-                "Players follow no redirect, and 301, 302 and 303 count as acknowledged. If these lead to your login"
-                " page, the moves had no effect. To fail such a run, let play() wait for the event of its move."
+                "Players don't follow redirects, and count statuses 301, 302 and 303 as accepted. If the redirects led"
+                " to your login page, the moves had no effect. To make such a run fail, have play() wait for the event"
+                " that its move should cause."
             )
+        inputs = quantity(counts["sent"], "input")
         if counts["refused"]:
-            remarks.append(f"The game refused {counts['refused']:,} of {counts['sent']:,} inputs.")
-        if counts["internal errors"]:
-            remarks.append(f"{counts['internal errors']:,} of these refusals were internal errors.")
+            internal = counts["internal errors"]
+            including = f", including {internal:,} with an internal error" if internal else ""
+            remarks.append(f"The game refused {counts['refused']:,} of {inputs}{including}.")
         if counts["uncertain"]:
-            remarks.append(f"{counts['uncertain']:,} of {counts['sent']:,} inputs got no clear answer.")
+            remarks.append(f"{counts['uncertain']:,} of {inputs} got no clear response, and may have taken effect.")
         return remarks
 
     @property
     def summary(self) -> list[tuple[str, str]]:
         counts = self.total.counts
-        inputs = counted(*((counts[name], name) for name in ("sent", "acknowledged", "refused", "uncertain")))
-        sends = [("sends", f"{counts['sends']:,}, which have no reply")] if counts["sends"] else []
-        return [("inputs", inputs), *sends, *self._summary_of_deliveries()]
+        sends = [("sends", f"{counts['sends']:,} (send() gets no reply)")] if counts["sends"] else []
+        return [("inputs", self._summary_of_inputs()), *sends, *self._summary_of_deliveries()]
 
     def _deliveries_per_second(self) -> float:
         """Return the delivery rate, excluding the time spent finishing turns after the load ended."""

@@ -240,7 +240,7 @@ class Room:
                 if not limit.expired():
                     raise
                 endless = RuntimeError(
-                    f"{name}() was not over after {seconds:g} s. Let it return, or raise --patience."
+                    f"{name}() did not finish within {seconds:g} s. Make it return sooner, or raise --patience."
                 )
                 # Use the cancellation's traceback, which shows the line where the script was waiting.
                 cancellation = error.__context__ or error

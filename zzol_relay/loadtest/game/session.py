@@ -134,7 +134,7 @@ class Game(Scenario):
             return None
         self._result.verdict["stuck"] = found.waiting + found.dead
         if not (found.published or found.waiting or found.dead):
-            self._result.outbox_unknown = "This outbox has no new event of the players' channels. Is it the game's?"
+            self._result.outbox_unknown = "The outbox has no new events for these channels. Is it the game's database?"
             return None
         self._result.outbox_unknown = ""
         return found.published

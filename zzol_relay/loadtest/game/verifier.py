@@ -33,7 +33,7 @@ from zzol_relay.loadtest.sql.recorded import PublishedRow
 
 _OUTSIDE = -1
 """The segment index that stands for the time before a player first subscribed."""
-_FLAWS = {"lost": "did not get", "duplicated": "got a second time", "inverted": "got too late"}
+_FLAWS = {"lost": "missed an event", "duplicated": "received a duplicate", "inverted": "received an event out of order"}
 _MAX_EXAMPLES = 3
 
 
@@ -150,7 +150,7 @@ class Verifier:
             number = "" if event.sequence is None else f", sequence {event.sequence}"
             findings.examples.append(
                 f"For example, {membership.player} in {self._channel} {_FLAWS[kind]}:"
-                f" {event.type!r} (id {event.id}{number})."
+                f" {event.type!r} (ID {event.id}{number})."
             )
 
     def _repeated_or_late(self, membership: Membership) -> Iterator[tuple[str, LoggedEvent]]:

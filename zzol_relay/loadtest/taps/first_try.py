@@ -45,9 +45,9 @@ def first_try(plan: LoadPlan, writer: RoomWriter | None) -> tuple[LoadPlan, list
         note = f"{forbidden}, so they only listen to recorded events. With ZZOL_API_KEY, taps go through the HTTP API."
     else:
         raise PlanError(
-            f"{forbidden}. If your game checks its inputs, describe a player in a file: zzol-relay loadtest players.py."
-            ' Otherwise choose a --stream that has publish = "user", or set ZZOL_API_KEY to tap through the HTTP API,'
-            " or send only recorded events, with --publishers 0 and ZZOL_DATABASE_URL."
+            f"{forbidden}. If your game validates its inputs, use a players file: zzol-relay loadtest players.py."
+            ' Otherwise, choose a --stream that has publish = "user", set ZZOL_API_KEY to send taps through the HTTP'
+            " API, or send only recorded events with --publishers 0 and ZZOL_DATABASE_URL."
         )
     asyncio.run(_try(plan, writer))
     return plan, [note]
@@ -65,12 +65,12 @@ async def _try(plan: LoadPlan, writer: RoomWriter | None) -> None:
         if plan.publishers:
             await _tap(plan, players[0])
             cause = "Your publish callback must pass it on, and all targets must belong to one deployment."
-            await _arrives(plan, players, meter, 0, "A tap was acknowledged", cause)
+            await _arrives(plan, players, meter, 0, "A tap was accepted", cause)
         if writer:
             writer.record(plan.channel(room), plan.message(plan.publishers, 0, time.monotonic()))
             cause = (
                 "Check that a worker runs, that the stream is not paused, and that the database, table_prefix and"
-                " key_prefix are those of the target. --transactions 0 leaves the database out."
+                " key_prefix match the target's. To test without the database, pass --transactions 0."
             )
             await _arrives(plan, players, meter, plan.publishers, "A recorded event was committed", cause)
     finally:
@@ -94,11 +94,13 @@ async def _tap(plan: LoadPlan, player: Player) -> None:
         elif plan.api and failure.code in (0, 200, 403, 404, 405):
             raise PlanError(f"There is no HTTP API at {redact_url(plan.api)} ({failure}). Give its address with --api.")
         elif failure.code in (*_TRY_AGAIN, 0):
-            raise UnreachableError(f"The server takes no taps ({failure}). Look at 'zzol-relay status' and its log.")
+            raise UnreachableError(
+                f"The server isn't accepting taps ({failure}). Check its log and 'zzol-relay status'."
+            )
         else:
             raise PlanError(
                 f"The server refuses a tap ({failure}). Check --size, and what your publish callback accepts."
-                " --publishers 0 sends only recorded events. If your game checks its inputs, describe a player in a"
+                " --publishers 0 sends only recorded events. If your game validates its inputs, use a players"
                 " file: zzol-relay loadtest players.py"
             )
 
@@ -110,7 +112,9 @@ async def _arrives(plan: LoadPlan, players: Sequence[Player], meter: Meter, seat
                 await asyncio.sleep(0.01)
     if waiting := [player for player in players if not player.received[seat].numbers]:
         if meter.errors[ALTERED]:
-            raise PlanError(f"{what}, but players got other data. Your publish and render must pass it on unchanged.")
+            raise PlanError(
+                f"{what}, but arrived with different data. Your publish and render callbacks must not change it."
+            )
         raise PlanError(
             f"{what}, but did not reach {redact_url(waiting[0].target)} within {plan.patience:g} s. {cause}"
         )
@@ -120,21 +124,21 @@ def _join_error(plan: LoadPlan, player: Player) -> PlanError:
     failure, target = player.failure or PlayerError("no answer"), redact_url(player.target)
     match failure.code:
         case CloseCode.INVALID_TOKEN | ErrorCode.PERMISSION_DENIED if not plan.secret:
-            advice = f"It needs tokens: give its key with {_KEY}."
+            advice = f"The server requires tokens. Provide its token key with {_KEY}."
         case CloseCode.INVALID_TOKEN:
-            advice = f"The key is not the server's: check {_KEY}, and also token_audience and token_issuer."
+            advice = f"The server rejected the token. Check {_KEY}, and also token_audience and token_issuer."
         case ErrorCode.TOKEN_EXPIRED:
-            advice = "The clock of this machine is far behind that of the server."
+            advice = "This machine's clock is far behind the server's."
         case ErrorCode.UNKNOWN_CHANNEL:
-            advice = f"It has no stream {plan.stream!r}: name one of its streams with --stream."
+            advice = f"The server has no stream {plan.stream!r}. Choose one of its streams with --stream."
         case ErrorCode.PERMISSION_DENIED:
             advice = f"Let tokens subscribe to channels such as {plan.channel(0)}, or choose another --stream."
         case code if code in _TRY_AGAIN or code in (502, 504):
-            return UnreachableError(f"{target} lets no player in ({failure}). It is full, overloaded or not ready.")
+            return UnreachableError(f"{target} refused the player ({failure}). It is full, overloaded or not ready.")
         case 0:
             return UnreachableError(f"{target} does not answer ({failure}). Start the server, or check --target.")
         case code if 200 <= code < 500 and "HTTP" in str(failure):
-            advice = f"Check the path in --target; that of 'zzol-relay serve' is {SOCKET_PATH}."
+            advice = f"Check the path in --target. 'zzol-relay serve' uses {SOCKET_PATH}."
         case _:
             advice = "Check --target, --stream and the key, and look at the server's log."
-    return PlanError(f"{target} lets no player in ({failure}). {advice}")
+    return PlanError(f"{target} refused the player ({failure}). {advice}")

@@ -158,7 +158,7 @@ class _TapGroup(PlayerGroup[LoadOver]):
             flaws = [f"{found[each]} {each}" for each in ("lost", "duplicated", "inverted", "invented") if found[each]]
             if flaws and len(examples) < 3:
                 what = "recorded events" if received is player.received[-1] else "one player's taps"
-                flawed = ", ".join(flaws).replace("inverted", "out of order")
-                where = f"a player of {redact_url(player.target)} in {self._plan.channel(room)}"
-                examples.append(f"For example, {where}: {flawed}, of {what}.")
+                flawed = ", ".join(flaws).replace("inverted", "out of order").replace("invented", "unexpected")
+                where = f"a player in {self._plan.channel(room)} on {redact_url(player.target)}"
+                examples.append(f"For example, {where} had these problems with {what}: {flawed}.")
         return Verdict(counts, examples, any(player.durable for player in self._players), self._meter.take())

@@ -131,8 +131,8 @@ class RoomWriter:
         name, shards = self.plan.stream, LayoutStore(self._database).shards()
         if name not in shards:
             raise PlanError(
-                f"the database {self._database.url} knows no stream {name!r} (it has: {', '.join(shards) or 'none'})."
-                " Check --stream, and that this is the database of the target. --transactions 0 leaves it out."
+                f"the database {self._database.url} has no stream {name!r} (it has: {', '.join(shards) or 'none'})."
+                " Check --stream, and that the target uses this database. To test without it, pass --transactions 0."
             )
         stream = Stream(name=name, shards=shards[name])
         return Relay(self._settings.database_url, [stream], settings=self._settings, worker=False)

@@ -28,7 +28,7 @@ def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = Tru
     with contextlib.ExitStack() as exits:
         deployment, where = None, ", ".join(map(redact_url, plan.targets))
         if not plan.targets:
-            watcher.say("Starting a private deployment.")
+            watcher.say("Starting a temporary deployment.")
             deployment = exits.enter_context(private_deployment(plan))
             plan, where = deployment.plan, deployment.description
         writer = exits.enter_context(RoomWriter(plan, plan.settings)) if plan.settings and plan.transactions else None

@@ -93,7 +93,7 @@ class GameBacklog:
         unhandled, behind = self._unhandled()
         backlog = StatisticsStore(self._database).waiting()
         retried = [
-            f"The consumer {name!r} fails: {failing.error}"
+            f"Consumer {name!r} is failing: {failing.error}"
             for each in instances
             for name, failing in each.failing.items()
             if unhandled[name]

@@ -34,11 +34,11 @@ def run_setup(text: str, environment: Mapping[str, str]) -> None:
             code = child.process.wait(_SETUP_TIMEOUT_SECONDS)
             problem = f"ended with exit code {code}" if code else ""
         except subprocess.TimeoutExpired:
-            problem = f"was not over after {_SETUP_TIMEOUT_SECONDS:g} s"
+            problem = f"did not finish within {_SETUP_TIMEOUT_SECONDS:g} s"
         finally:
             child.end()
         if problem:
-            raise PlanError(f"--setup {text!r} {problem}. Its output ends:\n{tail(Path(log.name), 30)}")
+            raise PlanError(f"--setup {text!r} {problem}. Its last output:\n{tail(Path(log.name), 30)}")
 
 
 def answers_as_backend(port: int) -> bool:

@@ -28,6 +28,7 @@ from zzol_relay.loadtest.game.private.variables import BACKEND_PORT, USE_THE_VAR
 from zzol_relay.loadtest.plan import LoadPlan, OwnGame
 from zzol_relay.loadtest.sql.logins import add_user
 from zzol_relay.loadtest.temporary import temporary_database
+from zzol_relay.loadtest.wording import quantity
 from zzol_relay.migrations import migrate
 
 _TIMEOUT_FACTOR = 3
@@ -54,7 +55,9 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
         redis = exits.enter_context(RedisServer(config=REDIS_AOF_CONFIG))
         started = exits.enter_context(_start_database(plan, plan.settings))
         if started.server is None and any("mysql" in fault.kind for fault in plan.private.faults):
-            raise PlanError(f"mysql-restart needs MariaDB or MySQL; this is {started.description}")
+            raise PlanError(
+                f"mysql-restart needs MariaDB or MySQL, but the temporary database is {started.description}"
+            )
         addresses = Addresses(_with_driver_of(plan.settings.database_url, started), redis.url, free_port())
         settings = replace(plan.settings, database_url=started.url, redis_url=redis.url, schema=None)
         database = Database(settings.database_url, settings)
@@ -120,7 +123,7 @@ def private_game(plan: LoadPlan, say: Callable[[str], None]) -> Iterator[Private
         )
         deployment = Deployment(
             dataclasses.replace(plan, targets=urls, settings=settings, environment=addresses.environment()),
-            f"{len(servers)} of your servers, with a private {started.description} and Redis {redis.version}",
+            f"{quantity(len(servers), 'web server')} started with --run, {started.description}, Redis {redis.version}",
             targets,
             [*servers, *others],
         )
@@ -151,8 +154,8 @@ def _require_victims(plan: LoadPlan, workers: Sequence[Command], backends: Seque
         raise PlanError("there is no worker to kill, only a backend without a relay: use the fault kill-backend")
     if "kill-backend" in kinds and not backends:
         raise PlanError(
-            f"there is no backend to kill. That is a command without a relay, which listens at {BACKEND_PORT}. For a"
-            " command with a relay, use the fault kill-worker."
+            f"there is no backend to kill. A backend is a --run command without a relay that listens on {BACKEND_PORT}."
+            " To kill a command that has a relay, use the fault kill-worker."
         )
 
 
@@ -178,7 +181,7 @@ def _with_driver_of(users_url: str, database: StartedDatabase) -> URL:
         return make_url(database.url)
     driver = users_url.strip().strip("\"'").partition("://")[0]
     if (backend_of(users_url) == "sqlite") != (database.kind == "sqlite"):
-        raise PlanError(f"your database URL is for {driver}, but the private database is {database.description}")
+        raise PlanError(f"your database URL is for {driver}, but the temporary database is {database.description}")
     return make_url(database.url).set(drivername=driver)
 
 
@@ -204,7 +207,7 @@ def _complete_tables(game: OwnGame, database: Database, settings: Settings) -> N
     of_the_relay.add(f"{settings.table_prefix}alembic_version")
     if game.setup and not tables - of_the_relay:
         raise PlanError(
-            "--setup has made no table of your own in the private database, so it may have used another one. Your"
+            "--setup created none of your tables in the temporary database, so it may have used another one. Your"
             f" commands {USE_THE_VARIABLES}. If the game has no tables, leave --setup out."
         )
     if database.tables.outbox.name not in tables:

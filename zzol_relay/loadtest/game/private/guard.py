@@ -56,14 +56,14 @@ class Guard:
                     command.backend_port = self._backend_port
                     return
             if not command.running:
-                raise PlanError(f"the {command.name} ended while it started. Its output ends:\n{tail(command.log, 30)}")
+                raise PlanError(f"the {command.name} exited during startup. Its last output:\n{tail(command.log, 30)}")
             if time.monotonic() > deadline:
                 problem = (
                     self._explain_missing_login()
                     if listens
                     else self._explain_missing_heartbeat(may_be_backend=may_be_backend)
                 )
-                raise PlanError(f"the {command.name} {problem} Its output ends:\n{tail(command.log)}")
+                raise PlanError(f"the {command.name} {problem} Its last output:\n{tail(command.log)}")
             time.sleep(_POLL_INTERVAL_SECONDS)
 
     def check_relays_of(self, backend: Command) -> None:
@@ -76,25 +76,25 @@ class Guard:
     def _require_private_redis(self, command: Command, instances: Iterable[Instance]) -> None:
         if any(f"{HOST}:{self._redis_port}" not in each.heartbeat.redis_url for each in instances):
             raise PlanError(
-                f"the {command.name} does not use the private Redis, so no player has joined. Your commands"
+                f"the {command.name} does not use the temporary Redis, so the test didn't start. Your commands"
                 f" {USE_THE_VARIABLES}."
             )
 
     def _explain_missing_heartbeat(self, *, may_be_backend: bool) -> str:
-        exception = f" Only a backend needs none: it must listen on {HOST} at the port in {BACKEND_PORT}."
+        exception = f" A backend without a relay must instead listen on {HOST} at the port in {BACKEND_PORT}."
         return (
-            f"has not shown up in the private database within {self._seconds:g} s, so no player has joined. Your"
-            f" commands {USE_THE_VARIABLES}, and each must start a relay.{exception if may_be_backend else ''} If it is"
-            " only slow, raise --patience."
+            f"wrote no heartbeat to the temporary database within {self._seconds:g} s, so the test didn't start. Your"
+            f" commands {USE_THE_VARIABLES}, and each must start a relay.{exception if may_be_backend else ''} If the"
+            " command is just slow to start, raise --patience."
         )
 
     def _explain_missing_login(self) -> str:
         if self._database.is_sqlite:
-            return "is a backend without a relay, which needs MariaDB or MySQL. The private database is SQLite."
+            return "is a backend without a relay, which needs MariaDB or MySQL, but the temporary database is SQLite."
         return (
-            f"has not logged in to the private database within {self._seconds:g} s, so no player has joined. A backend"
-            f" must take its database from {PREFIX}DB_HOST, _PORT, _DATABASE, _USERNAME and _PASSWORD, or from"
-            f" ZZOL_DATABASE_URL. If it connects only when it needs to, let GET {HEALTH} run a query."
+            f"did not log in to the temporary database within {self._seconds:g} s, so the test didn't start. A backend"
+            f" must read its database settings from {PREFIX}DB_HOST, _PORT, _DATABASE, _USERNAME and _PASSWORD, or from"
+            f" ZZOL_DATABASE_URL. If it connects only on demand, run a query in its GET {HEALTH} route."
         )
 
 

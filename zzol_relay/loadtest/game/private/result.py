@@ -16,10 +16,9 @@ from zzol_relay.loadtest.game.private.backlog import Leftovers
 from zzol_relay.loadtest.game.result import GameResult, mostly_broken
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.result import Disturbance, counted
+from zzol_relay.loadtest.result import INPUT_OUTCOMES, RECOVERY_SECONDS, Disturbance, counted
+from zzol_relay.loadtest.wording import quantity
 
-_RECOVERY_SECONDS = 5.0
-"""Failures this soon after a fault are still attributed to it. Relays and clients back off for up to 2 seconds."""
 _MIN_BROKEN_TURNS = 3
 """Fewer broken turns than this may be noise: a finished game can have one late timeout among its refusals."""
 _FAILURE_COUNTERS = ("internal errors", "uncertain", "cut off", "away after a cut", "back after a cut")
@@ -36,10 +35,11 @@ def _moves_among(turns: Counter[Turn]) -> Counter[Turn]:
 class PrivateGameResult(GameResult):
     """The result of a run with a private deployment, updated while the test runs."""
 
-    flaw_names: ClassVar[dict[str, str]] = {
+    flaw_names: ClassVar[dict[str, tuple[str, str]]] = {
         **GameResult.flaw_names,
-        "unhandled": "waiting for consumers",
-        "dead_letters": "dead letters",
+        "unanswered": ("wait_for timeout outside faults", "wait_for timeouts outside faults"),
+        "unhandled": ("event waiting for a consumer", "events waiting for consumers"),
+        "dead_letters": ("dead letter", "dead letters"),
     }
 
     leftovers: Leftovers | None = None
@@ -68,12 +68,12 @@ class PrivateGameResult(GameResult):
     def _overlaps_fault(self, turn: Turn) -> bool:
         # Add a second because turn times are rounded down.
         ended_by = turn.ended + 1
-        return any(at < ended_by and turn.began < over + _RECOVERY_SECONDS for _, at, over in self.faults)
+        return any(at < ended_by and turn.began < over + RECOVERY_SECONDS for _, at, over in self.faults)
 
     @property
     def calm_from(self) -> float:
         """When the last fault's recovery period ends, in seconds into the load."""
-        return self._faults_over + _RECOVERY_SECONDS
+        return self._faults_over + RECOVERY_SECONDS
 
     @property
     def _faults_over(self) -> float:
@@ -138,64 +138,67 @@ class PrivateGameResult(GameResult):
         A lack of evidence doesn't fail the run, because a game whose rounds have all ended accepts no more moves.
         """
         if self.works_again():
-            return f"It survived {len(self.faults)} fault{'s' * (len(self.faults) > 1)}."
+            return f"The game survived {quantity(len(self.faults), 'fault')}."
         if not self._rooms_with_success(since=self._faults_over):
             return "No turn succeeded after the last fault."
         rooms = self._rooms_with_success(since=self.calm_from)
         if 0 < rooms < self.plan.rooms:
-            return f"Only {rooms:,} of {self.plan.rooms:,} rooms were seen to work after the last fault."
-        return "The game was not seen to work after the last fault."
+            return f"Recovery from the last fault was confirmed in only {rooms:,} of {self.plan.rooms:,} rooms."
+        return "Recovery from the last fault couldn't be confirmed."
 
     @property
     def delivery_headline(self) -> str:
         if self.checked and self.checked.error:
-            others = [f"{count:,} {self.flaw_names[name]}" for name, count in self.flaws.items() if count]
-            return f"Failed: {', '.join([*others, f'check() says: {self.checked.error}'])}"
+            reasons = [*self._describe_flaws(), f"check() reported: {self.checked.error}"]
+            return f"Failed: {', '.join(reasons)}"
         if not self.exact:
             return super().delivery_headline
         sentences = [super().delivery_headline]
         if self.faults:
             sentences.append(self._describe_recovery())
         if self.found_no_work:
-            sentences.append("No consumer was at work before the kill.")
+            sentences.append("No consumer had handled an event before kill-busy-worker.")
         if self.checked:
-            sentences.append("check() holds.")
+            sentences.append("check() passed.")
         return " ".join(sentences)
 
     @property
     def not_judged(self) -> list[str]:
         lines = super().not_judged
         if not self.checked:
-            lines.append(f"Whether your own data is right. Add a function check() to {self.plan.script}.")
+            lines.append(
+                f"Whether your own data is correct. To verify it, add a check() function to {self.plan.script}."
+            )
         if self.faults and not self.works_again() and not self._broken_after_faults():
             lines.append(f"Whether the game recovers from the last fault. {self._why_not_seen()}")
         if self.never_went_idle:
-            lines.append("The newest events. The game never came to rest, because its scheduled events keep firing.")
+            lines.append("The newest events. The game never became idle, because its scheduled events kept firing.")
+        crash = "Whether a consumer survives being killed while it handles events."
         if self.found_no_work:
             lines.append(
-                "Whether a consumer survives a kill in its work. None had handled an event, although the kill waited"
-                " for that. Let the players cause such an event, make the rounds shorter, or raise --patience."
+                f"{crash} The test waited for a consumer to handle an event, but none did. Have the players cause such"
+                " an event, shorten the game's rounds, or raise --patience."
             )
         elif 0 in self.backlogs_at_kills:
-            lines.append("Whether a consumer survives a kill in its work. No event was waiting for one at the kill.")
+            lines.append(f"{crash} The consumers had no backlog when they were killed.")
         return lines
 
     def _why_not_seen(self) -> str:
         if self.interrupted or self.traceback or self.problems:
-            return "The run ended before the players could show it."
+            return "The run ended too early to tell."
         if self.turns and not _moves_among(self.turns):
-            return "The players sent no move. Sends, GET and HEAD requests do not show that the game works."
+            return "The players only used send(), GET or HEAD, which can't confirm that the game accepts moves."
         # Allow one turn interval so that every player gets a turn, plus a second because turn times are rounded down.
         had_time = self.calm_from + 1 / self.plan.rate + 1 < self.seconds
         if not had_time:
-            return "No turn came late enough: raise --seconds."
+            return "The run ended too soon after the fault. Raise --seconds."
         rooms = self.plan.rooms - self._rooms_with_success(since=self.calm_from)
         if not rooms:
-            return "Most turns broke right after it."
+            return "Most turns after the fault ended in an internal error, a timeout or a lost connection."
         return (
-            f"In {rooms:,} of {self.plan.rooms:,} rooms, no turn succeeded in the last"
-            f" {self.seconds - self.calm_from:.0f} s. Unless their games were over, the game may stand"
-            " still: let check() look for rounds that have never ended."
+            f"In {rooms:,} of {quantity(self.plan.rooms, 'room')}, no turn succeeded in the last"
+            f" {self.seconds - self.calm_from:.0f} s. Unless the matches were over, the game may be stuck."
+            " To detect that, have check() look for unfinished rounds."
         )
 
     def _remarks_on_deliveries(self) -> list[str]:
@@ -203,12 +206,13 @@ class PrivateGameResult(GameResult):
         if leftovers is None:
             return super()._remarks_on_deliveries()
         waiting = [
-            f"{count:,} events still wait for the consumer {name!r}." for name, count in leftovers.unhandled.items()
+            f"Consumer {name!r} still has {quantity(count, 'unhandled event')}."
+            for name, count in leftovers.unhandled.items()
         ]
         return [*waiting, *leftovers.errors, *super()._remarks_on_deliveries()]
 
     def _advice_for_stuck_events(self) -> str:
-        return "Does one of your commands run a worker?"
+        return "Check that one of your --run commands runs a worker."
 
     @property
     def disturbances(self) -> list[Disturbance]:
@@ -231,14 +235,17 @@ class PrivateGameResult(GameResult):
                 last = seconds[-1]
             if last is None:
                 lasted = 0
-                meanwhile = ["Players noticed nothing."]
+                meanwhile = ["Players saw no internal errors, lost connections or slow turns."]
             else:
                 lasted = math.ceil(last + 1 - at)
                 meanwhile = _what_players_got(self._sum(range(first, last + 1)))
             if held_up:
-                meanwhile.append(f"{held_up:,} turns were still waiting when the next fault began.")
+                meanwhile.append(
+                    f"{quantity(held_up, 'turn was', 'turns were')} still waiting when the next fault began."
+                )
             if kind == "kill-busy-worker":
-                meanwhile.append(f"The consumers had {next(backlogs, 0):,} events left at the kill.")
+                backlog = quantity(next(backlogs, 0), "unhandled event")
+                meanwhile.append(f"The consumers had {backlog} when they were killed.")
             found.append(Disturbance(kind, at, over, lasted, meanwhile))
         return found
 
@@ -273,20 +280,20 @@ class PrivateGameResult(GameResult):
 def _what_players_got(meter: Meter) -> list[str]:
     counts = meter.counts
     inputs = (
-        (counts["acknowledged"], "accepted"),
-        (counts["refused"] - counts["internal errors"], "refused"),
-        (counts["internal errors"], "internal errors"),
-        (counts["uncertain"], "without an answer"),
+        (counts["acknowledged"], INPUT_OUTCOMES["acknowledged"]),
+        (counts["refused"] - counts["internal errors"], INPUT_OUTCOMES["refused"]),
+        (counts["internal errors"], "refused with an internal error"),
+        (counts["uncertain"], INPUT_OUTCOMES["uncertain"]),
     )
     without_any = "none was answered" if counts["inputs begun"] else "none was sent"
     lines = [f"Inputs: {counted(*(each for each in inputs if each[0])) or without_any}."]
     if counts["sends"]:
-        lines.append(f"Sends, which have no reply: {counts['sends']:,}.")
+        lines.append(f"Sends: {counts['sends']:,}.")
     if slowest := meter.percentile(_TURN, 1.0):
         lines.append(f"The slowest turn took {slowest / 1000:.1f} s.")
     if counts["cut off"]:
-        lines.append(f"Players lost their connection or their room {counts['cut off']:,} times.")
+        lines.append(f"Players lost their connection or subscription {quantity(counts['cut off'], 'time')}.")
     if counts["not_recovered"]:
-        lines.append(f"They were told to load again {counts['not_recovered']:,} times.")
+        lines.append(f"{quantity(counts['not_recovered'], 'reconnect')} required a reload (recovered: false).")
     lines += [f"{count:,} × {text}" for text, count in meter.errors.most_common(2)]
     return lines

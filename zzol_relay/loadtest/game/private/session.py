@@ -25,10 +25,10 @@ from zzol_relay.loadtest.runner import Load, Watcher, check_open_files
 from zzol_relay.loadtest.sql.recorded import RecordedEvents
 
 _WARNING = (
-    f"Starting a private database and Redis. Your commands {USE_THE_VARIABLES}: with other addresses, they would work"
-    " on your own data."
+    f"Starting a temporary database and Redis. Your commands {USE_THE_VARIABLES}. A command that gets its addresses"
+    " elsewhere will modify your real data."
 )
-_PLAYING_ON = "The players play on, until they have shown that the game works after the last fault."
+_PLAYING_ON = "Continuing the load until the game has recovered from the last fault."
 _TIMEOUT_FACTOR = 3
 """How many player timeouts to wait for the game to recover.
 
@@ -171,5 +171,5 @@ class _GameWithFaults(Game):
         try:
             self._result.leftovers = self._backlog.leftovers()
         except (SQLAlchemyError, RelayError) as error:
-            return f"The private servers could not be read at the end: {format_error(error)}"
+            return f"The test couldn't read the final backlog from the temporary servers: {format_error(error)}"
         return ""

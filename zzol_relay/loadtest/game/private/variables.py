@@ -16,7 +16,7 @@ PREFIX = "ZZOLTEST_"
 A game may already use plain names such as ``PORT`` or ``DB_HOST``, and a relay rejects unknown ``ZZOL_`` variables.
 """
 BACKEND_PORT = f"{PREFIX}BACKEND_PORT"
-USE_THE_VARIABLES = f"must take their addresses from {ENV_PREFIX}DATABASE_URL and {ENV_PREFIX}REDIS_URL"
+USE_THE_VARIABLES = f"must read the server addresses from {ENV_PREFIX}DATABASE_URL and {ENV_PREFIX}REDIS_URL"
 
 _REMOVED_VARIABLES = {
     f"{ENV_PREFIX}{name}{ending}" for name in ("DATABASE_URL", "REDIS_URL", "SCHEMA") for ending in ("", "_FILE")
