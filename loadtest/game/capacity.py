@@ -61,16 +61,16 @@ def limit_of(cpu: dict[str, float], cpus: int, instances: int, processes: int) -
     """Name the bottleneck, based on each component's mean CPU usage."""
     total = sum(cpu.values())
     if cpu.get("clients", 0.0) >= _SATURATED_CPU_SHARE * processes:
-        return f"the load generator: its {processes} process(es) are full; use more, or another machine"
+        return "the load generator is out of CPU; run it on another machine"
     if total >= _SATURATED_CPU_SHARE * cpus:
         shares = ", ".join(f"{part} {share:.2f}" for part, share in sorted(cpu.items(), key=lambda pair: -pair[1]))
-        return f"the machine: {total:.2f} of {cpus} CPUs in use ({shares})"
+        return f"the machine is out of CPU, with {total:.2f} of {cpus} cores in use ({shares})"
     if sum(used for part, used in cpu.items() if part.startswith("game-")) >= _SATURATED_CPU_SHARE * instances:
-        return f"the game servers: each uses one core, and it is full; use more than {instances}"
-    busiest = max(cpu, key=lambda part: cpu[part], default="nobody")
+        return f"the game servers are out of CPU, as each can use only one core; raise --instances above {instances}"
+    busiest = max(cpu, key=lambda part: cpu[part], default="no measured process")
     return (
-        f"no CPU on average: {total:.2f} of {cpus} in use, most by {busiest}; look for short bursts, and at the disk"
-        " and the network"
+        f"not average CPU use, with {total:.2f} of {cpus} cores in use (mostly by {busiest}); check for short CPU"
+        " bursts, and check the disk and the network"
     )
 
 
@@ -78,7 +78,7 @@ def _try(plan: Plan, rooms: int, play: Callable[[Plan], Result]) -> Step:
     plan = dataclasses.replace(plan, rooms=rooms)
     result = play(plan)
     summary = result.ways.get(INPUT)
-    why = (*result.broken, *(() if result.judgement.ok else ("the verdict is not 0",)))
+    why = (*result.broken, *(() if result.judgement.ok else ("a delivery guarantee was violated",)))
     cpu = means([reading.cpu for reading in result.readings])
     limit = limit_of(cpu, os.cpu_count() or 1, plan.instances, plan.client_processes)
     return Step(

@@ -51,7 +51,7 @@ def run(
     ramp: Annotated[float, typer.Option(min=0, help="Ramp-up time for opening the first rooms, in seconds.")] = 5.0,
     target: Annotated[
         list[str] | None,
-        typer.Option(help="Your deployment's WebSocket URL; repeatable. By default, private servers are started."),
+        typer.Option(help="Your deployment's WebSocket URL; repeatable. By default, temporary servers are started."),
     ] = None,
     db: Annotated[
         GameDatabase, typer.Option(help="The database to start. Use sqlite for a quick trial.")
@@ -74,8 +74,8 @@ def run(
     drain: Annotated[float, typer.Option(min=0, help="Extra seconds for open rooms to finish at the end.")] = 45.0,
     rules: Annotated[str, typer.Option(help="Game timings, as JSON.", show_default=False)] = RULES,
     seed: Annotated[int, typer.Option(help="The random seed.")] = 1,
-    max_input_p99: Annotated[float | None, typer.Option(help="Maximum input-to-client p99, in ms.")] = None,
-    max_commit_p99: Annotated[float | None, typer.Option(help="Maximum commit-to-client p99, in ms.")] = None,
+    max_input_p99: Annotated[float | None, typer.Option(help="Maximum p99 for player inputs, in ms.")] = None,
+    max_commit_p99: Annotated[float | None, typer.Option(help="Maximum p99 for recorded events, in ms.")] = None,
     max_errors: Annotated[int | None, typer.Option(help="Maximum number of errors.")] = None,
     json: Annotated[Path | None, typer.Option(help="Write the result to this file; - for standard output.")] = None,
     html: Annotated[Path | None, typer.Option(help="Write an HTML report to this file.")] = None,
@@ -115,7 +115,7 @@ def run(
         console.print(part)
     if html is not None:
         html.write_text(render(result), encoding="utf-8")
-        console.print(f"report: {html}")
+        console.print(f"Report: {html}")
     write_json(json, result.as_json())
     raise typer.Exit(0 if result.ok else 1)
 
@@ -129,7 +129,7 @@ def capacity(
     target: Annotated[list[str] | None, typer.Option(help="Your deployment's WebSocket URL; repeatable.")] = None,
     db: Annotated[GameDatabase, typer.Option(help="The database to start.")] = GameDatabase.MARIADB,
     creations: Annotated[float, typer.Option(min=0, help="Extra rooms to create per second.")] = 0.0,
-    max_input_p99: Annotated[float, typer.Option(help="Maximum input-to-client p99, in ms.")] = 25.0,
+    max_input_p99: Annotated[float, typer.Option(help="Maximum p99 for player inputs, in ms.")] = 25.0,
     max_errors: Annotated[int, typer.Option(help="Maximum number of errors.")] = 0,
     seed: Annotated[int, typer.Option(help="The random seed.")] = 1,
     json: Annotated[Path | None, typer.Option(help="Write the steps to this file; - for standard output.")] = None,
@@ -159,10 +159,10 @@ def capacity(
         for step in find_capacity(plan, lambda changed: _run_with_progress(changed, console), most=most):
             steps.append(step)
             p99 = "–" if step.p99 is None else f"{step.p99:.1f} ms"
-            console.print(f"{step.players:6} players in {step.rooms} rooms: input → client p99 {p99}", end="")
-            console.print("" if step.held else f"  broken: {'; '.join(step.why)}\n       limit: {step.limit}")
+            console.print(f"{step.players:6} players in {step.rooms} rooms: player input p99 {p99}", end="")
+            console.print("" if step.held else f"  failed: {'; '.join(step.why)}\n       bottleneck: {step.limit}")
     held = max((step.players for step in steps if step.held), default=0)
-    console.print(f"holds {held} players")
+    console.print(f"The game holds {held} players." if held else "No load level passed.")
     write_json(json, {"players": held, "steps": [dataclasses.asdict(step) for step in steps]})
     raise typer.Exit(0 if held else 1)
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, select_autoescape
 from markupsafe import Markup
 
-from loadtest.game.result import Result, means, peaks
-from loadtest.game.samples import COMMIT, CREATE, INPUT, JOIN, MOVE, WAYS, Samples
+from loadtest.game.result import FAULT_COLUMNS, Result, means, peaks
+from loadtest.game.samples import COMMIT, CREATE, INPUT, JOIN, MOVE, WAY_MEANINGS, WAYS, Samples
 from loadtest.harness.measuring import percentile
 from zzol_relay.loadtest.charts import TEMPLATES, FaultMark, distribution_chart, linear_chart, log_chart
 
@@ -32,38 +32,37 @@ def render(result: Result) -> str:
         return [(at, percentile(took, share) if took else None) for at, took in enumerate(each)]
 
     latency = {
-        "input p50": over_time(INPUT, 0.5), "input p99": over_time(INPUT, 0.99),
-        "commit p50": over_time(COMMIT, 0.5), "commit p99": over_time(COMMIT, 0.99),
-    }  # fmt: skip
+        f"{WAYS[way]}: p{percent}": over_time(way, percent / 100) for way in (INPUT, COMMIT) for percent in (50, 99)
+    }
     rates = {
-        name: [(float(at), float(len(took))) for at, took in enumerate(samples.by_second(way, began, seconds))]
-        for name, way in (("taps asked for", MOVE), ("inputs heard", INPUT), ("rooms made", CREATE), ("joins", JOIN))
+        WAYS[way]: [(float(at), float(len(took))) for at, took in enumerate(samples.by_second(way, began, seconds))]
+        for way in (MOVE, INPUT, CREATE, JOIN)
     }
     rates["errors"] = [(float(at), float(n)) for at, n in enumerate(samples.errors_by_second(began, seconds))]
     parts = sorted({part for reading in result.readings for part in reading.cpu})
     cpu = {part: [(one.at - began, one.cpu.get(part)) for one in result.readings[1:]] for part in parts}
     waiting = {
-        "waiting in the outbox": [
-            (one.at - began, None if one.waiting is None else float(one.waiting)) for one in result.readings
-        ]
+        "backlog": [(one.at - began, None if one.waiting is None else float(one.waiting)) for one in result.readings]
     }
     return _TEMPLATES.get_template("report.html").render(
         result=result,
         ways=WAYS,
+        meanings=WAY_MEANINGS,
+        fault_columns=FAULT_COLUMNS,
         cpu=means([one.cpu for one in result.readings]),
         rss=peaks([one.rss_mib for one in result.readings]),
         plots=[
-            ("Latency over time, ms", log_chart(latency, faults)),
-            ("Latency as a distribution, ms", _distribution(samples)),
-            ("A second's work", linear_chart(rates, faults)),
-            ("Backlog", linear_chart(waiting, faults)),
-            ("CPUs in use", linear_chart(cpu, faults)),
+            ("Latency over time, ms", log_chart(latency, faults, truncate_legend=40, legend_columns=3)),
+            ("Latency by percentile, ms", _distribution(samples)),
+            ("Samples and errors per second", linear_chart(rates, faults)),
+            ("Events waiting in the outbox", linear_chart(waiting, faults)),
+            ("CPU, cores", linear_chart(cpu, faults)),
         ],
     )
 
 
 def _distribution(samples: Samples) -> Markup:
-    ways = (("input", INPUT), ("commit", COMMIT), ("create", CREATE), ("join", JOIN), ("tap", MOVE))
+    ways = (INPUT, COMMIT, CREATE, JOIN, MOVE)
     return distribution_chart(
-        {name: partial(percentile, samples.took[way]) for name, way in ways if way in samples.took}
+        {WAYS[way]: partial(percentile, samples.took[way]) for way in ways if way in samples.took}
     )

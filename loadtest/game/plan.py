@@ -116,17 +116,19 @@ def _check(plan: Plan) -> None:
     if plan.rooms < 1 or not 2 <= plan.players <= 9:
         raise PlanError("use at least one room, and 2 to 9 players")
     if plan.seconds <= 0 or plan.ramp < 0 or plan.drain < 0 or plan.creations < 0 or plan.processes < 0:
-        raise PlanError("seconds must be above 0, and no other number below it")
+        raise PlanError("--seconds must be positive, and --ramp, --drain, --creations and --processes not negative")
     low, high = plan.pace.think
     if not 0 <= low <= high or not 0 < plan.pace.taps <= 5:
-        raise PlanError("the first think time must not be longer than the second, and taps must be at most 5")
+        raise PlanError("--think needs 0 <= minimum <= maximum, and --taps must be above 0 and at most 5")
     for share in (plan.pace.drops, plan.pace.slow):
         if not 0 <= share <= 1:
-            raise PlanError("a share must be between 0 and 1")
+            raise PlanError("--drops and --slow must be between 0 and 1")
     if plan.targets and plan.faults:
-        raise PlanError("faults do not work with --target: nothing is killed there")
+        raise PlanError("--fault can't be used with --target, because the test kills only servers that it started")
     if plan.count_work and (plan.targets or plan.faults):
-        raise PlanError("--count-work needs servers of its own that run from start to end: no --target, no --fault")
+        raise PlanError(
+            "--count-work can't be used with --target or --fault: the test's own servers must run throughout"
+        )
     if plan.targets and plan.own_cores:
         raise PlanError("--own-cores does not work with --target: no server is started")
     if plan.db == "sqlite" and plan.instances != 1:
@@ -138,7 +140,7 @@ def _check(plan: Plan) -> None:
     try:
         msgspec.json.decode(plan.rules, type=Rules)
     except msgspec.DecodeError as error:
-        raise PlanError(f"wrong rules: {error}") from None
+        raise PlanError(f"invalid --rules: {error}") from None
     _check_times(plan.faults, plan.seconds)
 
 

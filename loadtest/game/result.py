@@ -12,11 +12,13 @@ from loadtest.game.monitor import Reading
 from loadtest.game.plan import Plan, Thresholds
 from loadtest.game.player import PlayerLog
 from loadtest.game.player_process import ProcessLog
-from loadtest.game.samples import COMMIT, CREATE, INPUT, MOVE, Samples, Summary
+from loadtest.game.samples import COMMIT, CREATE, INPUT, MOVE, WAYS, Samples, Summary
 from loadtest.harness.faults import recovered_after
 from zzol_relay.loadtest.faults import Occurrence
+from zzol_relay.loadtest.wording import quantity
 
 __all__ = [
+    "FAULT_COLUMNS",
     "Judgement",
     "Recovery",
     "Result",
@@ -27,6 +29,8 @@ __all__ = [
     "peaks",
     "recoveries",
 ]
+
+FAULT_COLUMNS = ("start, s", "duration, s", "inputs worked after, s", "outbox empty after, s", "errors")
 
 _SETTLE_SECONDS = 1.0
 """How long after recovery the latency samples are still attributed to the fault."""
@@ -59,6 +63,17 @@ class Judgement:
     def ok(self) -> bool:
         """Whether every guarantee held."""
         return not (self.lost or self.duplicated or self.out_of_order or self.wrong_results or self.stuck)
+
+    @property
+    def counts(self) -> list[tuple[int, str]]:
+        """The counts that decide ``ok``, with their labels."""
+        return [
+            (self.lost, "lost"),
+            (self.duplicated, "duplicated"),
+            (self.out_of_order, "out of order"),
+            (self.wrong_results, "wrong result" if self.wrong_results == 1 else "wrong results"),
+            (self.stuck, "stuck room or player" if self.stuck == 1 else "stuck rooms or players"),
+        ]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -117,13 +132,46 @@ class Result:
         return self.judgement.ok and not self.broken
 
     @property
+    def headline(self) -> str:
+        """Whether the run passed, and why."""
+        if self.ok:
+            return "Passed: no delivery guarantee or threshold was violated."
+        violations = [f"{count:,} {label}" for count, label in self.judgement.counts if count]
+        return f"Failed: {'; '.join([*violations, *self.broken])}."
+
+    @property
+    def totals(self) -> str:
+        """A sentence about the load that the run generated."""
+        return (
+            f"{quantity(self.players, 'player')} opened {quantity(self.rooms_begun, 'room')} and finished the match in"
+            f" {self.rooms_done:,}. Together, they received {self.samples.frames / self.seconds:,.0f} messages per"
+            " second."
+        )
+
+    @property
+    def caveats(self) -> list[str]:
+        """What the verdict doesn't cover."""
+        caveats = []
+        if self.judgement.clients_only:
+            caveats.append(
+                "Only the clients' logs were checked, so an event that reached no client would go unnoticed."
+            )
+        if self.plan.erases_memory:
+            inputs = quantity(self.judgement.acknowledged_and_lost, "acknowledged input")
+            caveats.append(
+                f"Erasing Redis lost {inputs}. Such losses don't fail the run, because inputs are direct events, which"
+                " aren't saved in the database."
+            )
+        return caveats
+
+    @property
     def warning(self) -> str:
         """A warning if CPU steal made the latencies unreliable, or an empty string."""
         if self.stolen_cpus < _CPU_STEAL_WARNING_CORES:
             return ""
         return (
-            f"This virtual machine had to wait for its host: {self.stolen_cpus:.2f} CPUs on average (steal time)."
-            " That adds to the latencies. Measure again, or on dedicated cores."
+            f"This virtual machine had to wait for its host (average steal time: {self.stolen_cpus:.2f} cores), which"
+            " inflates the latencies. Repeat the run, or use dedicated cores."
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -158,7 +206,7 @@ class Result:
 def judgement_of(verdict: Verdict, log: ProcessLog, *, erased: bool = False, clients_only: bool = False) -> Judgement:
     """Combine the game's verdict with the stuck rooms. Pass ``erased=True`` if a fault caused Redis data loss."""
     outbox, direct = verdict.outbox, verdict.direct
-    problems = [*verdict.problems, *(f"room {code} did not come to its end" for code in log.stuck)]
+    problems = [*verdict.problems, *(f"room {code} did not finish its match" for code in log.stuck)]
     detail = dataclasses.asdict(verdict)
     del detail["problems"]
     return Judgement(
@@ -226,11 +274,11 @@ def check_thresholds(thresholds: Thresholds, ways: Mapping[str, Summary], sample
     for way, bound in ((INPUT, thresholds.input_p99), (COMMIT, thresholds.commit_p99)):
         summary = ways.get(way) or (ways.get(CREATE) if way == COMMIT else None)
         if bound is not None and (summary is None or summary.p99 > bound):
-            found = "nothing measured" if summary is None else f"{summary.p99:.1f} ms"
-            broken.append(f"{way} p99: {found}, at most {bound:g} ms")
+            found = "had no samples" if summary is None else f"was {summary.p99:.1f} ms"
+            broken.append(f"{WAYS[way]} p99 {found} (threshold: {bound:g} ms)")
     errors = sum(samples.errors.values())
     if thresholds.errors is not None and errors > thresholds.errors:
-        broken.append(f"errors: {errors}, at most {thresholds.errors}")
+        broken.append(f"players saw {quantity(errors, 'error')} (threshold: {thresholds.errors})")
     return broken
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 
 from loadtest.harness.measuring import percentile
 
-__all__ = ["COMMIT", "CREATE", "INPUT", "JOIN", "MOVE", "VIEW", "WAYS", "Samples", "Summary"]
+__all__ = ["COMMIT", "CREATE", "INPUT", "JOIN", "MOVE", "VIEW", "WAYS", "WAY_MEANINGS", "Samples", "Summary"]
 
 CREATE = "create"
 JOIN = "join"
@@ -18,14 +18,22 @@ MOVE = "move"
 VIEW = "view"
 COMMIT = "commit"
 WAYS = {
-    COMMIT: "commit → client: from the outbox row to each client of the room",
-    INPUT: "input → every client of the room: ready, card picks, emotes",
-    CREATE: "create → welcome: round trip of a player who creates a room",
-    JOIN: "join → welcome: round trip of a player who joins one",
-    MOVE: "tap → done: round trip, acknowledged by Redis",
-    VIEW: "racing positions, 10 a second: their age when they arrive",
+    COMMIT: "recorded event",
+    INPUT: "player input",
+    CREATE: "create a room",
+    JOIN: "join a room",
+    MOVE: "tap",
+    VIEW: "race positions",
 }
-"""The delivery paths ("ways") whose latency is measured, with their labels in the reports."""
+"""The delivery paths ("ways") whose latency is measured, with their names in tables and charts."""
+WAY_MEANINGS = {
+    COMMIT: "from the outbox insert until each player in the room receives the event",
+    INPUT: "from sending 'ready', a card or an emote until each player in the room receives it",
+    CREATE: "from the request until the player is in the new room",
+    JOIN: "from the request until the player is in the room",
+    MOVE: "from sending a tap until the server confirms that Redis has stored it",
+    VIEW: "from the server's timestamp until a player receives the positions",
+}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -113,7 +113,7 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
     ways = log.samples.summarize(seconds, spans)
     broken = check_thresholds(plan.thresholds, ways, log.samples)
     if not log.begun:
-        broken.append("rooms: nobody came into one")
+        broken.append("no player managed to join a room")
     return Result(
         plan=plan,
         began=began,
@@ -130,10 +130,10 @@ def _run(plan: Plan, stack: Stack | None, engine: Engine | None, urls: Sequence[
         players=len(log.players),
         closes=Counter(code for player in log.players for code in player.closes),
         clock=(
-            "round trips, and input → client by the clock of the process that holds all clients of a room"
+            "All latencies use the clock of the process that simulates the room's players."
             if stack is None
-            else "one machine: round trips and input → client by its monotonic clock, commit → client and views by its"
-            " wall clock"
+            else "All processes ran on one machine. The latencies of recorded events and race positions use its wall"
+            " clock, and the others use its monotonic clock."
         ),
         broken=broken,
         stolen_cpus=round(stolen / seconds, 3),
@@ -163,7 +163,7 @@ def _collect_logs(players: Processes, processes: int, timeout: float) -> Process
     deadline = time.monotonic() + timeout
     while len(logs) < processes:
         if time.monotonic() > deadline:
-            raise TimeoutError(f"players did not end within {timeout:g} s")
+            raise TimeoutError(f"the player processes did not finish within {timeout:g} s")
         logs += [message for _, message in players.received() if isinstance(message, ProcessLog)]
         time.sleep(0.05)
     merged = ProcessLog()

@@ -11,9 +11,10 @@ from rich.text import Text
 
 from loadtest.game.monitor import Reading
 from loadtest.game.player_process import Counts
-from loadtest.game.result import Result, means, peaks
-from loadtest.game.samples import WAYS
+from loadtest.game.result import FAULT_COLUMNS, Result, means, peaks
+from loadtest.game.samples import WAY_MEANINGS, WAYS
 from zzol_relay.loadtest.machine import machine_line
+from zzol_relay.loadtest.wording import quantity
 
 __all__ = ["conclusion", "progress_line"]
 
@@ -23,15 +24,15 @@ def progress_line(at: float, seconds: float, counts: Counts, reading: Reading | 
     cpu = sum(reading.cpu.values()) if reading is not None else 0.0
     waiting = "–" if reading is None or reading.waiting is None else str(reading.waiting)
     return (
-        f"{at:5.0f}/{seconds:.0f} s  {counts.playing} rooms  {counts.connected} players"
-        f"  {counts.rooms_done} rooms done  {counts.frames} frames  outbox {waiting}  errors {counts.errors}"
-        f"  {cpu:.1f} CPUs"
+        f"{at:5.0f}/{seconds:.0f} s  {quantity(counts.playing, 'room')} ({counts.rooms_done} finished)"
+        f"  {quantity(counts.connected, 'player')}  {quantity(counts.frames, 'message')}  backlog {waiting}"
+        f"  {quantity(counts.errors, 'error')}  {cpu:.1f} cores"
     )
 
 
 def conclusion(result: Result) -> Iterator[RenderableType]:
     """Yield the headings, tables and text of the final report."""
-    yield Rule("Latency, ms" + (" (without what faults did)" if result.recoveries else ""), align="left")
+    yield Rule("Latency, ms" + (" (excluding faults and recovery)" if result.recoveries else ""), align="left")
     table = Table(box=None, pad_edge=False)
     table.add_column("")
     for name in ("samples", "per s", "p50", "p95", "p99", "max"):
@@ -44,12 +45,14 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
             *(f"{value:.1f}" for value in (one.p50, one.p95, one.p99, one.max)),
         )
     yield table
+    for way in result.ways:
+        yield Text(f"  ({WAYS[way]}: {WAY_MEANINGS[way]})", "dim")
     if result.warning:
         yield Text(result.warning, "yellow")
     yield Rule("Load", align="left")
     cpu, rss = means([one.cpu for one in result.readings]), peaks([one.rss_mib for one in result.readings])
     load = Table(box=None, pad_edge=False)
-    for name in ("", "CPUs", "RSS, MiB"):
+    for name in ("", "mean CPU, cores", "peak memory, MiB"):
         load.add_column(name, justify="right" if name else "left")
     for part in cpu:
         load.add_row(part, f"{cpu[part]:.2f}", f"{rss.get(part, 0.0):.0f}")
@@ -57,18 +60,15 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
     yield Text(machine_line())
     for server, work in result.work.items():
         yield Text(f"{server}: " + ", ".join(f"{count} {name}" for name, count in work.items()))
-    yield Text(
-        f"{result.rooms_begun} rooms begun, {result.rooms_done} played to their end, {result.players} players,"
-        f" {result.samples.frames / result.seconds:.0f} frames/s to clients"
-    )
+    yield Text(result.totals)
     if result.samples.errors:
-        yield Rule("Errors", align="left")
+        yield Rule("Errors that players saw", align="left")
         for kind, count in result.samples.errors.most_common(12):
             yield Text(f"{count:6}  {kind}")
     if result.recoveries:
         yield Rule("Faults", align="left")
         faults = Table(box=None, pad_edge=False)
-        for name in ("", "at, s", "lasted, s", "inputs again after, s", "outbox empty after, s", "refused"):
+        for name in ("", *FAULT_COLUMNS):
             faults.add_column(name, justify="right" if name else "left")
         for each in result.recoveries:
             faults.add_row(
@@ -76,6 +76,7 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
                 each.went_wrong or str(each.refused),
             )  # fmt: skip
         yield faults
+        yield Text("  (Both 'after' times count from the end of the fault.)", "dim")
     yield Rule("Verdict", align="left")
     yield from _verdict(result)
 
@@ -83,23 +84,15 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
 def _verdict(result: Result) -> Iterator[RenderableType]:
     found = result.judgement
     line = Text()
-    for name in ("lost", "duplicated", "out_of_order", "wrong_results", "stuck"):
-        count = getattr(found, name)
-        line.append(f"{count} {name.replace('_', ' ')}   ", "bold red" if count else "bold green")
+    for count, label in found.counts:
+        line.append(f"{count} {label}   ", "bold red" if count else "bold green")
     yield line
-    if found.clients_only:
-        yield Text("Judged by the clients' own logs: an event that no client got cannot be missed.", "yellow")
-    if result.plan.erases_memory:
-        yield Text(
-            f"{found.acknowledged_and_lost} direct inputs that Redis had acknowledged were lost with its memory;"
-            " this is expected",
-            "yellow",
-        )
+    for caveat in result.caveats:
+        yield Text(caveat, "yellow")
     for problem in found.problems:
         yield Text(f"  {problem}", "red")
-    for threshold in result.broken:
-        yield Text(f"  not kept: {threshold}", "red")
+    yield Text(result.headline, "bold green" if result.ok else "bold red")
 
 
 def _seconds(value: float | None) -> str:
-    return "not within 30" if value is None else f"{value:.2f}"
+    return "over 30" if value is None else f"{value:.2f}"

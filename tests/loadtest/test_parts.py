@@ -55,7 +55,7 @@ def test_faults_can_be_written_as_text(text, fault):
     "text", ["", "redis-down", "redis-down@", "redis-down@x", "fire@3", "flush-redis@3:2", "redis-down@3:-1"]
 )
 def test_wrong_faults_are_refused(text):
-    with pytest.raises(PlanError, match=r"fault|length"):
+    with pytest.raises(PlanError, match=r"fault|duration"):
         parse_fault(text)
 
 
@@ -119,7 +119,7 @@ def test_the_time_of_faults_is_left_out_of_the_latencies():
     broken = check_thresholds(Thresholds(input_p99=10.0, commit_p99=10.0, errors=0), ways, samples)
     assert (ways[INPUT].count, ways[INPUT].max) == (2, 7.0)
     assert everything[INPUT].max == 4_000.0
-    assert broken == ["commit p99: nothing measured, at most 10 ms", "errors: 1, at most 0"]
+    assert broken == ["recorded event p99 had no samples (threshold: 10 ms)", "players saw 1 error (threshold: 0)"]
 
 
 def log(**changes: Any) -> PlayerLog:

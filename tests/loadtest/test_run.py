@@ -126,7 +126,7 @@ def test_other_deployments_are_judged_by_their_clients(deployment, tmp_path):
     assert (code, found["verdict"]["problems"]) == (0, [])
     assert found["rooms"]["done"] > 0
     code, found = judged(f"ws://127.0.0.1:{free_port()}/ws")
-    assert (code, found["broken"]) == (1, ["rooms: nobody came into one"])
+    assert (code, found["broken"]) == (1, ["no player managed to join a room"])
 
 
 @pytest.fixture(scope="module")
