@@ -62,12 +62,13 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
         "--db",
         choices=("auto", "mysql", "sqlite"),
         default=os.environ.get("DB") or "auto",
-        help="mysql starts a private MariaDB or MySQL from PATH; auto falls back to SQLite (default: $DB, or auto)",
+        help="mysql starts a temporary MariaDB or MySQL server from PATH; auto does too, but uses SQLite if neither is"
+        " installed (default: $DB, or auto)",
     )
     parser.add_argument("--rooms", type=int, default=6, help="the number of rooms to start with")
     parser.add_argument("--players", type=int, default=4, help="the number of players in a room, 2 to 9")
     parser.add_argument("--before", type=float, default=6.0, help="seconds of play before the outage")
-    parser.add_argument("--outage", type=float, default=5.0, help="seconds without Redis")
+    parser.add_argument("--outage", type=float, default=5.0, help="seconds for which Redis is down")
     parser.add_argument("--after", type=float, default=4.0, help="seconds of play after the outage")
     parser.add_argument("--instances", type=int, help="the number of game servers (default: 2; with SQLite always 1)")
     parser.add_argument(
@@ -82,7 +83,7 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="the seed for the bots' random choices")
     arguments = parser.parse_args(argv)
     if not 2 <= arguments.players <= 9 or arguments.rooms < 1:
-        parser.error("use at least one room, and 2 to 9 players")
+        parser.error("--rooms must be at least 1, and --players must be from 2 to 9")
     return arguments
 
 
@@ -102,7 +103,7 @@ class _Demo:
 
     async def play_normally(self) -> None:
         """Create rooms and play in them while all services are healthy."""
-        self.console.print(report.heading("Both paths, everything healthy"))
+        self.console.print(report.normal_act())
         playing = asyncio.create_task(self._watch(self.arguments.before))
         for _ in range(self.arguments.rooms):
             await self._open_room()
@@ -115,7 +116,7 @@ class _Demo:
     async def play_without_redis(self) -> None:
         """Kill Redis and keep creating rooms during the outage."""
         seconds = self.arguments.outage
-        self.console.print(report.heading(f"Redis is killed for {seconds:g} s; rooms go on being created"))
+        self.console.print(report.outage_act(seconds))
         self.erased = await asyncio.to_thread(read_last_entries, self.redis.url, _SHARDS)
         await asyncio.to_thread(self.redis.kill)
         playing = asyncio.create_task(self._watch(seconds))
@@ -128,9 +129,7 @@ class _Demo:
         """Restart Redis without its data, and play in the rooms created during the outage."""
         waiting = await asyncio.to_thread(self._unpublished)
         lost = sum(entry.sequence is not None for entry in self.erased)
-        self.console.print(
-            report.heading(f"Redis is back, EMPTY; {lost} recorded events are gone, {waiting} more wait")
-        )
+        self.console.print(report.recovery_act(lost, waiting))
         await asyncio.to_thread(self.redis.start)
         started, started_at = time.monotonic(), time.time() * 1000
         await _until(lambda: all(host.room for host in self.outage_hosts), 15.0)
@@ -237,7 +236,7 @@ async def _play(
         await demo.play_normally()
         await demo.play_without_redis()
         await demo.recover()
-        console.print(report.heading("A dead letter: a result fails on purpose, and is replayed"))
+        console.print(report.dead_letter_act())
         act = DeadLetterAct(engine, relay, runner)
         outcome = await act.perform(console.print)
         verdict = await demo.judge()
@@ -248,7 +247,7 @@ async def _play(
             return
         # Create the user's dead letter while these servers are still running. It would take minutes on the server
         # that serve_visitors() starts, which has full-length games and retry delays.
-        console.print("\nPreparing the game, the dashboard and a dead letter for you…", style="dim")
+        console.print("\nPreparing the game, the dashboard and a dead letter for you to replay…", style="dim")
         try:
             result.failed_room = await act.leave_one()
         except ActError as error:

@@ -56,7 +56,7 @@ class _Saved(NamedTuple):
     events: int
 
     def __str__(self) -> str:
-        return f"results: {self.results}, standings: {self.standings}, outbox events: {self.events}"
+        return f"result rows: {self.results}, player scores: {self.standings}, outbox events: {self.events}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -90,27 +90,28 @@ class DeadLetterAct:
             host = await self.runner.add_host()
             guest = await self.runner.add_guest(host.code)
         async with _step("cause a dead letter"), self._rejecting(host.code):
-            say(f"1. A database trigger now rejects the first result of room {host.code}.")
+            say(f"1. A database trigger now rejects the first game result in room {host.code}.")
             self.runner.play(host, [guest], rounds)
             letter = await self._wait_for_letter(host.code)
-            say(f"2. The consumer failed {letter.deliveries} times, and set the result aside as a dead letter.")
+            say(f"2. After {letter.deliveries} failed attempts to save it, the result becomes a dead letter.")
             saved = await asyncio.to_thread(self._count_saved, host.code)
         if _CAUSE not in (letter.last_error or ""):
-            raise ActError(f"the result failed for another reason: {letter.last_error}")
+            raise ActError(f"saving the result failed, but not because of the demo's trigger: {letter.last_error}")
         if any(saved):
             raise ActError(f"the failed attempts left rows behind ({saved})")
-        say(f"   Nothing was saved ({saved}).")
+        say("   Every attempt was rolled back, so nothing is half saved.")
         return host, letter
 
     async def _replay(self, say: Callable[[str], None], host: Bot, letter: ConsumerDeadLetter) -> None:
-        say("3. The demo drops the trigger and replays the dead letter.")
+        say("3. The demo removes the trigger and replays (retries) the dead letter.")
         async with _step("replay the dead letter"):
             await asyncio.to_thread(self.relay.consumer_dead_letters.replay, [letter.id], actor="demo")
             await host.until(lambda room: any(each["recorded"] for each in room["results"][:1]), _STEP_TIMEOUT)
             saved = await asyncio.to_thread(self._count_saved, host.code)
         if saved != _Saved(results=1, standings=len(host.room["players"]), events=1):
             raise ActError(f"the replayed result was not saved exactly once ({saved})")
-        say(f"4. It was saved exactly once ({saved}).")
+        say("4. The result is saved exactly once.")
+        say(f"   The database has 1 result row, {saved.standings} player scores and 1 outbox event for it.")
 
     async def _wait_for_letter(self, code: str) -> ConsumerDeadLetter:
         wanted = DeadLetterFilter(channel=f"{RESULTS}:{code}")

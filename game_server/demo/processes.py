@@ -64,7 +64,7 @@ async def _running(
             async with asyncio.timeout(_START_TIMEOUT):
                 line = (await process.stdout.readline()).decode()
             if "http://" not in line:
-                raise RuntimeError(f"{name} ended while it started")
+                raise RuntimeError(f"{name} exited during startup")
             urls.append(line.split()[-1])
         yield urls
     finally:

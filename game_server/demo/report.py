@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
 from rich.rule import Rule
 from rich.table import Table
 from rich.text import Text
@@ -15,45 +15,100 @@ from game_server.demo.verdict import PathVerdict, Verdict
 
 __all__ = [
     "conclusion",
+    "dead_letter_act",
     "failed_act",
     "figures",
     "heading",
+    "normal_act",
+    "outage_act",
     "outage_rooms",
+    "recovery_act",
     "second",
     "second_header",
     "servers",
     "sqlite_notice",
 ]
 
-_MAX_ROOMS = 6
+_MAX_ROOMS = 3
 
 
 def servers(database: str, redis_version: str, urls: Sequence[str]) -> Text:
-    """Describe the database, Redis and the game servers in use."""
-    count = "1 game server" if len(urls) == 1 else f"{len(urls)} game servers, the players of a room spread over them"
-    text = Text.assemble(("zzol_relay", "bold"), f"  {database} · Redis {redis_version}\n{count}")
+    """Introduce the demo, and describe the database, Redis and the game servers in use."""
+    text = Text.assemble(
+        ("zzol_relay demo\n", "bold"),
+        'Bots play the party game "Who pays for the coffee?" through two failures.\n',
+        "The demo then checks whether any event was lost, duplicated or reordered.\n\n",
+        (f"Running {database}, Redis {redis_version} and {_count(len(urls), 'game server')}:", "dim"),
+    )
     for url in urls:
         text.append(f"\n  {url}", "dim")
+    if len(urls) > 1:
+        text.append("\nEach room's players are spread across the servers.", "dim")
     return text
 
 
 def sqlite_notice(wanted: bool) -> Text:
     """Warn that the demo is using SQLite instead of MySQL. ``wanted`` is true if the user asked for SQLite."""
-    why = "as asked" if wanted else "no MariaDB or MySQL was found on PATH"
+    why = "as you requested" if wanted else "because neither MySQL nor MariaDB is on your PATH"
     return Text(
-        f"SQLITE STANDS IN FOR MYSQL ({why}): one process, one writer.\nThe real thing: make demo DB=mysql",
+        f"Using SQLite, {why}.\nThis limits the demo to one game server. For MySQL, run: make demo DB=mysql\n",
         "bold yellow",
     )
 
 
-def heading(text: str) -> Rule:
-    """Format a section heading."""
-    return Rule(text, align="left", style="cyan", characters="─")
+def heading(title: str, *paragraphs: str) -> Group:
+    """Format a section heading, followed by the paragraphs that introduce the section."""
+    return Group(Text(), Rule(title, align="left", style="cyan", characters="─"), *map(Text, paragraphs))
+
+
+def normal_act() -> Group:
+    """Introduce the first act, and the two kinds of events."""
+    return heading(
+        "Act 1 of 4: Normal play",
+        "Bots create rooms and play in them while everything is healthy.",
+        "  New rooms and results are recorded events: they are saved in the database's",
+        "  outbox table, then published to Redis. Moves are direct events: they go",
+        "  straight to Redis.",
+        "Watch how quickly rooms open and moves are confirmed (median for each second).",
+    )
+
+
+def outage_act(seconds: float) -> Group:
+    """Introduce the second act, in which Redis is down for ``seconds``."""
+    return heading(
+        "Act 2 of 4: Redis crashes",
+        f"Redis is down for {_count(seconds, 'second')}, so games stall, but new rooms still commit.",
+        "Watch their events pile up in the outbox.",
+    )
+
+
+def recovery_act(lost: int, waiting: int) -> Group:
+    """Introduce the third act. Redis has lost ``lost`` recorded events, and ``waiting`` are unpublished."""
+    return heading(
+        "Act 3 of 4: Redis restarts without its data",
+        f"The relay resends the {_count(lost, 'recorded event')} that Redis lost, and publishes the"
+        f" {_count(waiting, 'event')} waiting in the outbox.",
+        "Watch the new rooms open, the outbox drain and the games resume.",
+    )
+
+
+def dead_letter_act() -> Group:
+    """Introduce the fourth act."""
+    return heading(
+        "Act 4 of 4: A database write fails",
+        "A game result can't be saved, so it is set aside as a dead letter.",
+        "Watch it get saved exactly once after the cause is fixed.\n",
+    )
 
 
 def second_header() -> Text:
     """Return the column headings for the status lines that ``second`` produces."""
-    return Text("    time  rooms  create → welcome  input → done  events  in outbox  Redis", "dim")
+    return Text(
+        "\n"
+        "                      time to         time to    events    waiting\n"
+        " elapsed  rooms   open a room  confirm a move  received  in outbox  Redis",
+        "dim",
+    )
 
 
 def second(bots: Sequence[Bot], since: float, clock: float, unpublished: int, redis_up: bool) -> Text:
@@ -63,10 +118,10 @@ def second(bots: Sequence[Bot], since: float, clock: float, unpublished: int, re
     inputs = [delay for bot in bots for delay in _input_delays(bot, since)]
     events = sum(received.at >= since and received.message["op"] == "event" for bot in bots for received in bot.log)
     text = Text(f"{clock:6.1f} s{rooms:7}")
-    for delays, width in ((created, 18), (inputs, 14)):
+    for delays, width in ((created, 14), (inputs, 16)):
         median = _percentile(delays, 0.5)
         text.append(("–" if median is None else f"{median:.1f} ms").rjust(width), "green" if delays else "dim")
-    text.append(f"{events:8}", "green" if events else "dim")
+    text.append(f"{events:10}", "green" if events else "dim")
     text.append(f"{unpublished:11}", "bold yellow" if unpublished else "dim")
     text.append("  up" if redis_up else "  down", "dim" if redis_up else "bold red")
     return text
@@ -76,18 +131,21 @@ def outage_rooms(hosts: Sequence[Bot], redis_back_at: float) -> Iterator[Text]:
     """Report how long the rooms created during the outage took to open."""
     opened = sorted(((at, host) for host in hosts if (at := _welcomed_at(host)) is not None), key=lambda pair: pair[0])
     waiting = sum(_was_told_to_wait(host) for host in hosts)
-    yield Text(f"{len(hosts)} rooms were committed meanwhile; {waiting} hosts were told «waiting for Redis».")
+    rooms, told = _count(len(hosts), "room"), _count(waiting, "host")
+    yield Text(f"\nBots created {rooms} during the outage, and the game told {told} to wait.")
     for at, host in opened[:_MAX_ROOMS]:
-        yield Text(f"  {host.code}  waited {(at - host.requests[0].at) / 1000:.2f} s", "green")
+        yield Text(f"  Room {host.code} opened after {(at - host.requests[0].at) / 1000:.2f} s.", "green")
     if len(opened) > _MAX_ROOMS:
-        yield Text(f"  … and {len(opened) - _MAX_ROOMS} more", "dim")
+        yield Text(f"  … and {len(opened) - _MAX_ROOMS} more.", "dim")
     if opened:
-        yield Text(f"  the last one {(opened[-1][0] - redis_back_at) / 1000:.2f} s after Redis answered again", "dim")
+        yield Text(
+            f"  The last room opened {(opened[-1][0] - redis_back_at) / 1000:.2f} s after Redis was back.", "dim"
+        )
 
 
 def failed_act(problem: str) -> Text:
     """Explain why the dead letter act failed."""
-    return Text(f"BROKEN: the dead letter act failed: {problem}", "bold red")
+    return Text(f"The dead letter act failed: {problem}", "bold red")
 
 
 def figures(bots: Sequence[Bot], outage_hosts: Sequence[Bot]) -> dict[str, Any]:
@@ -106,23 +164,20 @@ def figures(bots: Sequence[Bot], outage_hosts: Sequence[Bot]) -> dict[str, Any]:
 
 def conclusion(verdict: Verdict, measured: dict[str, Any]) -> Iterator[RenderableType]:
     """Yield the final report: the delivery and latency tables, any problems, and the verdict."""
-    yield heading("The evidence: database rows, stream entries, clients' logs")
-    table = _table("path", "committed", "in stream", "delivered", "lost", "duplicated", "out of order")
-    table.add_row("outbox", *_cells(verdict.outbox))
+    yield heading("Results", "The demo compared the database, Redis and what each bot received.\n")
+    table = _table("events", "sent", "reached Redis", "delivered", "lost", "duplicated", "out of order")
+    table.add_row("recorded", *_cells(verdict.outbox))
     table.add_row("direct", *_cells(verdict.direct))
     yield table
-    yield Text(f"outbox: Redis lost {verdict.repaired} of these, and the relay sent them again by itself", "dim")
-    yield Text(f"direct: what players did; {verdict.refused} inputs were refused while Redis was away", "dim")
-    yield Text(
-        f"{measured['played']} of {measured['rooms']} rooms were played to the end; rows, stream and clients differ in"
-        f" {verdict.differing}",
-        "dim",
-    )
-    table = _table("latency, ms", "p50", "p95", "p99", "count")
+    yield Text()
+    yield Text(f"The relay automatically resent {_count(verdict.repaired, 'recorded event')} that Redis had lost.")
+    yield Text(f"The game refused {_count(verdict.refused, 'move')} during the outage (not counted as sent).")
+    yield Text(f"The bots finished the game in {measured['played']} of {_count(measured['rooms'], 'room')}.")
+    table = _table("latency in ms", "median", "p95", "p99", "samples")
     for name, key in (
-        ("create → welcome", "create_to_welcome_ms"),
-        ("create → welcome, in the outage", "outage_create_to_welcome_ms"),
-        ("input → done", "input_to_done_ms"),
+        ("open a room", "create_to_welcome_ms"),
+        ("open a room created during the outage", "outage_create_to_welcome_ms"),
+        ("confirm a move", "input_to_done_ms"),
     ):
         spread = measured[key]
         shown = ["–" if spread[p] is None else f"{spread[p]:.1f}" for p in ("p50", "p95", "p99")]
@@ -133,17 +188,31 @@ def conclusion(verdict: Verdict, measured: dict[str, Any]) -> Iterator[Renderabl
     for problem in verdict.problems:
         yield Text(f"  {problem}", "red")
     if verdict.ok:
-        counts = f"{verdict.outbox.expected} committed, {verdict.outbox.delivered} delivered"
-        yield Text(
-            f"{counts}, 0 lost, 0 duplicated, 0 out of order, 0 ghosts",
-            "bold green",
-        )
+        yield Text("Delivery check passed: 0 events lost, 0 duplicated, 0 out of order.", "bold green")
+        yield Text("Every recorded event in Redis came from a committed transaction.", "green")
+        yield Text("The database, Redis and the bots agree on every game's result.", "green")
     else:
-        yield Text(
-            f"BROKEN: {verdict.torn} torn, {verdict.ghosts} ghosts, {verdict.unsettled} unsettled,"
-            f" {verdict.differing} differ, {verdict.turned_away} turned away",
-            "bold red",
-        )
+        yield Text(f"Delivery check failed: {', '.join(_faults(verdict))}.", "bold red")
+
+
+def _faults(verdict: Verdict) -> list[str]:
+    """Describe each kind of fault that occurred."""
+    outbox, direct = verdict.outbox, verdict.direct
+    kinds = (
+        (outbox.lost + direct.lost, "event", "lost"),
+        (outbox.duplicated + direct.duplicated, "event", "duplicated"),
+        (outbox.out_of_order + direct.out_of_order, "case", "of events out of order"),
+        (verdict.torn, "room", "saved only in part"),
+        (verdict.ghosts, "event", "published without a commit"),
+        (verdict.unsettled, "event", "still waiting in the outbox"),
+        (verdict.differing, "difference", "between Redis and the database or the bots"),
+        (verdict.turned_away, "bot", "unable to rejoin a room"),
+    )
+    return [f"{_count(number, noun)} {fault}" for number, noun, fault in kinds if number]
+
+
+def _count(number: float, noun: str) -> str:
+    return f"{number:g} {noun}" if number == 1 else f"{number:g} {noun}s"
 
 
 def _table(first: str, *others: str) -> Table:

@@ -153,9 +153,9 @@ def judge(
     torn = set(rows.codes) ^ {row.room for row in rows.outbox}
     ghosts = [entry for entry in entries if entry.sequence is not None and entry.event_id not in committed]
     unsettled = [row for row in rows.outbox if row.status != "PUBLISHED"]
-    problems += [f"room {code} exists without its event, or the other way round" for code in sorted(torn)]
-    problems += [f"ghost: {entry.type} of room {entry.room} was never committed" for entry in ghosts]
-    problems += [f"an outbox row of room {row.room} is still {row.status}" for row in unsettled]
+    problems += [f"room {code} has a database row but no outbox event, or vice versa" for code in sorted(torn)]
+    problems += [f"{entry.type} in room {entry.room} was published but never committed" for entry in ghosts]
+    problems += [f"an outbox event for room {row.room} is still {row.status}" for row in unsettled]
     turned_away = _turned_away(clients, problems)
     return Verdict(
         outbox,
@@ -201,7 +201,7 @@ def judge_clients(clients: Sequence[ClientLog]) -> Verdict:
 
 def _turned_away(clients: Sequence[ClientLog], problems: list[str]) -> int:
     found = [client for client in clients if _TURNED_AWAY & set(client.byes)]
-    problems += [f"{client.name} came back to room {client.code}, and was not let in" for client in found]
+    problems += [f"{client.name} reconnected but could not rejoin room {client.code}" for client in found]
     return len(found)
 
 
@@ -253,8 +253,8 @@ def _judge_outbox(
         outbox.delivered += delivered
         if not delivered:
             outbox.lost += 1
-            where = "the stream" if entry is None else "a client"
-            problems.append(f"lost: event {row.sequence} of room {row.room} never reached {where}")
+            where = "Redis" if entry is None else "a client"
+            problems.append(f"lost: recorded event {row.sequence} in room {row.room} never reached {where}")
     outbox.duplicated += sum(times.values()) - len(times)
     by_room: dict[str, list[StreamEntry]] = {}
     for entry in entries:
@@ -268,7 +268,9 @@ def _judge_outbox(
         if sequences != sorted(sequences) or found[0].type != "room.created":
             outbox.out_of_order += 1
             first = [entry.type for entry in found][:5]
-            problems.append(f"out of order in the stream: room {room} has {sequences}, and begins with {first}")
+            problems.append(
+                f"out of order: in Redis, room {room} has sequence numbers {sequences} and begins with {first}"
+            )
 
 
 def _judge_requests(
@@ -291,7 +293,9 @@ def _judge_requests(
         if len(its_types) > 1:
             direct.duplicated += len(its_types) - 1
             names = ", ".join(sorted(set(its_types)))
-            problems.append(f"event {number} of connection {source} is {len(its_types)} times in the stream: {names}")
+            problems.append(
+                f"duplicated: event {number} from connection {source} is in Redis {len(its_types)} times ({names})"
+            )
     refused = 0
     for client in clients:
         requests = [request for request in client.requests if request.op in _EVENT_TYPES]
@@ -331,11 +335,16 @@ def _judge_requests_of_type(
     direct.lost += missing + unanswered
     if missing or unanswered:
         which = f" ({', '.join(named_missing[:3])})" if named_missing else ""
-        problems.append(f"lost: {missing + unanswered} {type_} of {client.name} in room {client.code}{which}")
+        problems.append(
+            f"lost: {missing + unanswered} of the {type_} events that {client.name} sent in room {client.code}{which}"
+        )
     too_many = others - (accepted - len(named) + unanswered + uncertain)
     if too_many > 0:
         direct.duplicated += too_many
-        problems.append(f"{client.name} in room {client.code} sent {accepted} {type_}, but {len(found)} are there")
+        problems.append(
+            f"duplicated: Redis has too many {type_} events from {client.name} in room {client.code}"
+            f" ({len(found)} found, {accepted} confirmed)"
+        )
 
 
 def _judge_client(
@@ -364,14 +373,16 @@ def _judge_client(
     for event in expected - received:
         if entry_order(event[0]) > replaced:
             path(event[1]).lost += 1
-            problems.append(f"lost: {client.name} in room {client.code} never got {event[1]} {event[0]}")
+            problems.append(f"lost: {client.name} in room {client.code} never received {event[1]} (entry {event[0]})")
     for event, count in (received - expected).items():
         path(event[1]).duplicated += count
-        problems.append(f"{client.name} in room {client.code} got {event[1]} {event[0]} too often")
+        problems.append(
+            f"duplicated: {client.name} in room {client.code} received an extra {event[1]} (entry {event[0]})"
+        )
     order = [entry_order(entry_id) for entry_id, _ in got]
     if order != sorted(order):
         direct.out_of_order += 1
-        problems.append(f"{client.name} in room {client.code} got events out of order")
+        problems.append(f"out of order: {client.name} in room {client.code} received events in the wrong order")
 
 
 def _compare_results(rows: Rows, rooms: Mapping[str, Room], clients: Sequence[ClientLog], problems: list[str]) -> int:
@@ -385,11 +396,14 @@ def _compare_results(rows: Rows, rooms: Mapping[str, Room], clients: Sequence[Cl
         for result in room.results
     }
     payers = {room.code: room.payer for room in rooms.values() if room.payer is not None}
-    for what, in_stream, in_database in (("minigame", results, rows.results), ("payer", payers, rows.payers)):
+    for what, in_stream, in_database in (
+        ("minigame result", results, rows.results),
+        ("payer in room", payers, rows.payers),
+    ):
         for key in sorted({*in_stream, *in_database}, key=str):
             if in_stream.get(key) != in_database.get(key):
                 differing += 1
-                problems.append(f"{what} {key} is not the same in the database and in the stream")
+                problems.append(f"the database and Redis disagree about the {what} {key}")
     for client in clients:
         room = rooms.get(client.code)
         if room is None or not client.room or client.byes:
@@ -397,5 +411,5 @@ def _compare_results(rows: Rows, rooms: Mapping[str, Room], clients: Sequence[Cl
         expected = msgspec.json.decode(msgspec.json.encode(public_view(room)))
         if expected | {"game": None, "you": None} != {**client.room, "game": None, "you": None}:
             differing += 1
-            problems.append(f"{client.name} in room {client.code} sees another room than the stream describes")
+            problems.append(f"{client.name}'s view of room {client.code} doesn't match the events in Redis")
     return differing

@@ -46,7 +46,7 @@ async def serve_visitors(
     ):
         url = server.replace("//0.0.0.0:", f"//{_own_address()}:") if "//0.0.0.0:" in server else server
         local_url = server.replace("//0.0.0.0:", "//127.0.0.1:")
-        console.print(report.heading("Your turn"))
+        console.print(report.heading("Your turn", "The demo keeps running until you press Ctrl-C.\n"))
         _show_game(console, url, arguments.host)
         _show_dashboard(console, dashboard_url, failed_room)
         _show_load_test(console, local_url)
@@ -61,25 +61,25 @@ def _usable_port(host: str, port: int, console: Console) -> int:
         socket.create_server((host, port), family=family).close()
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            console.print(f"\nAnother program uses port {port}, so the game takes a free port.")
+            console.print(f"\nAnother program is using port {port}, so the game will use a different one.")
             return 0
     return port
 
 
 def _show_game(console: Console, url: str, host: str) -> None:
-    console.print(f"[bold]Play: open {url}[/]  Ctrl-C ends it.")
-    console.print("For a second player on this machine, open a private window.", style="dim")
+    console.print(f"[bold]Play:[/] open {url}")
+    console.print("To add a second player on this machine, use a private browser window.", style="dim")
     if host == "127.0.0.1":
-        console.print("To let phones in, use DEMO_ARGS='--host 0.0.0.0' and this machine's address.", style="dim")
+        console.print("To play on phones, restart with: make demo DEMO_ARGS='--host 0.0.0.0'", style="dim")
 
 
 def _show_dashboard(console: Console, url: str | None, failed_room: str | None) -> None:
     if url is None:
         console.print("\nTo get the dashboard too, run: pip install -e '.[dashboard]'", markup=False)
         return
-    console.print(f"\n[bold]Dashboard: open {url}[/]  (on this machine only)")
+    console.print(f"\n[bold]Dashboard:[/] open {url} (reachable only from this machine)")
     if failed_room is not None:
-        console.print(f'A result of room {failed_room} is waiting under "Dead letters". Replay it to save it.')
+        console.print(f'Under "Dead letters", replay the failed result from room {failed_room} to save it.')
 
 
 def _show_load_test(console: Console, url: str) -> None:
@@ -87,7 +87,7 @@ def _show_load_test(console: Console, url: str) -> None:
         console.print("\nTo load-test the game too, run: pip install -e '.[loadtest]'", markup=False)
         return
     command = [sys.executable, "-m", "loadtest", "run", "--target", socket_url(url), "--drain", str(_DRAIN_SECONDS)]
-    console.print("\n[bold]Load test:[/] run this in a second terminal. It takes a minute or two.")
+    console.print("\n[bold]Load test:[/] run this command in a second terminal. It takes a minute or two.")
     # Keep the command on one line, so that it can be pasted.
     console.print(shlex.join(command), markup=False, soft_wrap=True)
 
@@ -100,7 +100,7 @@ async def _host_rooms(console: Console, server: str, url: str, seed: int) -> Non
         try:
             host = await runner.add_host()
             guests = [await runner.add_guest(host.code) for _ in _BOT_NAMES[1:]]
-            console.print(f"A room of bots waits for you, and begins in {_WAIT_FOR_PEOPLE:g} s: {url}{host.code}")
+            console.print(f"To play against bots, join within {_WAIT_FOR_PEOPLE:g} seconds: {url}{host.code}")
             sys.stdout.flush()
             await _wait_for_people(host)
             runner.play(host, guests)

@@ -60,8 +60,9 @@ def test_the_output_is_readable_in_a_pipe_and_says_if_sqlite_is_used(redis_serve
     done = run("--db", "sqlite")
     assert done.returncode == 0, done.stderr + done.stdout
     assert "make demo DB=mysql" in done.stdout
-    assert "0 lost, 0 duplicated, 0 out of order, 0 ghosts" in done.stdout
-    assert "saved exactly once (results: 1, standings: 2, outbox events: 1)" in done.stdout
+    assert "Delivery check passed: 0 events lost, 0 duplicated, 0 out of order." in done.stdout
+    assert "Every recorded event in Redis came from a committed transaction." in done.stdout
+    assert "exactly once.\n   The database has 1 result row, 2 player scores and 1 outbox event" in done.stdout
     assert "\x1b" not in done.stdout
     assert max(map(len, done.stdout.splitlines())) <= 80
 
@@ -83,7 +84,7 @@ def test_a_failed_act_exits_with_1_even_if_no_event_was_lost(run_child):
 def test_without_the_other_extras_the_game_stays_open_with_hints(run_child):
     demo = run_child("import sys; sys.modules.update(starlette=None, psutil=None); " + MAIN, *SERVE)
     try:
-        demo.wait_for_line("A room of bots", 200)
+        demo.wait_for_line("To play against bots", 200)
     finally:
         demo.kill(signal.SIGTERM)
         output = "\n".join(demo.output())
@@ -98,7 +99,7 @@ def test_a_visitor_gets_a_dead_letter_and_a_load_test_that_passes(run_child):
     # 127.1 is another spelling of 127.0.0.1. The dashboard's URL would show it if --host were passed on.
     demo = run_child(MAIN, *SERVE, "--host", "127.1")
     try:
-        demo.wait_for_line("A room of bots", 200)
+        demo.wait_for_line("To play against bots", 200)
         (dashboard,) = re.findall(r"http://127\.0\.0\.1:\d+/", demo.wait_for_line("Dashboard"))
         command = shlex.split(demo.wait_for_line(shlex.quote(sys.executable)))
         fewer_games = ("--rooms", "2", "--seconds", "1", "--ramp", "0")

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from game_server.demo import report
 from game_server.demo.bots import UNKNOWN, Request
 from game_server.demo.evidence import Row, Rows, StreamEntry
 from game_server.demo.verdict import judge, judge_clients
@@ -88,6 +89,7 @@ def test_each_fault_is_found_in_rows_entries_and_client_logs(changes, fault):
     verdict = judge(rows, given["entries"], [host])
     assert verdict.ok == (fault is None), verdict
     assert fault is None or attrgetter(fault)(verdict) > 0, verdict
+    assert bool(report._faults(verdict)) == (fault is not None)
 
 
 EVENTS = [("5-0", "player.ready"), ("6-0", "game.pick"), ("7-0", "game.pick"), ("8-0", "player.emoted")]
