@@ -52,7 +52,7 @@ export function roulette(game) {
       lead.textContent = say("spinning");
     } else if (payer) {
       title.replaceChildren(...(payer.id === game.me ? [say("youPay")] : sayAround("pays", headline(payer))));
-      lead.textContent = `${room.recorded ? `✓ ${say("recorded")}` : `… ${say("writing")}`}`;
+      lead.textContent = `${room.recorded ? `✓ ${say("recorded")}` : `${say("writing")} …`}`;
       swap(bill, billOf(room, payer));
     } else if (over) {
       title.textContent = say(room.ended === "expired" ? "expired" : "empty");

@@ -267,7 +267,7 @@ async def test_the_page_shows_while_redis_is_away(browser):
     stage.stalled = True
     stage.send({"op": "stalled"})
     await stage.page.wait_for_selector("#connection[data-state=stalled]")
-    await stage.page.wait_for_selector("#trouble:has-text('goes on by itself')")
+    await stage.page.wait_for_selector("#trouble:has-text('will resume automatically')")
     await stage.shoot("stalled")
     stage.stalled = False
     await stage.page.wait_for_selector("#connection[data-state=open]")
@@ -350,7 +350,7 @@ async def test_the_page_shows_a_lost_connection_and_then_resumes(browser):
     stage.closed = True
     await stage.socket.close(code=3001, reason="restart")
     await stage.page.wait_for_selector("#connection[data-state=closed]")
-    await stage.page.wait_for_selector("#trouble:has-text('seat is kept')")
+    await stage.page.wait_for_selector("#trouble:has-text('seat is saved')")
     await stage.shoot("reconnecting")
     stage.closed = False
     play.act("player.ready", "p4", ready=True)

@@ -98,7 +98,7 @@ async def test_the_page_keeps_trying_unless_it_is_too_old(sqlite_engine, redis_s
             newer.setattr(messages, "VERSION", messages.VERSION + 1)
             send_all_away(server.hub)
             await ann.page.wait_for_selector("#connection[data-state=stopped]")
-            assert "Load" in await ann.page.inner_text("#trouble")
+            assert "Reload the page" in await ann.page.inner_text("#trouble")
         await ann.page.reload()
         await ann.screen("lobby")
 
