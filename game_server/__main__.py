@@ -38,7 +38,7 @@ _MIGRATE_PAUSE = 2.0
 def _parse(argv: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m game_server",
-        description="The reference game of zzol_relay.",
+        description='Run the server for "Who pays for the coffee?", zzol_relay\'s advanced example game.',
         epilog="You can also set each option that takes a value in the environment, for example GAME_PORT. The relay's"
         " own settings start with ZZOL_; see docs/reference/settings.md.",
     )
@@ -53,32 +53,42 @@ def _parse(argv: list[str] | None) -> argparse.Namespace:
     option("host", "127.0.0.1", "the address to listen on (default: only this machine can connect)")
     option("port", "8080", "the port to listen on; 0 picks a free port", int)
     option("workers", "1", "the number of processes that share the port", int)
-    option("database-url", None, "the SQLAlchemy URL (default: ZZOL_DATABASE_URL)")
-    option("redis-url", None, "the URL of Redis (default: ZZOL_REDIS_URL, or Redis on this machine)")
+    option("database-url", None, "the database's SQLAlchemy URL (default: ZZOL_DATABASE_URL)")
+    option("redis-url", None, "the Redis URL (default: ZZOL_REDIS_URL, or Redis on this machine)")
     option("shards", "4", "the room stream's shard count; use the same value on all servers", int)
     option("retention", "600", "the streams' retention period in seconds", float)
     option("max-connections", "10000", "the connection limit per process; further clients get a 503 response", int)
     option("probe-host", "127.0.0.1", "the address on which to serve health probes and metrics")
     option("probe-port", None, "the port for /live, /ready, /status and /metrics; workers use consecutive ports", int)
-    option("rules", "{}", 'durations and limits of rooms as JSON, e.g. {"roulette": 5000}; see game_server/PROTOCOL.md')
-    option("name", None, "the name of this process in relay_instance")
+    option(
+        "rules", "{}", 'new rooms\' durations and limits as JSON, e.g. {"roulette": 5000}; see game_server/PROTOCOL.md'
+    )
+    option("name", None, "the name of this process in the dashboard and in zzol-relay status")
     option("log-level", "WARNING", "the log level")
     parser.add_argument(
         "--only",
         choices=("play", "results"),
         default=os.environ.get("GAME_ONLY") or None,
-        help="play: serve players, but leave writing results to other processes; results: only write results"
+        help="play: serve players, and let other processes save the results; results: only save results"
         " (default: both)",
     )
     parser.add_argument("--origin", action="append", help="another website whose pages may connect; repeatable")
-    parser.add_argument("--routed", action="store_true", help="put the shard in client URLs for a load balancer")
-    parser.add_argument("--migrate", action="store_true", help="migrate the relay's tables first, not only the game's")
+    parser.add_argument(
+        "--routed",
+        action="store_true",
+        help="add the room's shard to client URLs, so that a load balancer can route by it",
+    )
+    parser.add_argument(
+        "--migrate",
+        action="store_true",
+        help="migrate the relay's tables at startup (the game's tables are always migrated)",
+    )
     parser.add_argument("--reuse-port", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args(argv)
     if arguments.only not in (None, "play", "results"):
         parser.error("GAME_ONLY must be play or results")
     if arguments.only == "results" and arguments.workers > 1:
-        parser.error("--only results needs no port to share; start the command several times instead of --workers")
+        parser.error("--only results can't be combined with --workers; start the command several times instead")
     if arguments.origin is None:
         arguments.origin = [origin for origin in os.environ.get("GAME_ORIGIN", "").split(",") if origin]
     return arguments
@@ -91,7 +101,7 @@ def _tokens() -> Tokens:
     if path:
         keys = Path(path).read_text(encoding="utf-8").strip()
     if not keys:
-        _log.warning("GAME_TOKEN_KEY is not set: players cannot come back after a restart, or at another process")
+        _log.warning("GAME_TOKEN_KEY is not set, so players cannot rejoin after a restart or through another process")
         keys = workers.new_key()
     return Tokens({f"key-{number}": key for number, key in enumerate(keys.split(","))})
 
@@ -120,7 +130,7 @@ def _settings(arguments: argparse.Namespace) -> Settings:
     except ConfigurationError as error:
         raise SystemExit(str(error)) from None
     if not settings.database_url:
-        raise SystemExit("give --database-url or ZZOL_DATABASE_URL")
+        raise SystemExit("no database is configured; pass --database-url or set ZZOL_DATABASE_URL")
     return settings
 
 
@@ -205,7 +215,7 @@ def main(argv: list[str] | None = None) -> None:
     logging.getLogger("alembic").setLevel(logging.WARNING)
     if arguments.workers > 1:
         if _settings(arguments).database_url.startswith("sqlite"):
-            raise SystemExit("SQLite serves one process; use MySQL or MariaDB for --workers")
+            raise SystemExit("SQLite supports only one process; use MySQL or MariaDB for --workers")
         _rules(arguments)
         sys.exit(asyncio.run(workers.run_workers(arguments, argv if argv is not None else sys.argv[1:])))
     if arguments.only == "results":

@@ -152,7 +152,7 @@ class Actions:
             async with self._creations:
                 return await asyncio.wrap_future(self._threads.submit(create_room, self._engine, self._relay, created))
         except (exc.OperationalError, exc.InterfaceError, exc.TimeoutError) as error:
-            _log.warning("could not save a room, because the database is away: %s", type(error).__name__)
+            _log.warning("could not save a room, because the database is unavailable: %s", type(error).__name__)
             raise refusal("database") from error
 
     async def _join(self, code: str | None, name: str) -> messages.Seat:

@@ -217,10 +217,10 @@ class GameServer:
                 await step()
             except BrokerError as error:
                 # The relay logs and counts the outage itself.
-                _log.debug("%s waits for Redis: %s", step.__name__, error)
+                _log.debug("background task %s is waiting for Redis: %s", step.__name__, error)
             except Exception:
                 self.task_failures += 1
-                _log.exception("%s failed", step.__name__)
+                _log.exception("background task %s failed and will be retried", step.__name__)
                 await asyncio.sleep(1.0)
 
 

@@ -50,7 +50,9 @@ def exit_if_late(seconds: float) -> None:
     """Force this process to exit if it is still running after ``seconds``."""
 
     def end() -> None:
-        _log.error("could not stop in time; other processes take over its events after a while")
+        _log.error(
+            "shutdown timed out, so this process is exiting now; other processes will take over its pending events"
+        )
         os._exit(1)
 
     timer = threading.Timer(seconds, end)
@@ -89,7 +91,7 @@ async def run_workers(arguments: argparse.Namespace, argv: Sequence[str]) -> int
         environment["GAME_TOKEN_KEY_FILE"] = str(Path.cwd() / key_file)
     if not os.environ.get("GAME_TOKEN_KEY") and not key_file:
         # Every worker must accept the tokens of the others.
-        _log.warning("GAME_TOKEN_KEY is not set: players cannot come back after a restart, or at another machine")
+        _log.warning("GAME_TOKEN_KEY is not set, so players cannot rejoin after a restart or through another machine")
         environment["GAME_TOKEN_KEY"] = new_key()
     # This socket never listens. It keeps the port reserved while workers restart.
     family = socket.AF_INET6 if ":" in arguments.host else socket.AF_INET

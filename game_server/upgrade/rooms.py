@@ -66,7 +66,7 @@ class OldRooms:
         try:
             await self._take_over()
         except ResponseError as error:
-            _log.warning("cannot look for rooms of version 1: %s", error)
+            _log.warning("cannot search Redis for rooms saved by version 1 of the game: %s", error)
         except (RedisError, OSError) as error:
             raise BrokerUnavailableError(f"Redis does not answer: {type(error).__name__}") from error
         self.done = True
@@ -93,7 +93,7 @@ class OldRooms:
             try:
                 rooms[code.decode()] = _read(saved)
             except (ValueError, TypeError, KeyError):
-                _log.warning("the snapshot of %r in %s has an unknown format, and stays there", code, self._hash)
+                _log.warning("the snapshot of %r in %s has an unknown format, so it was not imported", code, self._hash)
         if not rooms:
             return
         keys = stream_keys(self._relay.settings.key_prefix, ROOM, self._relay.streams[ROOM].shards)
@@ -115,7 +115,7 @@ class OldRooms:
             if entry.key in published and entry_order(entry.id) < published[entry.key]:
                 await self._relay.publish(channel_of(entry.key), entry.type, entry.json())
         await self._call_redis(lambda client: client.hdel(self._hash, *rooms))
-        _log.info("took over %d rooms of version 1", len(rooms))
+        _log.info("imported rooms saved by version 1 of the game (count: %d)", len(rooms))
 
     async def _entries(self, read_to: dict[str, str]) -> AsyncIterator[Entry]:
         """Yield each shard's entries after its ID in ``read_to``, and advance ``read_to`` past them."""

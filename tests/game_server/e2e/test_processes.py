@@ -157,11 +157,11 @@ async def test_the_page_has_a_content_security_policy(sqlite_engine, redis_serve
 @pytest.mark.parametrize(
     ("arguments", "variables", "said"),
     [
-        ("--workers 2 --database-url sqlite:///x.db", {}, "SQLite serves one process"),
+        ("--workers 2 --database-url sqlite:///x.db", {}, "SQLite supports only one process"),
         ("--workers 2 --only results", {}, "start the command several times"),
         ("", {"GAME_ONLY": "nobody"}, "GAME_ONLY"),
         # Kubernetes sets this variable for a service named "game".
-        ("", {"GAME_PORT": "tcp://10.0.0.1:80"}, "give --database-url"),
+        ("", {"GAME_PORT": "tcp://10.0.0.1:80"}, "pass --database-url"),
     ],
 )
 def test_wrong_options_are_refused(arguments, variables, said, monkeypatch, capsys):
