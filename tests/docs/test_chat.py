@@ -71,10 +71,10 @@ async def test_the_tutorial(browser, run_child, tmp_path):
     for page in (ann, bob):
         await page.locator("li").first.evaluate("line => line.id = 'kept'")
     servers.send("")
-    servers.wait_for_line("Redis is away", 60)
+    servers.wait_for_line("Redis is stopped", 60)
     await ann_says("while Redis is away")
     servers.send("")
-    servers.wait_for_line("Redis runs", 60, 2)
+    servers.wait_for_line("Redis is running", 60, 2)
     await ann_says("after Redis came back empty")
     await both_see_everything()
     for page in (ann, bob):

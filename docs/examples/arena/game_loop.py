@@ -193,9 +193,9 @@ class GameLoop(Generic[State, Input]):
         self, relay: Relay, sessions: Callable[[], Session], game: Game[State, Input], *, frames: str, inputs: str
     ) -> None:
         if game.ticks_per_second * LEASE_MS < 2000:
-            raise ValueError("a lease needs two ticks; raise ticks_per_second or LEASE_MS")
+            raise ValueError("a lease must last at least two ticks; raise ticks_per_second or LEASE_MS")
         if frames == inputs:
-            raise ValueError("players would see all inputs; give them a stream of their own")
+            raise ValueError("frames and inputs need separate streams, or players would see all inputs")
         if game.idle_timeout <= 0:
             raise ValueError("idle_timeout must be positive; use math.inf to keep idle rooms open")
         if any(inspect.iscoroutinefunction(each) for each in (game.step, game.view, game.save)):

@@ -23,7 +23,7 @@ function element(tag, ...children) {
 
 async function request(method, path) {
   const response = await fetch(path, { method, signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
-  if (!response.ok) throw new Error(`${path} has the status ${response.status}`);
+  if (!response.ok) throw new Error(`${method} ${path} failed: ${response.status}`);
   return response.json();
 }
 
@@ -61,7 +61,7 @@ function show({ frame, result, closed }) {
     find("#clock").textContent = frame.seconds;
   } else if (result) {
     showScores(Object.entries(result.scores));
-    if (result.winner === null) leave("It is a draw");
+    if (result.winner === null) leave("It's a draw");
     else leave(result.winner === seat.user ? "You win!" : `${result.winner} wins`);
   } else if (closed) {
     leave("The match has ended without a result");

@@ -29,7 +29,7 @@ function button(card: number, disabled: boolean) {
 
 function show(table: Table) {
   const hand = table.hands[user] ?? []; // A spectator has no entry.
-  const tricks = Object.entries(table.tricks).map(([player, count]) => `Tricks of ${player}: ${count}`);
+  const tricks = Object.entries(table.tricks).map(([player, count]) => `Tricks won by ${player}: ${count}`);
   const moves = table.moves.map(({ player, card, late }) => `${player} played ${card}${late ? " (out of time)" : ""}`);
   find("#status").textContent = status(table);
   find("#hand").replaceChildren(...hand.map((card) => button(card, table.to_play !== user)));
