@@ -89,7 +89,7 @@ def test_a_signal_during_the_stop_ends_the_command(command, number, env, run_chi
     child.wait_for_line("in the stop")
     child.kill(number)
     assert child.wait(MAX_WAIT) == (1 if command == "serve" else -number)
-    assert command != "serve" or not any("too long" in line for line in child.lines)
+    assert command != "serve" or not any("shutdown timed out" in line for line in child.lines)
 
 
 @pytest.mark.timed

@@ -377,8 +377,8 @@ async def test_a_call_that_waits_too_long_is_not_sent(site, start):
         ({"rpc": "backend:3000"}, "rpc is not an HTTP address"),
         ({"secret": "short"}, "at least 20"),
         ({"timeout": "soon"}, "not a duration"),
-        ({"headers": ["x-zzol-secret"]}, "must not set"),
-        ({"headers": ["Content-Length"]}, "must not set"),
+        ({"headers": ["x-zzol-secret"]}, "cannot be forwarded"),
+        ({"headers": ["Content-Length"]}, "cannot be forwarded"),
         ({"cookies": ["a b"]}, "not the name"),
     ],
 )

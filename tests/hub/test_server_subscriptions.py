@@ -300,7 +300,7 @@ async def test_a_failing_subscribe_is_retried_from_its_position(backend, monkeyp
     served = await backend.serve(snapshot=snapshot)
     ann = await player(served)
     await served.hub.subscribe("room:A", "ann")
-    assert (len(attempts), caplog.messages.count("an order failed")) == (3, 1)
+    assert (len(attempts), caplog.messages.count("a directive (control command) failed")) == (3, 1)
     await ann.has(1, 2)
 
 

@@ -67,7 +67,7 @@ def test_a_sick_server_behind_the_address_is_named(check):
     with closing(Backend(lambda events: next(turns)).start()) as backend:
         code, lines = check(webhook(backend.url))
     verdict, text = lines["webhook shop"]
-    assert (code, verdict, "accepts 2 of 4" in text) == (0, "warn", True)
+    assert (code, verdict, "accepted 2 of 4" in text) == (0, "warn", True)
 
 
 @pytest.mark.extended
@@ -82,7 +82,7 @@ def test_servers_that_are_down_fail(check):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("status", "verdict", "said"),
-    [(204, "ok", "sends room"), (401, "fail", "secret"), (308, "fail", "redirect"), (500, "fail", "HTTP 500"),
+    [(204, "ok", "sends stream room"), (401, "fail", "secret"), (308, "fail", "redirect"), (500, "fail", "HTTP 500"),
      (429, "warn", "HTTP 429")],
 )  # fmt: skip
 def test_a_webhook_gets_a_signed_empty_list(check, status, verdict, said):

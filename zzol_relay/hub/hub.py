@@ -317,8 +317,8 @@ class Hub:
         self._tasks = []
         await end_tasks(tasks)
         await self._directives.stop()
-        await _try_to("note the unconfirmed orders", functools.partial(self._unconfirmed.write, stopping=True))
-        await _try_to("note the quiet rooms", self._maintenance.record_quiet_rooms)
+        await _try_to("save unconfirmed directives", functools.partial(self._unconfirmed.write, stopping=True))
+        await _try_to("save the positions of idle rooms", self._maintenance.record_quiet_rooms)
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
         await self._rooms.stop()
@@ -328,7 +328,7 @@ class Hub:
             await self._key_set.stop()
         await self._visits.stop()
         await self._presence.stop()
-        await _try_to("sign the hub off", self._registry.sign_off)
+        await _try_to("unregister the hub", self._registry.sign_off)
         self._registry.close()
 
     async def __aenter__(self) -> Self:
@@ -355,7 +355,7 @@ class Hub:
         self.draining = True
         if self._running:
             self._lifecycle.on_drain()
-        await _try_to("note the quiet rooms", self._maintenance.record_quiet_rooms)
+        await _try_to("save the positions of idle rooms", self._maintenance.record_quiet_rooms)
         if batch is None:
             # Aim for half the deadline. With the defaults, 10,000 clients are closed in 50 batches of 200, taking 5 s.
             needed = math.ceil(2 * len(self) * pause / deadline) if deadline > 0 else len(self)

@@ -48,7 +48,8 @@ def field_name_warning(stream: str, field: str) -> str | None:
     if flaw is None:
         return None
     return (
-        f"per_user={field!r} of {stream!r} {flaw}. Unless the data has exactly this key, every client gets all entries"
+        f"per_user={field!r} of {stream!r} {flaw}. Unless the data has exactly this key,"
+        " every client gets every user's data"
     )
 
 
@@ -130,7 +131,10 @@ class PerUserValidator:
 
 
 def _warn(stream: str, problem: str) -> None:
-    _log.warning("the rule per_user may miss its field", extra={"stream": stream, "problem": problem, "fix": ADVICE})
+    _log.warning(
+        "the per_user rule may not hide its field, so every client could get private data",
+        extra={"stream": stream, "problem": problem, "fix": ADVICE},
+    )
 
 
 def _exposed_field(data: object, field: str, has_field: bool) -> str | None:

@@ -44,10 +44,10 @@ async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
     finally:
         await client.close()
     if error is None:
-        return Check(check_name, "ok", f"sends {stream}; the backend accepts an empty list")
+        return Check(check_name, "ok", f"sends stream {stream}; the backend accepts a test request with no events")
     if accepted and error.status != HTTPStatus.TOO_MANY_REQUESTS:
-        found = f"{error}, but it accepts {accepted} of {_WEBHOOK_TEST_REQUESTS} empty lists"
-        return Check(check_name, "warn", found, "one of the servers behind this address is sick")
+        found = f"{error}, but it accepted {accepted} of {_WEBHOOK_TEST_REQUESTS} test requests"
+        return Check(check_name, "warn", found, "check the servers behind this address; one of them may be failing")
     if error.status is None:
         return Check(check_name, "fail", str(error), _START_IT)
     if error.status == HTTPStatus.TOO_MANY_REQUESTS:
@@ -56,7 +56,12 @@ async def _check_webhook(name: str, webhook: Webhook, stream: str) -> Check:
         return Check(check_name, "fail", str(error), _NO_REDIRECTS)
     if error.status in _PROXY_ERROR_STATUSES:
         return Check(check_name, "fail", str(error), "start the backend behind this address")
-    return Check(check_name, "fail", str(error), "check the URL and the secret; it must answer an empty list with 2xx")
+    return Check(
+        check_name,
+        "fail",
+        str(error),
+        "check the URL and the secret; the backend must answer an empty list of events with 2xx",
+    )
 
 
 async def _send_empty_lists(client: WebhookClient) -> tuple[int, WebhookError | None]:
@@ -92,10 +97,10 @@ async def _check_call(call: str, url: str, timeout: float) -> Check:
     if status in _PROXY_ERROR_STATUSES:
         return Check(check_name, "fail", found, "start the backend behind this address")
     if _is_redirect(status):
-        return Check(check_name, "warn", found, f"if it does so for POST too, {_NO_REDIRECTS}")
+        return Check(check_name, "warn", found, f"if it also redirects POST requests, {_NO_REDIRECTS}")
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        return Check(check_name, "warn", found, "see its log; that does no harm if it fails only for GET")
-    return Check(check_name, "ok", f"{endpoint.host} answers; no call was made, so path and secret are untried")
+        return Check(check_name, "warn", found, "see the backend's log; this is harmless if only GET requests fail")
+    return Check(check_name, "ok", f"{endpoint.host} answers; no call was made, so the path and secret were not tested")
 
 
 async def _check_keys(url: str) -> Check:

@@ -90,7 +90,9 @@ class DevPage:
     def welcome(self) -> str:
         lines = [f"  {name:10} {value}" for name, value in self._facts().items()]
         lines += [f"\n{title}:\n\n{command}" for title, command in self._commands().items()]
-        return "\n".join(["", *lines, f"\nOpen {self._address}/ to see the messages. Ctrl-C stops and deletes all."])
+        return "\n".join(
+            ["", *lines, f"\nOpen {self._address}/ to see the messages. Ctrl-C stops the server and deletes its data."]
+        )
 
     def _facts(self) -> dict[str, str]:
         settings = self._relay.settings

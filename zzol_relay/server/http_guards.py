@@ -38,7 +38,7 @@ UVICORN = Library(
     name="uvicorn",
     version=lambda: uvicorn.__version__,
     newest=(0, 58),
-    without_shortcuts="the HTTP transports take more CPU time, admit a crowd at once, and find dead clients later",
+    without_shortcuts="the HTTP transports use more CPU, do not pace new connections, and detect dead clients later",
 )
 _HOOKS = (
     "_should_upgrade",

@@ -189,7 +189,7 @@ def _stop_on_signal() -> asyncio.Event:
             window = loop.create_task(stop_after_duplicates())
         else:
             stop()
-        timer = threading.Timer(_STOP_TIMEOUT_SECONDS, end, ("it takes too long",))
+        timer = threading.Timer(_STOP_TIMEOUT_SECONDS, end, ("the graceful shutdown timed out",))
         timer.daemon = True
         timer.start()
 

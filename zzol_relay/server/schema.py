@@ -58,7 +58,10 @@ def require(settings: Settings, config: Config) -> None:
         log_failure(_log, "the database does not answer yet", error)
         return
     for lost in (each for each in found if each.is_lost_grant):
-        _log.error("calls of the procedures fail", extra={"reason": lost.found, "fix": lost.steps})
+        _log.error(
+            "calls to the relay's stored procedures will fail until the lost grants are restored",
+            extra={"reason": lost.found, "fix": lost.steps},
+        )
     obstacles = [str(each) for each in found if not each.is_lost_grant]
     if obstacles:
         raise SchemaError(f"{'; '.join(obstacles)}. To set the database up, {FIX}")

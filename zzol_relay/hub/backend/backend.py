@@ -88,7 +88,9 @@ class Backend:
                 raise ConfigurationError(f"{name!r} is not the name of a header or a cookie")
         for name in self.headers:
             if _RESERVED_HEADER.fullmatch(name):
-                raise ConfigurationError(f"headers: a client must not set {name} of a call; remove it")
+                raise ConfigurationError(
+                    f"headers: {name} is reserved and cannot be forwarded to the backend; remove it"
+                )
 
 
 def headers_to_forward(

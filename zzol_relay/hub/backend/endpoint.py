@@ -106,7 +106,8 @@ class BackendEndpoint(Generic[R]):
                 waiting.reschedule(None)
                 body = await self._post(client, request)
         except TimeoutError:
-            raise self._failed("busy", "too many calls wait; see in_flight", sent=False) from None
+            text = "too many concurrent calls, so this one was not sent; make the backend faster, or raise in_flight"
+            raise self._failed("busy", text, sent=False) from None
         finally:
             share.calls -= 1
             if not share.calls:
@@ -129,7 +130,8 @@ class BackendEndpoint(Generic[R]):
             raise self._failed(reason, str(error), sent=error.sent) from None
         self._observe(BackendCalled(self._name, time.monotonic() - began))
         if response.status != 200:
-            raise self._failed("status", f"HTTP status {response.status}; answer with 200, also to refuse", sent=True)
+            text = f"HTTP status {response.status}; the backend must answer with 200, even when it refuses a client"
+            raise self._failed("status", text, sent=True)
         if response.truncated:
             raise self._failed("invalid", "the answer is larger than the limit max_buffered", sent=True)
         return response.body
@@ -145,7 +147,7 @@ class BackendEndpoint(Generic[R]):
             raise RefusedError(error.message or "refused", error.code, temporary=bool(error.temporary))
         if response.result is None:
             # Require an explicit result, so that unrelated JSON, such as an error page, can't authorize a client.
-            raise ValueError('it has no result, error or disconnect; to agree, answer {"result": {}}')
+            raise ValueError('it has no result, error or disconnect; to allow the request, answer {"result": {}}')
         return self._empty_result() if isinstance(response.result, tuple) else response.result
 
     def _failed(self, reason: str, text: str, *, sent: bool) -> RefusedError:

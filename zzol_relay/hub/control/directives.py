@@ -282,7 +282,7 @@ class Directives:
                 self._receive_one(directive)
             except Exception:
                 # One failure must not drop the remaining directives.
-                _log.exception("an order failed")
+                _log.exception("a directive (control command) failed")
                 self._observe(HubRefused("internal"))
 
     def _receive_one(self, directive: Directive | Disconnect) -> None:
@@ -547,7 +547,7 @@ class Directives:
         return self._tasks.start(work, name="zzol-relay-hub-order")
 
     def _failed(self, error: BaseException) -> None:
-        _log.error("an order failed", exc_info=error)
+        _log.error("a directive (control command) failed", exc_info=error)
         self._observe(HubRefused("internal"))
 
 

@@ -363,7 +363,7 @@ class ServerSubscriptions:
             await enter()
 
     def _refused(self, error: RefusedError) -> None:
-        _log.debug("a subscription of the server was refused", extra={"code": error.code})
+        _log.debug("a server-side subscription was refused", extra={"code": error.code})
         self._observe(HubRefused(name_of(ErrorCode, error.code)))
 
     def _end_connecting(self, client: Client) -> None:

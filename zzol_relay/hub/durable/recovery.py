@@ -109,9 +109,9 @@ async def position_of_backend_state(room: RoomWithLog, backend_state: BackendSta
     if backend_state.offset is None:
         return backend_state.at_request.head
     if backend_state.epoch not in ("", room.epoch) or not await _can_begin_at(room, backend_state.offset):
-        fix = "answer with what zzol_position returns"
+        fix = "make the backend return the offset and epoch that it gets from zzol_position"
         _log.warning(
-            "the backend gave a position that the outbox lacks",
+            "the backend returned a position that does not match the outbox, so the client is not subscribed",
             extra={"stream": room.shard.stream, "offset": backend_state.offset, "fix": fix},
         )
         raise try_again("the state of the room does not fit its events; try again")

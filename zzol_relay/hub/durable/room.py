@@ -365,7 +365,11 @@ class DurableRoom(Room):
             return
         self._unverified_bytes_left -= len(entry.data) + _ENTRY_OVERHEAD_BYTES
         if self._unverified_bytes_left <= 0:
-            _log.warning("too many events wait for the database; direct ones are left out", extra={"id": entry.id})
+            _log.warning(
+                "too many events in a durable channel are waiting to be checked against the outbox; until there is"
+                " space, new direct events are dropped, and recorded events are read from the outbox later",
+                extra={"id": entry.id},
+            )
         self._unverified.append(entry)
         if self._verifying is None or self._verifying.done():
             self._verifying = self._spawn(self._verify_with_outbox())

@@ -104,7 +104,11 @@ class Visits:
                     await self._write()
                 await self._end()
         except Exception as error:
-            log_failure(_log, "could not record the last leaves; the next hub does it", error)
+            log_failure(
+                _log,
+                "could not record leave events while stopping; another hub records them once this hub's lease expires",
+                error,
+            )
         finally:
             self._present = {}
             self._waiting = {}
@@ -136,7 +140,10 @@ class Visits:
         if not in_time or now - self._written_at >= _OUTAGE_GRACE_SECONDS:
             self._healthy_since = now
         if in_time is None:
-            _log.warning("another hub took this one for dead; its members leave and join again")
+            _log.warning(
+                "another hub assumed that this hub had died, because its lease expired; clients stay connected, but a"
+                " leave and a new join are recorded for each member"
+            )
             self._lease_lost = True
             self._wake.set()
             return

@@ -201,7 +201,10 @@ class UserTable:
             try:
                 yield _parse(text)
             except (ValueError, msgspec.DecodeError):
-                _log.warning("a record could not be read, and is skipped", extra={"key": self._key})
+                _log.warning(
+                    "a user record in Redis (such as a block) could not be read, and is skipped",
+                    extra={"key": self._key},
+                )
 
     def _script(self, mode: str, *arguments: bytes | int) -> Command:
         return (

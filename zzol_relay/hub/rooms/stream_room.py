@@ -222,7 +222,10 @@ class StreamRoom(Room):
             # The producer uses a different shard count. Drop the entries, since reconnecting clients wouldn't find
             # them.
             for entry in entries:
-                _log.warning("an entry is in the wrong shard", extra={"key": shard.key, "id": entry.id})
+                _log.warning(
+                    "an entry is in the wrong shard, so clients do not get it; check its producer's shard count",
+                    extra={"key": shard.key, "id": entry.id},
+                )
             return 0, 0
         render = self._context.render
         publications = []

@@ -182,7 +182,7 @@ def _find_server(port: object) -> Any:
             servers.append(frame.f_locals["self"])
     if runs_uvicorn and not servers:
         _log.warning(
-            "cannot watch this uvicorn, so an open connection may keep it from stopping;"
+            "cannot detect when this uvicorn server shuts down, so an open connection may keep it from stopping;"
             " run it with --timeout-graceful-shutdown 10"
         )
     # One loop can run several servers. A server that is shutting down no longer has any ports to match.

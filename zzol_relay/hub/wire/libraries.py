@@ -50,7 +50,10 @@ class Library:
     def warn_if_unknown(self) -> None:
         if not self.is_known:
             found = {"library": f"{self.name} {self.version()}", "effect": self.without_shortcuts, "fix": self._advice}
-            _log.warning("not tested with this version of a library, so its shortcuts are off", extra=found)
+            _log.warning(
+                "zzol-relay is not tested with this version of a library, so some optimizations are turned off",
+                extra=found,
+            )
 
     @property
     def _advice(self) -> str:
