@@ -497,7 +497,7 @@ class Projection(Mapping[str, S]):
                     raise ValueError("the time of a timer is not a number")
             return timers
         except CALLBACK_ERRORS as error:
-            self._failed("timers raised; the channel has no timers until it changes", error)
+            self._failed("the timers function failed; the channel has no timers until its state changes", error)
             return ()
 
     def _reloaded_timers(self, shard: str, key: str) -> tuple[Timer, ...]:

@@ -430,7 +430,8 @@ class ProjectionShard(Generic[S]):
             states.seen.lost(check.lost_to)
         if states.incomplete:
             _log.warning(
-                "the saved states lack entries that were trimmed before they were read", extra={"key": self.key}
+                "the projection's snapshot is incomplete: some entries were trimmed before they could be applied",
+                extra={"key": self.key},
             )
         return states, basis, header
 
@@ -478,7 +479,7 @@ class ProjectionShard(Generic[S]):
     def _accept_gap(self, gap: MissedEntries, states: States[S], basis: Basis) -> Basis:
         """Report a gap that can't be filled. Return a higher basis, so that all processes adopt the same states."""
         _log.error(
-            "entries were trimmed before a snapshot had them; the projection goes on without them",
+            "entries were trimmed before any snapshot included them; the projection continues without them",
             extra={"key": self.key, "behind": gap.after, "entries": gap.missing or "unknown"},
         )
         self._context.observe(LoopFailed(f"projection {self._context.name}", "entries were trimmed", 0.0))

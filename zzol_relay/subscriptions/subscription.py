@@ -432,7 +432,9 @@ class Subscription:
             self._on_reshard()
         except Exception as error:
             self._count(error)
-            _log.exception("could not follow a change of shards", extra={"stream": self.stream})
+            _log.exception(
+                "the on_reshard callback failed after the stream was resharded", extra={"stream": self.stream}
+            )
 
     def _check_former(self, former: Sequence[str]) -> None:
         for key in former:

@@ -257,9 +257,9 @@ async def test_states_that_lack_direct_events_say_so_to_every_process(deploy, st
     assert [type(loss) for loss in one.losses] == [EntriesMissed]
     assert [each for each in one.relay.facts.of(LoopFailed) if "trimmed" in each.error]
     await one.states.stop()
-    assert "the saved states lack entries" not in caplog.text
+    assert "snapshot is incomplete" not in caplog.text
     await start(process(here))
-    assert "the saved states lack entries" in caplog.text
+    assert "snapshot is incomplete" in caplog.text
 
 
 @pytest.mark.extended

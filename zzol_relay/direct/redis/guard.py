@@ -156,7 +156,10 @@ class Guards:
             await asyncio.sleep(self._lease / 3)
             try:
                 if await self._run(_Action.RENEW, base_key, token) is _Reply.LOST:
-                    _log.warning("a guard's lock expired while its effect runs", extra={"guard": base_key})
+                    _log.warning(
+                        "a guard's lock expired while its side effect was running; another caller may repeat it",
+                        extra={"guard": base_key},
+                    )
                     return
             except BrokerUnavailableError as error:
                 _log.warning("a guard's lock was not renewed", extra={"guard": base_key, "error": str(error)})
@@ -183,7 +186,10 @@ class Guards:
             except BrokerUnavailableError as error:
                 if loop.time() + delay > deadline:
                     # Don't raise: the caller would retry a side effect that has already happened.
-                    _log.error("an effect ran but could not be marked", extra={"guard": base_key, "error": str(error)})
+                    _log.error(
+                        "a guard's side effect ran, but could not be marked as done in Redis; it may run again",
+                        extra={"guard": base_key, "error": str(error)},
+                    )
                     self._observe(GuardFinished(name, "unmarked"))
                     return
             await asyncio.sleep(delay)

@@ -199,7 +199,9 @@ class _Reader:
         try:
             infos = await self._execute_separately([("XINFO", "STREAM", key) for key in keys])
         except (RedisError, OSError) as error:
-            _log.warning("cannot ask for the stream's end", extra={"key": keys[0], "error": describe(error)})
+            _log.warning(
+                "could not read the stream's last entry ID from Redis", extra={"key": keys[0], "error": describe(error)}
+            )
             return {}
         return {key: stream_info(info).last for key, info in zip(keys, infos, strict=True)}
 
@@ -282,7 +284,10 @@ class _Reader:
             try:
                 await self._execute_separately([("EVAL", _WAKE, 1, reads.wake_key)])
             except (RedisError, OSError) as error:
-                _log.warning("cannot wake the reader; a new shard waits for it", extra={"error": describe(error)})
+                _log.warning(
+                    "could not interrupt the blocking Redis read, so a newly opened shard is read after a delay",
+                    extra={"error": describe(error)},
+                )
 
     async def _execute_separately(self, commands: Sequence[Command]) -> list[Any]:
         """Send commands over a temporary connection, because the main one is blocked in XREAD."""
