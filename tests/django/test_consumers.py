@@ -185,7 +185,7 @@ def test_a_statement_that_commits_applies_nothing_twice(handle_five, caplog):
 def test_a_callback_that_fails_harms_no_event_and_no_other_callback(handle_five, caplog):
     calls, failed = handle_five(lambda: transaction.on_commit(functools.partial(fail)))
     assert (set(calls.values()), failed) == ({1}, [])
-    assert "on_commit callback of a handler failed" in caplog.text
+    assert "a handler's on_commit callback failed" in caplog.text
 
 
 @pytest.mark.extended

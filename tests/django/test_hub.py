@@ -317,7 +317,7 @@ def test_mistakes_are_refused_at_once(site):
 
     for streams, options, advice in [
         ((), {}, "name the streams"),
-        (("room",), {"tokens": None}, "by their sessions"),
+        (("room",), {"tokens": None}, "by their Django sessions"),
         (("room",), {"snapshot": snapshot}, "plain def"),
         (("room",), {"recheck": 0}, "recheck"),
         (("room",), {"origins": ["*"]}, "every site"),

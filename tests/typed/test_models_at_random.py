@@ -73,7 +73,7 @@ def test_what_is_declared_is_what_is_sent(plain, sqlite_engine, caplog, is_ordin
         if form in ("model", "subclass"):
             schema.validate({"room": {"event": {"type": name, "data": json.loads(sent.text)}}})
             is_same = declared_values(types.events["room"][name].read(sent.text)) == declared_values(each.make(form))
-            has_warned = any("does not read back" in warning for warning in sent.warnings)
+            has_warned = any("when the event is read back" in warning for warning in sent.warnings)
             assert is_same != has_warned, name
             changed += has_warned
         bypassed = {match[1] for text in sent.warnings if (match := re.search(r"bypass.* field=\w+\.(\S+)", text))}

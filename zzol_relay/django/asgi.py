@@ -93,7 +93,9 @@ def with_hub(
     if not apps.is_installed("django.contrib.auth"):
         raise ConfigurationError("with_hub needs django.contrib.auth in INSTALLED_APPS")
     for name in options.keys() & {"tokens", "backend"}:
-        raise ConfigurationError(f"with_hub knows users by their sessions; for {name}, use get_relay().hub()")
+        raise ConfigurationError(
+            f"with_hub authenticates users by their Django sessions; to pass {name}, use get_relay().hub()"
+        )
     for name, callback in (("snapshot", snapshot), ("info", info)):
         if iscoroutinefunction(callback):
             raise ConfigurationError(f"{name} must be a plain def, not async def: it runs on a thread")

@@ -89,7 +89,7 @@ def _call_and_log(callback: Callable[[], object]) -> None:
         with converting_exit_exceptions():
             callback()
     except Exception:
-        _log.exception("an on_commit callback of a handler failed; its event is done")
+        _log.exception("a handler's on_commit callback failed after the commit, so the event is not retried")
 
 
 @contextmanager

@@ -53,7 +53,7 @@ def _publish_all(relay: Relay, timeout: float) -> list[Entry]:
             if time.monotonic() >= deadline:
                 if relay.circuit == "open":
                     errors.append("Redis cannot be reached")
-                reason = errors[-1] if errors else "another process holds them, or an event before them"
+                reason = errors[-1] if errors else "another process has claimed these events or earlier ones"
                 raise AssertionError(f"{waiting} events are still unpublished after {timeout:g} s: {reason}")
             time.sleep(0.005)
     finally:

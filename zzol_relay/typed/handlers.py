@@ -62,7 +62,7 @@ def handling_of(
         # Only warn about indirect annotations such as InboundEvent[Rolled] | None, because the handler may work fine
         # with plain data.
         _log.warning(
-            "a handler names a model that it cannot get, so it gets plain JSON values",
+            "the model in a handler's annotation cannot be used, so the handler gets plain JSON values",
             extra={"consumer": name, "reason": str(error)},
         )
         return Handling(handler, types)
@@ -192,7 +192,9 @@ def _requested_type(allowed: list[Any], where: str) -> DataType | None:
     if with_data and all(map(_is_plain, with_data)):
         return None
     if len(events) < len(allowed):
-        raise ConfigurationError(f"{where}: its event may also be something else; write only InboundEvent[Model]")
+        raise ConfigurationError(
+            f"{where}: the event's annotation also allows other types; write only InboundEvent[Model]"
+        )
     if len(events) == 1:
         return DataType(typing.get_args(events[0])[0], where)
     return DataType(functools.reduce(operator.or_, members), where)

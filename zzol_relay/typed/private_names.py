@@ -40,8 +40,8 @@ def check_private_field(stream: str, types: Mapping[str, DataType], private: str
     if is_at_top:
         return None
     return (
-        f"no declared type of {stream!r} shows the field of per_user={private!r} at its top level. That is right only"
-        " if other data has it, such as snapshots"
+        f"no declared type of {stream!r} has the top-level field that per_user={private!r} names. That is correct only"
+        " if other data, such as snapshots, has the field"
     )
 
 

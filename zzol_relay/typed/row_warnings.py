@@ -12,8 +12,8 @@ Warn = Callable[[LogFields], None]
 
 def left_out(fields: LogFields) -> None:
     _log.warning(
-        "the relationships of a row were left out of an event, so handlers get their defaults. Correct the reason, or"
-        " remove the field from the declared model",
+        "the relationships of a row were left out of an event, so handlers get their defaults. Fix the problem given"
+        " in reason, or remove the field from the declared model",
         extra=fields,
     )
 
@@ -36,8 +36,8 @@ def without_class(fields: LogFields) -> None:
 
 def unmasked(fields: LogFields) -> None:
     _log.warning(
-        "a field is sent unmasked, as the row has it, because its validator changes or refuses its own result, and"
-        " handlers validate the event again. Make the validator keep its own result, or mask the field with a"
+        "a field is sent unmasked, with the row's original value, because handlers validate the event again and the"
+        " field's validator changes or rejects its own output. Make the validator idempotent, or mask the field with a"
         " field_serializer",
         extra=fields,
     )
@@ -46,8 +46,7 @@ def unmasked(fields: LogFields) -> None:
 def validated_twice(fields: LogFields) -> None:
     _log.warning(
         "typed handlers can get a wrong value, because the validator of a field is applied twice: to the row, and to"
-        " what the serializer has written. Make the validator keep its own result, or move its calculation into the"
-        " serializer",
+        " what the serializer has written. Make the validator idempotent, or move its calculation into the serializer",
         extra=fields,
     )
 
@@ -71,7 +70,7 @@ def not_converted(fields: LogFields) -> None:
 
 def without_alias(fields: LogFields) -> None:
     _log.warning(
-        "a row bypassed the alias of a declared field, so the key is not that of the JSON Schema. Pass"
+        "a row bypassed the alias of a declared field, so the event's key does not match the JSON Schema. Pass"
         " Model.model_validate(row, from_attributes=True) as the data",
         extra=fields,
     )
@@ -87,8 +86,8 @@ def too_large(fields: LogFields) -> None:
 
 def unreadable(fields: LogFields) -> None:
     _log.warning(
-        "typed handlers cannot read an event: its model refuses what it has written for a row. Make each serializer"
-        " write a value that its field accepts, and give a default to each field that is left out",
+        "typed handlers cannot read an event: its model rejects the JSON that it wrote for a row. Make each"
+        " serializer write a value that its field accepts, and give a default to each field that is left out",
         extra=fields,
     )
 

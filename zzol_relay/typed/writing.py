@@ -173,7 +173,7 @@ class TypeWriter:
         if conversion.failed:
             raise UnsendableError(f"a validator or a serializer of {_listed(conversion.failed)} has raised")
         if unmasked := conversion.unmasked & (related.followed | related.columns):
-            raise UnsendableError(f"the validator of {_listed(sorted(unmasked))} must keep its own result as it is")
+            raise UnsendableError(f"the validator of {_listed(sorted(unmasked))} must accept its own output unchanged")
         if self._try_read(result.text) is _UNREADABLE and self._try_read(text) is not _UNREADABLE:
             raise UnsendableError("the model cannot read what it writes")
         return result, conversion
@@ -404,7 +404,8 @@ class TypeWriter:
         for change in changes:
             if self._is_first((change.model, change.field)):
                 _log.warning(
-                    "a model does not read back what it writes, or readers get more of a field than it may seem",
+                    "a field has a different value when the event is read back, or it exposes a secret or a whole"
+                    " database row to readers",
                     extra=self._where | {"field": f"{change.model}.{change.field}", "cure": change.fix},
                 )
 
