@@ -59,19 +59,21 @@ def test_new_events_belong_to_their_process_for_poller_delay(engine, make_relay,
 
 
 def test_no_transaction_and_no_connection_is_held_while_publishing(producer, worker, engine):
-    """A naive poller, shown last, holds one."""
     record(producer, engine, "A", 2)
     pool: Any = worker._process.database.engine.pool
     held: list[int] = []
-    with before_sending(lambda events: held.append(pool.checkedout())):
+    unlocked: list[str] = []
+
+    def look(events):
+        held.append(pool.checkedout())
+        # The pool doesn't count dedicated connections, so also ask the server whether the claim has committed.
+        with engine.begin() as connection:
+            unlocked.extend(connection.scalars(text("SELECT status FROM zzol_outbox_event FOR UPDATE SKIP LOCKED")))
+
+    with before_sending(look):
         assert worker.run_once() == 2
     assert held == [0]
-
-    record(producer, engine, "A", 1)
-    with worker._process.database.engine.begin() as connection:
-        connection.execute(text("SELECT id FROM zzol_outbox_event WHERE status = 'PENDING' FOR UPDATE SKIP LOCKED"))
-        held.append(pool.checkedout())
-    assert held == [0, 1]
+    assert unlocked == ["IN_PROGRESS", "IN_PROGRESS"]
 
 
 @pytest.mark.extended
