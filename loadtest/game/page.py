@@ -8,7 +8,7 @@ from pathlib import Path
 from jinja2 import Environment, FileSystemLoader, select_autoescape
 from markupsafe import Markup
 
-from loadtest.game.result import FAULT_COLUMNS, Result, means, peaks
+from loadtest.game.result import ERROR_LEGEND, FAULT_COLUMNS, Result, means, peaks
 from loadtest.game.samples import COMMIT, CREATE, INPUT, JOIN, MOVE, WAY_MEANINGS, WAYS, Samples
 from loadtest.harness.measuring import percentile
 from zzol_relay.loadtest.charts import TEMPLATES, FaultMark, distribution_chart, linear_chart, log_chart
@@ -49,6 +49,7 @@ def render(result: Result) -> str:
         ways=WAYS,
         meanings=WAY_MEANINGS,
         fault_columns=FAULT_COLUMNS,
+        error_legend=ERROR_LEGEND,
         cpu=means([one.cpu for one in result.readings]),
         rss=peaks([one.rss_mib for one in result.readings]),
         plots=[

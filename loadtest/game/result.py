@@ -18,6 +18,7 @@ from zzol_relay.loadtest.faults import Occurrence
 from zzol_relay.loadtest.wording import quantity
 
 __all__ = [
+    "ERROR_LEGEND",
     "FAULT_COLUMNS",
     "Judgement",
     "Recovery",
@@ -30,6 +31,7 @@ __all__ = [
     "recoveries",
 ]
 
+ERROR_LEGEND = "Each error starts with the failed request, or with 'unasked' if the server reported it on its own."
 FAULT_COLUMNS = ("start, s", "duration, s", "inputs worked after, s", "outbox empty after, s", "errors")
 
 _SETTLE_SECONDS = 1.0

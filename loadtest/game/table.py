@@ -11,7 +11,7 @@ from rich.text import Text
 
 from loadtest.game.monitor import Reading
 from loadtest.game.player_process import Counts
-from loadtest.game.result import FAULT_COLUMNS, Result, means, peaks
+from loadtest.game.result import ERROR_LEGEND, FAULT_COLUMNS, Result, means, peaks
 from loadtest.game.samples import WAY_MEANINGS, WAYS
 from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.wording import quantity
@@ -65,6 +65,7 @@ def conclusion(result: Result) -> Iterator[RenderableType]:
         yield Rule("Errors that players saw", align="left")
         for kind, count in result.samples.errors.most_common(12):
             yield Text(f"{count:6}  {kind}")
+        yield Text(f"  ({ERROR_LEGEND})", "dim")
     if result.recoveries:
         yield Rule("Faults", align="left")
         faults = Table(box=None, pad_edge=False)

@@ -150,7 +150,7 @@ class PrivateGameResult(GameResult):
     def delivery_headline(self) -> str:
         if self.checked and self.checked.error:
             reasons = [*self._describe_flaws(), f"check() reported: {self.checked.error}"]
-            return f"Failed: {', '.join(reasons)}"
+            return f"Failed: {'; '.join(reasons)}"
         if not self.exact:
             return super().delivery_headline
         sentences = [super().delivery_headline]
