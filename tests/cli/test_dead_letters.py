@@ -88,7 +88,7 @@ def test_the_event_id_of_a_consumer_dead_letter_leads_to_its_numbers(operator, c
 def test_a_number_from_the_list_of_the_outbox_gets_a_warning_before_the_question(operator):
     unconfirmed = operator.run("discard", "1")
     assert unconfirmed.code == 2
-    assert "For number 1 of the outbox, give its event id" in unconfirmed.err
+    assert "To select the outbox dead letter in row 1, give its event ID" in unconfirmed.err
     operator.run("discard", "--all", "--yes")
     assert operator.run("discard", "1", "--yes").err == ""
 
@@ -103,10 +103,10 @@ def test_a_number_with_a_filter_is_not_only_sent_to_all(operator):
 @pytest.mark.extended
 @pytest.mark.parametrize("command", ["list", "errors", "replay --all --yes", "discard --all --yes"])
 def test_a_mistyped_consumer_leads_to_those_that_have_dead_letters(operator, command):
-    assert "These have some: billing, mail." in operator.run(*command.split(), "--consumer", "mial").err
-    assert "These have some" not in operator.run(*command.split(), "--consumer", "mail").err
+    assert "Consumers with dead letters: billing, mail." in operator.run(*command.split(), "--consumer", "mial").err
+    assert "Consumers with dead letters" not in operator.run(*command.split(), "--consumer", "mail").err
     operator.run("discard", "--all", "--consumers", "--yes")
-    assert "These have some" not in operator.run(*command.split(), "--consumer", "mail").err
+    assert "Consumers with dead letters" not in operator.run(*command.split(), "--consumer", "mail").err
 
 
 @pytest.mark.extended
@@ -115,7 +115,7 @@ def test_the_notes_on_consumers_work_on_a_server(engine, database_url, redis_ser
     add_consumer_dead_letter(engine, 7)
     operator = Operator(engine, {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url})
     assert "dead-letters replay 7" in operator.run("replay", str(uuid.UUID(int=7))).err
-    assert "These have some: billing." in operator.run("list", "--consumer", "Billing").err
+    assert "Consumers with dead letters: billing." in operator.run("list", "--consumer", "Billing").err
 
 
 @pytest.mark.extended
@@ -185,7 +185,7 @@ def test_a_terminal_asks_for_confirmation_with_the_count(operator):
     arguments = ("dead-letters", "discard", "--all", "--channel", "room")
     code, screen = run_on_a_terminal(*arguments, answer="y", **operator.env)
     assert code == 0
-    assert "Discard 3 dead letter(s) for good (channel room)? [y/N]" in screen
+    assert "Permanently discard 3 dead letters (channel room)? [y/N]" in screen
     assert "discarded 3" in screen
     assert "3/3" in screen, "a progress bar"
     assert "failed_before" in operator.run("audit", "--json").json[0]["detail"]["filter"], "only what was confirmed"

@@ -79,7 +79,7 @@ def test_the_relay_is_found(name, stream):
         ("create_relay(1, 2)", "too many positional"),
         ("URL()", "cannot be called as a factory"),
         ("missing()", "has no 'missing'"),
-        ("create_bare", "returns Flask without one"),
+        ("create_bare", "returned Flask, which is not a Relay"),
         ("unused", "name your Flask application or its factory"),
     ],
 )

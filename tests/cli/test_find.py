@@ -92,7 +92,7 @@ def test_republish_counts_missing_events_and_sends_them_after_confirmation(ids, 
     refused = run_cli("republish", "--since", "1h", **cli_env)
     assert (refused.code, "--yes" in refused.err) == (2, True)
     code, said = run_on_a_terminal("republish", "--since", "1h", answer="n", **cli_env)
-    assert (code, "Send 3 event(s) again? [y/N]" in said) == (1, True)
+    assert (code, "Send 3 events again? [y/N]" in said) == (1, True)
     assert entries(redis_client) == []
     done = run_cli("republish", "--since", "2020-01-01", "--yes", "--json", **cli_env)
     assert done.code == 0
@@ -114,8 +114,8 @@ def test_republish_says_what_to_do_about_events_that_it_has_not_sent(ids, cli_en
     before = outbox_rows(sqlite_engine, "due_at")
     trimmed = run_cli(*command, **cli_env)
     assert (trimmed.code, ["remembered", "1"] in trimmed.rows) == (0, True)
-    assert "run this again after that time" in trimmed.err
+    assert "run this command again after that time" in trimmed.err
     assert outbox_rows(sqlite_engine, "due_at") == before, "the same --until must find the event again"
     redis_client.set(KEY, "not a stream")
     refused = run_cli(*command, **cli_env)
-    assert (refused.code, "Redis refused 2 event(s), so a reported loss stays" in refused.err) == (1, True)
+    assert (refused.code, "Redis rejected 2 events, so any reported data loss remains open" in refused.err) == (1, True)

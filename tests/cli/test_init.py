@@ -82,7 +82,7 @@ def test_without_a_database_it_says_that_it_uses_sqlite(tmp_path):
         assert "choose a folder without '?'" in run_cli("init", str(folder)).err
         folder = folder.with_name(folder.name.replace("?", ""))
     answer = run_cli("init", str(folder))
-    assert "it uses SQLite" in answer.out
+    assert "the server uses SQLite" in answer.out
     assert shlex.split(re.findall("--config (.*) --migrate", answer.out)[0]) == [str(folder / "relay.toml")]
     assert run_cli("--config", str(folder / "relay.toml"), "migrate").code == 0
     assert (os.listdir(tmp_path), (folder / "relay.db").exists()) == ([folder.name], True)

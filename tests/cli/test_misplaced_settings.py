@@ -34,7 +34,7 @@ def test_a_command_warns_and_prints_the_same(file, table, name):
     file.write_text(f'{file.read_text()}{table}\n{name} = "s3cret"\n')
     after = run_cli("--config", str(file), "settings")
     without_database = (
-        "zzol-relay: the values of the deployment are not shown: the file of the database does not exist\n"
+        "zzol-relay: the deployment's effective settings are not shown: the SQLite database file does not exist\n"
     )
     assert (after.code, after.out, before.err) == (0, before.out, without_database)
     assert f"a setting in {table or '[streams.room]'} is ignored: move {name!r} to the top" in after.err

@@ -79,7 +79,7 @@ def test_wrong_usage_ends_with_2(arguments, sqlite_url):
 
 
 def test_the_error_says_where_a_global_option_belongs():
-    check_error(run_cli("check"), 2, "in the file of --config")
+    check_error(run_cli("check"), 2, "in the --config file")
     check_error(run_cli("check", "--config", "relay.toml"), 2, "zzol-relay --config FILE check")
     check_error(run_cli("retries", "list", "--schema=relay"), 2, "zzol-relay --schema VALUE retries")
     check_error(run_cli("status", "--log-json"), 2, "zzol-relay --log-json status")

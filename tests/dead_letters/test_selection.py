@@ -74,7 +74,7 @@ def test_a_filter_spares_retries_that_wait_for_a_pause(producer, database, run):
     add_retry(database, 2, "KeyError: 'winner'")
     result = run("retries discard --all --yes")
     assert result.out == "discarded 1\n"
-    assert "spared 1 event" in result.err
+    assert "skipped 1 event waiting" in result.err
     (waiting,) = producer.retries.list()
     assert waiting.event_id == uuid.UUID(int=1)
     assert producer.retries.discard([waiting.id]) == 1

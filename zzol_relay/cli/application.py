@@ -85,7 +85,9 @@ def _relay_in(module: ModuleType, application: str, arguments: _Arguments | None
 
 def _call_factory(factory: Any, application: str, arguments: _Arguments) -> Relay:
     if inspect.iscoroutinefunction(factory):
-        raise ConfigurationError(f"{application} is not a Relay, and a factory must be a plain def")
+        raise ConfigurationError(
+            f"{application} is an async function; name a Relay, or a factory defined with a plain def"
+        )
     try:
         inspect.signature(factory, follow_wrapped=False).bind(*arguments.positional, **arguments.keywords)
     except TypeError as error:
@@ -97,8 +99,8 @@ def _call_factory(factory: Any, application: str, arguments: _Arguments) -> Rela
     relay = _relay_of(result)
     if relay is None:
         raise ConfigurationError(
-            f"{application} is not a Relay, and returns {type(result).__name__} without one; return a Relay,"
-            " a Flask application with a FlaskRelay, or an application with app.state.relay"
+            f"the factory {application} returned {type(result).__name__}, which is not a Relay and contains none;"
+            " return a Relay, a Flask application with a FlaskRelay, or an application with app.state.relay"
         )
     return relay
 

@@ -68,7 +68,7 @@ def make_relay(settings: Settings) -> Relay:
     """Create a relay that declares no streams. Raise ``ConfigurationError`` if a URL is missing or invalid."""
     if not settings.database_url:
         raise ConfigurationError(
-            "no database URL: use --database-url, ZZOL_DATABASE_URL, database_url in the file of --config,"
+            "no database URL: use --database-url, ZZOL_DATABASE_URL, database_url in the --config file,"
             " or ZZOL_DATABASE_URL_FILE"
         )
     return Relay(settings.database_url, settings=settings, worker=True)

@@ -48,7 +48,7 @@ def suggest_other_consumers(relay: Relay, consumer: str | None) -> None:
     if len(others) > _MAX_LISTED:
         others[_MAX_LISTED] = "and more"
     if others:
-        print_note(f"the consumer {consumer!r} has no dead letters. These have some: {', '.join(others)}.")
+        print_note(f"the consumer {consumer!r} has no dead letters. Consumers with dead letters: {', '.join(others)}.")
 
 
 def suggest_row_numbers(relay: Relay, event_ids: Sequence[uuid.UUID], command: str) -> None:
@@ -80,7 +80,8 @@ def suggest_event_ids(relay: Relay, numbers: Sequence[int]) -> None:
     with suppress(SQLAlchemyError):
         for number in outbox.dead_among(numbers, limit=_MAX_LISTED):
             print_note(
-                f"{number} means a consumer's dead letter. For number {number} of the outbox, give its event id."
+                f"row numbers select consumer dead letters. To select the outbox dead letter in row {number},"
+                " give its event ID."
             )
 
 

@@ -39,6 +39,7 @@ from zzol_relay.cli.filters import (
 )
 from zzol_relay.cli.output import (
     MAX_GROUPS,
+    plural,
     print_groups,
     print_json,
     print_note,
@@ -212,7 +213,7 @@ def move(
     if ids and (consumers or row_filter.given()):
         raise typer.BadParameter(
             "filters need --all. With ids, leave out the filters and --consumers;"
-            " the number that list shows is enough for a consumer's dead letter"
+            " a row number from 'list' already identifies a consumer dead letter"
         )
     if wait is not None and context.info_name == "discard":
         raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
@@ -222,8 +223,8 @@ def move(
     if pending:
         if not consumers:
             raise typer.BadParameter(
-                "--pending needs --consumers, --consumer or numbers. A replay of the outbox may be in Redis already;"
-                " if it keeps failing, use 'zzol-relay retries discard'"
+                "--pending needs --consumers, --consumer or row numbers. It doesn't apply to replayed outbox events,"
+                " which may already be in Redis; if one keeps failing, use 'zzol-relay retries discard'"
             )
         with open_relay(options_of(context)) as relay:
             discard_pending(relay, ids, row_filter, yes=yes)
@@ -231,7 +232,7 @@ def move(
     replay = context.info_name == "replay"
     command = "replay" if replay else "discard"
     done = "replayed" if replay else "discarded"
-    question = "Replay {} dead letter(s){}?" if replay else "Discard {} dead letter(s) for good{}?"
+    question = "Replay {}{}?" if replay else "Permanently discard {}{}?"
     with open_relay(options_of(context)) as relay:
         letters = _dead_letters(relay, consumers)
         act = letters.replay if replay else letters.discard
@@ -246,7 +247,7 @@ def move(
                 row_filter = freeze(row_filter, letters.store.now())
             total = letters.count(row_filter)
             if total:
-                confirm(question.format(total, f" ({filters})" if filters else ""), yes)
+                confirm(question.format(plural(total, "dead letter"), f" ({filters})" if filters else ""), yes)
             with progress(done, total) as report_progress:
                 moved = act(row_filter, limit=None if yes else total, progress=report_progress, tag=tag)
             if replay and moved < total:
@@ -255,7 +256,7 @@ def move(
             if consumers:
                 suggest_event_ids(relay, ids)
             if not replay:
-                confirm(question.format(len(ids), ""), yes)
+                confirm(question.format(plural(len(ids), "dead letter"), ""), yes)
             exhausted = letters.store.exhausted(ids) if replay else []
             moved = act(ids, tag=tag)
             report_exhausted(exhausted)

@@ -66,7 +66,7 @@ def _read(settings: Settings) -> dict[str, SourcedValue] | str:
     try:
         # Connecting would create the file.
         if database.is_sqlite and not os.path.exists(str(database.url.database).removeprefix("file:")):
-            return "the file of the database does not exist"
+            return "the SQLite database file does not exist"
         reading = SettingsStore(database, settings).read()
         durable = DurableStore(database)
         epochs = durable.epochs()

@@ -90,7 +90,7 @@ def _find_dead_letters(relay: Relay, text: str) -> list[ConsumerDeadLetter]:
     if event_id is None:
         letters = EventFinder(database).dead_letters_of_entry(text)
         for letter in letters:
-            print_note(f"entry {text} is number {letter.id} among the dead letters of {letter.consumer}.")
+            print_note(f"entry {text} is a dead letter of the consumer {letter.consumer}, with row number {letter.id}.")
         return letters
     try:
         letters = ConsumerDeadLetterStore(database, relay.settings).open_of_event(event_id)
@@ -108,7 +108,7 @@ def _search(relay: Relay, text: str, limit: int) -> list[OutboxRecord | DirectEv
     try:
         found += relay.events.search_direct(text, limit=limit).events
     except BrokerUnavailableError as error:
-        typer.echo(f"zzol-relay: direct events are missing here, because {error}", err=True)
+        typer.echo(f"zzol-relay: direct events could not be searched, because {error}", err=True)
     found.reverse()
     return sorted(found, key=lambda event: event.created_at)[-limit:]
 
@@ -140,7 +140,7 @@ def _print_history(history: EventHistory, json: bool, payload: bool) -> None:
     if not history.audit_complete:
         print_note("only the newest audit entries were searched, so older actions of operators may be missing.")
     if not history.complete:
-        print_note("not all events were searched, so this one may have caused more than are shown.")
+        print_note("not all events were searched, so the list of events that this event caused may be incomplete.")
     fields = record_fields(history.record, payload=payload, json=json)
     fields |= {"entry": history.entry, "waiting_behind": history.waiting_behind}
     if json:

@@ -12,7 +12,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.cli.context import confirm
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_note, progress
+from zzol_relay.cli.output import plural, print_note, progress
 from zzol_relay.dead_letters.api import process_user
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
@@ -40,7 +40,7 @@ def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
     total = len(ids) or store.count(row_filter).number
     if total:
         scope = f" ({filters})" if filters else ""
-        confirm(f"Discard {total} pending replay(s) for good{scope}?", yes)
+        confirm(f"Permanently discard {plural(total, 'pending replay')}{scope}?", yes)
     discarded = 0
     with progress("discarded", total) as report_progress:
         for moved in store.move("discard", ids or row_filter, process_user()):
@@ -50,7 +50,7 @@ def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
     if discarded < total:
         print_note(
             f"{total - discarded} of {total} are not pending, or are being handled right now."
-            " If one of them waits again, repeat this command."
+            " If a replay becomes pending again, repeat this command."
         )
     if not discarded:
         raise typer.Exit(Exit.FAILED)
@@ -61,7 +61,7 @@ def suggest_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
     store = _store(relay)
     matching = store.ids_of(ids) if ids else store.search(row_filter, order="oldest", after=None, limit=1).letters
     if matching:
-        print_note("replays that wait for their consumer were left alone. Add --pending to discard them.")
+        print_note("replays that are waiting for their consumer were not discarded. Add --pending to discard them.")
 
 
 def _store(relay: Relay) -> PendingReplayStore:

@@ -14,7 +14,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_note, progress
+from zzol_relay.cli.output import plural, print_note, progress
 from zzol_relay.operations.formatting import parse_duration
 from zzol_relay.operations.job_results import JobResult, JobTracker, new_tag
 from zzol_relay.operations.sql.replay_outcomes import ReplayOutcome
@@ -57,7 +57,7 @@ class ReplayWaiter:
             ids = self._tracker.ids(ReplayOutcome.FAILED, offset=0, limit=_MAX_LISTED_FAILURES)
             more = f" and {failed - len(ids):,} more" if failed > len(ids) else ""
             print_note(
-                f"the ids of those that failed again: {', '.join(map(str, ids))}{more}."
+                f"these events failed again: {', '.join(map(str, ids))}{more}."
                 f" The dashboard lists them at /jobs/{self.tag}?only=failed"
             )
         if waiting:
@@ -67,7 +67,7 @@ class ReplayWaiter:
                 " Run 'zzol-relay status' to see whether their consumer or worker is running."
             )
         if missing:
-            print_note(f"the result of {missing:,} event(s) is unknown, because the audit no longer has them.")
+            print_note(f"the result is unknown for {plural(missing, 'event')}, because the audit entries are gone.")
         if failed or waiting or missing:
             raise typer.Exit(Exit.FAILED)
 

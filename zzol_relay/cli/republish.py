@@ -12,7 +12,7 @@ import typer
 from zzol_relay.app.internals import process_of
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_json, print_pairs, progress
+from zzol_relay.cli.output import plural, print_json, print_pairs, progress
 from zzol_relay.operations.formatting import format_duration, parse_time
 
 _WHEN = "A UTC time such as 2026-01-31T08:15, or 2h for two hours ago."
@@ -59,7 +59,7 @@ def republish(
             _print(found, "examined", "absent", "trimmed", "unknown")
         if not dry_run:
             if found.absent:
-                confirm(f"Send {found.absent} event(s) again?", yes)
+                confirm(f"Send {plural(found.absent, 'event')} again?", yes)
             # Republish even if nothing is missing, because a successful run clears the reported data loss.
             with progress("restored", found.absent) as show:
                 found = relay.republish(
@@ -69,14 +69,17 @@ def republish(
                 _print(found, "restored", "remembered", "failed")
             if found.remembered and include_trimmed:
                 _note(
-                    f"{found.remembered} event(s) were not sent, because Redis got them within the last"
-                    f" {format_duration(relay.settings.dedup_window)} (dedup_window). Unless an earlier run has sent"
-                    " them, run this again after that time"
+                    f"Redis ignored {plural(found.remembered, 'event')} that it had already received within the last"
+                    f" {format_duration(relay.settings.dedup_window)} (dedup_window). Unless an earlier run did the"
+                    " resending, run this command again after that time"
                 )
     if json:
         print_json({"dry_run": dry_run, **dataclasses.asdict(found)})
     if found.failed:
-        _note(f"Redis refused {found.failed} event(s), so a reported loss stays. Fix what the log names, and try again")
+        _note(
+            f"Redis rejected {plural(found.failed, 'event')}, so any reported data loss remains open."
+            " Fix the errors in the log, and try again"
+        )
         raise typer.Exit(Exit.FAILED)
 
 
@@ -90,7 +93,8 @@ def dismiss_loss(context: typer.Context, yes: Yes = False) -> None:
         if loss is None:
             print("no loss is reported")
             raise typer.Exit(Exit.FAILED)
-        print(f"Redis lost events of {len(loss.stream_keys)} shard(s). Found {format_duration(loss.age)} ago.")
+        shards = plural(len(loss.stream_keys), "shard")
+        print(f"Redis lost events in {shards}. The loss was detected {format_duration(loss.age)} ago.")
         confirm("Dismiss this loss?", yes)
         print(f"dismissed, of {relay.republish.dismiss(loss.found_at.replace(tzinfo=UTC))} shard(s)")
 

@@ -10,7 +10,7 @@ import typer
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError
-from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
+from zzol_relay.cli.output import MAX_GROUPS, plural, print_groups, print_json, print_note, print_table
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.operations.formatting import format_relative
@@ -107,14 +107,19 @@ def move(
             row_filter = dataclasses.replace(row_filter, only_rows=frozenset(rows))
             total = len(rows)
             if total:
-                confirm(f"Discard {total} event(s) for good?", yes)
+                confirm(f"Permanently discard {plural(total, 'event')}?", yes)
             moved = relay.retries.discard(ids or row_filter, limit=total)
             print(f"discarded {moved}")
             if spared:
-                why = "wait for a release or through an outage or a pause; to discard them, give their numbers"
-                typer.echo(f"zzol-relay: spared {spared} event(s) that {why}", err=True)
+                print_note(
+                    f"skipped {plural(spared, 'event')} waiting for a newer release, or for an outage or a pause to"
+                    " end. To discard such events, give their row numbers."
+                )
             if moved < total:
-                why = "have ended, are being tried right now, or wait behind an unpublished event"
-                typer.echo(f"zzol-relay: {total - moved} of {total} {why}", err=True)
+                print_note(
+                    f"could not discard {total - moved} of {plural(total, 'event')}. An event can't be discarded if it"
+                    " is no longer being retried, is in the middle of an attempt, or is waiting behind an unpublished"
+                    " event."
+                )
     if not moved:
         raise typer.Exit(Exit.FAILED)

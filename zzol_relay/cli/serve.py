@@ -56,7 +56,9 @@ def serve(
     if check and migrate:
         raise typer.BadParameter("does not work with --check", param_hint="--migrate")
     if dev and options.given & {"database_url", "redis_url"}:
-        raise typer.BadParameter("starts its own database and Redis; with yours, use --migrate", param_hint="--dev")
+        raise typer.BadParameter(
+            "starts its own database and Redis; to use your own servers, pass --migrate instead", param_hint="--dev"
+        )
     file = options.file if path is None else read_file(path)
     given = {name: getattr(options.settings, name) for name in options.given}
     defaults = {"http_transports": True} if dev else {}

@@ -89,10 +89,12 @@ def report(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
     try:
         found = [Check("zzol_record", "fail", str(each), schema.FIX) for each in schema.problems(settings, config)]
         if not schema.has_procedures(settings):
-            found.append(Check("zzol_record", "warn", "SQLite has no procedures", "use MySQL or MariaDB to CALL it"))
-        checks += found or [Check("zzol_record", "ok", "knows these streams")]
+            found.append(
+                Check("zzol_record", "warn", "SQLite has no procedures", "use MySQL or MariaDB to CALL zzol_record")
+            )
+        checks += found or [Check("zzol_record", "ok", "accepts all configured streams")]
     except SQLAlchemyError as error:
-        checks.append(Check("zzol_record", "fail", explain(error)[1], "see the checks of the database"))
+        checks.append(Check("zzol_record", "fail", explain(error)[1], "see the database checks below"))
     checks += check_servers(settings)
     if has_dashboard(settings):
         failed = [each for each in check_servers(settings, "operator") if each.verdict == "fail" and each not in checks]

@@ -43,7 +43,7 @@ def settings(
         notes.append(f"the rules and limits of serve are not shown: {error}")
     deployment = read_deployment(options.settings)
     if isinstance(deployment, str):
-        notes.append(f"the values of the deployment are not shown: {deployment}")
+        notes.append(f"the deployment's effective settings are not shown: {deployment}")
         deployment = {}
 
     rows = own | _prefixed("serve", served) | _prefixed("deployment", deployment)

@@ -134,7 +134,10 @@ def _relay_of(application: str, options: Options) -> Relay:
     if consumers := process_of(relay).consumers.declared:
         _log.info("running the application's consumers", extra={"consumers": ", ".join(consumers)})
     else:
-        _log.warning("the application has no consumers; if it should have, import their modules in the one you name")
+        _log.warning(
+            "the application has no consumers; if you expected some, import their modules in the module that"
+            " you pass to the worker"
+        )
     return relay
 
 
@@ -170,7 +173,10 @@ def _check_schema(relay: Relay) -> None:
 
 def _force_exit_after(seconds: float) -> None:
     def end() -> None:
-        _log.error("could not stop in time; other workers take over its events when its claims expire")
+        _log.error(
+            "this worker could not stop in time and is exiting; other workers take over its events when its"
+            " claims expire"
+        )
         os._exit(Exit.FAILED)
 
     timer = threading.Timer(seconds, end)

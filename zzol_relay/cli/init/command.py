@@ -59,12 +59,13 @@ def init(
     relay.toml. For example: zzol-relay --database-url mysql://app@127.0.0.1/game init
     """
     settings = options_of(context).settings
-    servers = "Look at the URLs, the origins and the streams in the file."
+    servers = "Check the URLs, origins and streams in the file."
     if not settings.database_url:
         url = sqlite_url(folder.resolve() / "relay.db")
         settings = msgspec.structs.replace(settings, database_url=url)
         servers = (
-            "Set database_url and redis_url in the file. Until then it uses SQLite, which has no CALL zzol_record."
+            "Set database_url and redis_url in the file. Until then, the server uses SQLite, which doesn't support"
+            " CALL zzol_record."
         )
     else:
         # Creating a relay validates the URLs.
@@ -87,7 +88,7 @@ def init(
             path, image = (shlex.quote(str(folder / each)) for each in (name, IMAGE))
             print("\n" + _NEXT[name].format(path=path, image=image, servers=servers))
     if len(written) < len(items):
-        print("\nTo get a new copy of what was left alone, run init with another folder.")
+        print("\nTo get new copies of the files that already existed, run init with another folder.")
 
 
 def _write(folder: Path, items: dict[str, File | Folder]) -> list[str]:

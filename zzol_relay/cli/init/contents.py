@@ -78,17 +78,17 @@ def kubernetes() -> Folder:
     def variables(database_user: str, needs: str, **more: str) -> File:
         values = {"database_url": f"mysql://{database_user}:change-me@mysql/game", **more}
         lines = "".join(f"ZZOL_{name.upper()}={value}\n" for name, value in values.items())
-        usage = "For kubectl only: a shell would drop a URL that contains &."
+        usage = "Use this file only with kubectl: a shell would drop a URL that contains &."
         return File(f"# Set your own URLs. The database user {needs}. {usage}\n{lines}".encode(), 0o600)
 
     redis_url = "redis://redis:6379/0"
     files = {
         "zzol-relay.env": variables(
-            "zzol_app", "needs what 'zzol-relay serve --check' names", redis_url=redis_url, **_new_keys()
+            "zzol_app", "needs the privileges that 'zzol-relay serve --check' lists", redis_url=redis_url, **_new_keys()
         ),
         "zzol-relay-migrator.env": variables("zzol_migrate", "creates the tables, and owns the procedures"),
         "zzol-relay-worker.env": variables(
-            "zzol_worker", "needs what 'zzol-relay check --role worker' names", redis_url=redis_url
+            "zzol_worker", "needs the privileges that 'zzol-relay check --role worker' lists", redis_url=redis_url
         ),
     }
     manifests = {name: _patched_deploy_file(name) for name in ("kubernetes-serve.yml", "kubernetes.yml")}
