@@ -230,7 +230,7 @@ def test_lost_events_are_repaired_first(make, engine, redis_client):
     relay.run_once()
     with (
         accident(ShardMover, "fence", 1, redis_client.flushall),
-        pytest.raises(ReshardError, match="wait for a worker"),
+        pytest.raises(ReshardError, match="must be resent first"),
     ):
         relay.reshard("room", 2, timeout=0.3)
     assert (layout(engine), relay.pauses.list()) == ([1], [])
@@ -277,7 +277,7 @@ async def test_the_privileges_of_the_manual_are_enough(make, make_relay, engine,
     assert operator.reshard("room", 4)
     await count_once(make(4), engine, 2)
     redis_client.flushall()
-    with pytest.raises(ReshardError, match="wait for a worker"):
+    with pytest.raises(ReshardError, match="must be resent first"):
         operator.reshard("room", 2, timeout=0.01)
     assert [each for each in redis_client.acl_log() if each["object"] != "client|setinfo"] == []
 

@@ -199,7 +199,7 @@ async def test_an_event_that_redis_lost_before_it_was_marked_comes_once(engine, 
         redis_client.flushall()
         said = []
         command = asyncio.create_task(asyncio.to_thread(sender.reshard, "room", 4, progress=said.append))
-        await until(lambda: command.done() or any("wait for a worker" in line for line in said))
+        await until(lambda: command.done() or any("must be resent first" in line for line in said))
         async with sender:
             assert await command
             await record(sender, 1, WATCHED)
@@ -218,7 +218,7 @@ async def test_events_behind_a_dead_letter_do_not_hold_up_the_change_after_a_los
     await record(relay, 1, ["A", "B"])
     relay._process.deployment.refresh()
     redis_client.flushall()
-    with pytest.raises(ReshardError, match="wait for a worker"):
+    with pytest.raises(ReshardError, match="must be resent first"):
         relay.reshard("room", 4, timeout=0.1)
     assert relay.run_once() == 1
     assert relay.reshard("room", 4)

@@ -69,7 +69,7 @@ def test_old_entries_are_reported_migrated_and_handled_once(cli, engine, make_re
         patch.setattr(redis_link.RedisLink, "ask", killed_before_the_ack)
         left_behind.take_over(Settings.load(cli.keywords), print)
     assert f"{SECOND}: 5 new dead letters of ledger" in cli("migrate", "--old-entries").err
-    assert "no entries of 676a3a6 were taken over" in cli("migrate", "--old-entries").err
+    assert "no pre-release entries were turned into dead letters" in cli("migrate", "--old-entries").err
 
     relay, handled = make_relay(engine, [Stream(name="shop", shards=2, groups=True)], start=False), []
     relay.consumer("ledger", stream="shop", on_gap="wait")(lambda _, event: handled.append((event.key, event.data)))

@@ -17,7 +17,7 @@ class OldAccess:
 def make_dashboard(today: Callable[..., Any], operator: object, access: object, **options: Any) -> Any:
     interval = options.pop("interval", None)
     app = today(operator, access, **options)
-    deprecated("make_dashboard(interval=...)", "Leave it out: the dashboard chooses how often it looks.")
+    deprecated("make_dashboard(interval=...)", "Leave it out: the dashboard chooses how often to refresh.")
     if interval is not None:
         app.state.live._interval = interval
     return app

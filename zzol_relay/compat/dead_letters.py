@@ -49,7 +49,8 @@ class OldDeadLetters:
         record = finder.by_id(event_id)
         if record is None:
             raise DeadLetterError(
-                f"event {event_id} is not in the outbox; settled rows are deleted after the retention"
+                f"event {event_id} is not in the outbox; published and discarded events are deleted after"
+                " the retention period"
             )
         return finder.waiting_behind(record)
 

@@ -36,7 +36,9 @@ _REFUSED_BY_STREAM = "refused by stream"
 def switch(metrics: Metrics, value: str) -> None:
     """Make ``metrics`` export the old names too if ``value``, read from ``ZZOL_OLD_METRICS``, is true."""
     if value and read("ZZOL_OLD_METRICS", value, bool):
-        deprecated("ZZOL_OLD_METRICS", "Use today's metrics in alerts and charts; see zzol_relay/compat/README.md.")
+        deprecated(
+            "ZZOL_OLD_METRICS", "Use the current metric names in alerts and charts; see zzol_relay/compat/README.md."
+        )
         metrics._samples, metrics._families = _OldSamples(), _with_old_names
 
 

@@ -169,7 +169,7 @@ class Drafts:
         if {key: view.epoch for key, view in views.items()} != self._epochs:
             raise StartAgainError("Redis was emptied or restarted")
         if pause not in self._pauses.all():
-            raise StartAgainError("the pause was lifted")
+            raise StartAgainError("the stream was resumed before resharding finished")
         return views
 
     def _drain(self, pause: Pause) -> dict[str, ShardView]:
@@ -206,8 +206,9 @@ class Drafts:
                     # Name only this stream's keys: other streams and deployments may have a projection of this name.
                     pattern = f"{key.rpartition(':')[0]}:*}}:projection:{name}"
                     raise _NotYetError(
-                        f"the projection {name} has not saved all events; if it runs, that takes a moment. If not,"
-                        f" start it, or delete its keys ({pattern}) if that version is out of use"
+                        f"the projection {name} has not saved all events in its snapshots. If it is running, it will"
+                        f" do so shortly. Otherwise, start it, or delete its keys ({pattern}) if that version is out"
+                        " of use"
                     )
 
     def _check_subscriptions(self, old: Mapping[str, ShardView], running: Sequence[Instance]) -> None:
@@ -241,9 +242,9 @@ class Drafts:
                 self._store.mark_published({row.id: entry for row, entry in zip(some, entries, strict=True) if entry})
         self._check_for_losses()
         if any(row.status == Status.IN_PROGRESS for row in self._check_unsent_rows()):
-            raise _NotYetError("a poller still holds events")
+            raise _NotYetError("a poller still has a claim on some of the stream's events")
         if not self._all_rows_were_found():
-            raise _NotYetError("the published events have not all been found in Redis")
+            raise _NotYetError("the loss check has not yet confirmed that all published events are in Redis")
         # Check again, because another process's loss check may have just requeued lost events.
         self._check_unsent_rows()
         self._refuse_if_impossible()
@@ -273,7 +274,10 @@ class Drafts:
         if possibly_lost and self._settings.on_dead_letter == "block":
             possibly_lost -= self._store.channels_with_dead_letters()
         if possibly_lost or any(row.is_lost for row in rows):
-            raise StartAgainError("events that Redis has lost, or may have, wait for a worker or the end of a pause")
+            raise StartAgainError(
+                "events that Redis may have lost must be resent first, which requires a running worker and an"
+                " unpaused stream"
+            )
         return rows
 
     def _write(self, pause: Pause, views: Mapping[str, ShardView]) -> tuple[ReshardPlan, dict[str, States]]:
@@ -292,7 +296,7 @@ class Drafts:
         for key, view in self._inspect(pause).items():
             has_changed = view.last_id != views[key].last_id or view.groups != views[key].groups
             if has_changed and key in change.old:
-                raise _NotYetError("the old shards still change; stop programs that write to Redis by themselves")
+                raise _NotYetError("the old shards are still changing; stop any programs that write to Redis directly")
         self._store.seal({key: view.last_id for key, view in views.items()})
         moved = sum(len(each) for by_name in states.values() for each in by_name.values())
         change.progress(f"moving {self._entries.count:,} entries, {moved:,} states and {len(plan.groups)} groups")

@@ -50,7 +50,8 @@ def require_key_prefix(database: Database, stream: str, own: str, views: Mapping
         return
     raise ReshardError(
         f"the stream {stream} is stored under the key_prefix {stored}, but this command uses {own}. Set key_prefix as"
-        f" in your application (--key-prefix {stored}). If you have changed it to {own}, publish an event there first"
+        f" in your application (--key-prefix {stored}). If you have changed the prefix to {own}, first publish an"
+        " event with the new prefix"
     )
 
 

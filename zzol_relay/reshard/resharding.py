@@ -97,8 +97,9 @@ class Resharding:
             keys = stream_keys(self.settings.key_prefix, self.stream, current)
             if its_shards != self.shards and has_sent_lately(self.servers, partner, keys):
                 raise ReshardError(
-                    f"the database {partner.database} sends to the stream {self.stream} too, and would keep the old"
-                    " shards. Declare a new stream with the new number in all databases instead"
+                    f"another deployment (database {partner.database}) also publishes to the stream {self.stream}, and"
+                    " would keep using the old shards. Instead of resharding, declare a new stream with the new shard"
+                    " count in every deployment"
                 )
 
     def _check_for_losses(self) -> None:
@@ -219,14 +220,14 @@ class Resharding:
             raise StartAgainError("Redis was emptied or restarted")
         plan = own or max(done.values(), key=lambda each: len(each.projections), default=None)
         if plan is None:
-            self.progress("Redis has lost the moved entries and states")
+            self.progress("Redis has lost the moved entries and projection states")
             return None
         for key in change.all:
             if key in done:
                 continue
             drafted = views[key].drafted
             if drafted is None or drafted.change != ours:
-                self.progress(f"Redis has lost what was moved to {key}")
+                self.progress(f"Redis has lost the data that was moved to the shard {key}")
                 self._redis.draft(key, plan, states.get(key), "")
                 drafted = self._redis.inspect([key])[key].drafted or plan
             self._check_lock()

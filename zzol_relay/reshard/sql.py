@@ -81,7 +81,9 @@ class ReshardStore:
         try:
             # Wait up to a second, because the server needs a moment to notice that the previous holder was killed.
             require("SELECT GET_LOCK(%s, 1)", f"another command is changing the shards of {stream}; wait for it")
-            yield lambda: require("SELECT IS_USED_LOCK(%s) = CONNECTION_ID()", "the lock in the database was lost")
+            yield lambda: require(
+                "SELECT IS_USED_LOCK(%s) = CONNECTION_ID()", "this command lost its resharding lock in the database"
+            )
         finally:
             self._db.close_dedicated(connection)
 

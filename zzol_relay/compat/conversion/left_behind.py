@@ -45,10 +45,10 @@ return unread and unread[1][2] or {}
 
 def check(settings: Settings, keys: Sequence[str]) -> Check:
     """Return the warning that the ``check`` and ``migrate`` commands print about these orphaned shards."""
-    found = f"Redis has shards of 676a3a6 that nothing reads: {_some(keys)}"
+    found = f"Redis has shards from the pre-release version 676a3a6 that nothing reads: {_some(keys)}"
     fix = (
-        "run 'zzol-relay --redis-url URL migrate --old-entries', which makes dead letters of the entries that consumers"
-        ' have not handled, and replay those; see "Entries without their tables" in zzol_relay/compat/README.md'
+        "run 'zzol-relay --redis-url URL migrate --old-entries' to turn the unhandled entries into dead letters, then"
+        ' replay them; see "Entries without their tables" in zzol_relay/compat/README.md'
     )
     try:
         with open_redis(settings) as redis:
@@ -58,7 +58,7 @@ def check(settings: Settings, keys: Sequence[str]) -> Check:
         return Check("old shards", "warn", found, fix)
     if waiting:
         return Check("old shards", "warn", f"{found}; these consumers have unread entries there: {_some(waiting)}", fix)
-    fix = f"delete them, unless 676a3a6 still runs on this Redis: UNLINK {shlex.join(keys[:_NAMED])}"
+    fix = f"delete the shards, unless version 676a3a6 still uses this Redis: UNLINK {shlex.join(keys[:_NAMED])}"
     return Check("old shards", "warn", f"{found}; no consumer waits for their entries", fix)
 
 
@@ -72,7 +72,10 @@ def take_over(settings: Settings, tell: Callable[[str], None]) -> None:
                 try:
                     validate_name("consumer", group)
                 except InvalidEventError:
-                    tell(f"{key}: the group {group!r} is no consumer of the relay; let its own reader read this key")
+                    tell(
+                        f"{key}: skipped the consumer group {group!r}, which does not belong to a relay consumer;"
+                        " let the program that owns the group read this key"
+                    )
                     continue
                 count = 0
                 while entries := redis.ask("EVAL", _NEXT, 1, key, group, _BATCH):
@@ -83,7 +86,7 @@ def take_over(settings: Settings, tell: Callable[[str], None]) -> None:
     if total:
         tell("to have them handled: zzol-relay dead-letters replay --all --consumers --error 'left behind'")
     else:
-        tell("no entries of 676a3a6 were taken over")
+        tell("no pre-release entries were turned into dead letters")
 
 
 class _Letters:

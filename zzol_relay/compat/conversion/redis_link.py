@@ -68,7 +68,7 @@ class RedisLink:
         if self._leased_keys and time.monotonic() - self._renewed_at >= _RENEW_AFTER_SECONDS:
             self._renewed_at = time.monotonic()
             if not all(self._send([("EVAL", _RENEW, 1, key, self._token, _LEASE_MS) for key in self._leased_keys])):
-                raise BrokerUnavailableError("the conversion has lost its turn in Redis; migrate again")
+                raise BrokerUnavailableError("the conversion's lock in Redis has expired or was lost; migrate again")
 
     def send(self, commands: Sequence[Command]) -> list[Any]:
         """Pipeline the commands and return their replies in order. Raise the first error, if any."""
@@ -113,9 +113,10 @@ def open_redis(settings: Settings) -> Iterator[RedisLink]:
     except RedisError as error:
         kind = BrokerError if error_code(error) else BrokerUnavailableError
         raise kind(
-            "the tables of 676a3a6 are converted together with their streams, and Redis at"
-            f" {mask_value(settings.redis_url)} fails ({describe(error)}). Migrate again with the URL of that version's"
-            " Redis (--redis-url, ZZOL_REDIS_URL, or redis_url= in Python), as a user who may run all commands"
+            "tables from the pre-release version 676a3a6 must be converted together with their streams, but Redis at"
+            f" {mask_value(settings.redis_url)} failed ({describe(error)}). Migrate again with the URL of that"
+            " version's Redis (--redis-url, ZZOL_REDIS_URL, or redis_url= in Python), as a user who may run all"
+            " commands"
         ) from error
     finally:
         servers.close()

@@ -40,7 +40,9 @@ def convert(
 
     With ``empty_redis``, a Redis without pre-release data is accepted. If ``progress`` is None, the steps are logged.
     """
-    tell = progress or (lambda step: _log.warning("converting the data of 676a3a6", extra={"step": step}))
+    tell = progress or (
+        lambda step: _log.warning("converting data from the pre-release version 676a3a6", extra={"step": step})
+    )
     tables = TableConversion(connection, settings)
     tables.refuse_two_outboxes()
     with tables.patient():
@@ -48,7 +50,7 @@ def convert(
             with open_redis(settings) as redis:
                 _Conversion(tables, redis, settings, tell).run(empty_redis)
         tables.drop_old()
-    tell("the data of 676a3a6 is converted")
+    tell("finished converting the pre-release data")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,7 +61,7 @@ class _Conversion:
     tell: Callable[[str], None]
 
     def run(self, empty_redis: bool) -> None:
-        self.tell("the tables are those of 676a3a6; converting them, and the streams in Redis")
+        self.tell("the tables are from the pre-release version 676a3a6; converting them and the streams in Redis")
         self._wait_for_old_processes()
         prefixes = self._prefixes()
         with self._lease(prefixes):
@@ -81,7 +83,8 @@ class _Conversion:
             found = survey(self.redis, prefixes)
         if late := sorted(name.stream for name, each in found.items() if each.needs_work):
             raise SchemaError(
-                f"a process of 676a3a6 still uses the stream {', '.join(late)}; stop it, and migrate again"
+                f"a process running the pre-release version 676a3a6 still uses the stream {', '.join(late)};"
+                " stop it, and migrate again"
             )
         self._describe_streams(shards, found)
         self._tell_types(shards, found)
@@ -89,7 +92,7 @@ class _Conversion:
 
     def _lease(self, prefixes: Collection[str]) -> AbstractContextManager[None]:
         """Take the conversion lease. Avoid slow SQL while holding it, because only Redis commands renew it."""
-        waiting = "waiting for another conversion of these streams; one that was killed ends within 30 s"
+        waiting = "waiting for another conversion of these streams; if it was killed, its lock expires within 30 s"
         return self.redis.lease(prefixes, lambda: self.tell(waiting))
 
     def _wait_for_old_processes(self) -> None:
@@ -106,14 +109,15 @@ class _Conversion:
             raise _still_running(row.name for row in recent)
         if recent:
             self.tell(
-                f"waiting up to {silence:g} s to see whether these have stopped: {_names(r.name for r in recent)}"
+                f"waiting up to {silence:g} s to see whether these processes have stopped:"
+                f" {_names(r.name for r in recent)}"
             )
         while recent and time.monotonic() < end:
             time.sleep(min(0.25, silence / 10))
             recent = [row for row in self.tables.heartbeats() if row.age < silence]
             if running := [row.name for row in recent if (row.instance_id, row.beat_at) not in known]:
                 raise _still_running(running)
-        self.tell("no process of 676a3a6 has a heartbeat")
+        self.tell("no pre-release process is sending heartbeats")
 
     def _prefixes(self) -> set[str]:
         """Return the key prefixes used in the old rows, falling back to the configured prefix.
@@ -122,7 +126,10 @@ class _Conversion:
         """
         prefixes = {shard.name.prefix for shard in self.tables.shards()} or {self.settings.key_prefix}
         if self.settings.key_prefix not in prefixes:
-            self.tell(f"the rows have the key prefix {_names(prefixes)}; keys with {self.settings.key_prefix} stay")
+            self.tell(
+                f"the old rows use the key prefix {_names(prefixes)}, so Redis keys with the configured prefix"
+                f" {self.settings.key_prefix} are not converted"
+            )
         return prefixes
 
     def _check_redis(self, found: Mapping[Name, Found], prefixes: Collection[str], empty_redis: bool) -> None:
@@ -131,13 +138,14 @@ class _Conversion:
         if old & named if named else old:
             return
         nothing = (
-            f"Redis at {mask_value(self.settings.redis_url)} has no stream of these tables under {_names(prefixes)}"
+            f"Redis at {mask_value(self.settings.redis_url)} has none of these tables' streams"
+            f" under the key prefix {_names(prefixes)}"
         )
         if not empty_redis and self.tables.were_used():
             raise SchemaError(
-                f"the tables of 676a3a6 are converted together with their streams, but {nothing}. Migrate again with"
-                " the redis_url and the key_prefix of that version. If its Redis has lost all data, run"
-                " 'zzol-relay migrate --empty-redis'"
+                "tables from the pre-release version 676a3a6 must be converted together with their streams, but"
+                f" {nothing}. Migrate again with that version's redis_url and key_prefix. If its Redis has lost all"
+                " data, run 'zzol-relay migrate --empty-redis'"
             )
         self.tell(nothing)
 
@@ -191,8 +199,8 @@ class _Conversion:
             types = found.get(name, Found()).types | {kind for stream, kind in recorded if stream == name.stream}
             if types and name.stream not in types:
                 self.tell(
-                    f"stream {name.stream} has the aggregate types {_names(types)}. If a hub serves it, name the type"
-                    f" of its rooms there, such as {OLD_ROOMS}={name.stream}={min(types)}"
+                    f"stream {name.stream} has the aggregate types {_names(types)}. If a hub serves it, set its rooms'"
+                    f" type in the hub's environment, such as {OLD_ROOMS}={name.stream}={min(types)}"
                     " (see zzol_relay/compat/UPGRADING.md)"
                 )
 
@@ -210,8 +218,8 @@ class _Conversion:
 
 def _still_running(processes: Iterable[str]) -> SchemaError:
     return SchemaError(
-        f"the tables of 676a3a6 cannot be converted while its processes run, and these have a recent heartbeat:"
-        f" {_names(processes)}. Stop all of them, and migrate again"
+        "the tables cannot be converted while the pre-release version 676a3a6 is running. These processes have a"
+        f" recent heartbeat: {_names(processes)}. Stop all of them, and migrate again"
     )
 
 

@@ -151,8 +151,8 @@ class TableConversion:
         if "channel" not in columns or not self.has_switched():
             ours = (*self._old.values(), *self._copies.values(), self._notes)
             raise SchemaError(
-                f"the database has {name}, and also the tables of a conversion that has not ended. If you have restored"
-                f" a backup of {EARLY} since, drop these, and migrate again:"
+                f"the database has {name}, but also tables from an unfinished conversion. If you have since restored"
+                f" a backup of the pre-release version {EARLY}, drop these tables and migrate again:"
                 f" {', '.join(table.name for table in ours if self._has(table.name))}"
             )
 

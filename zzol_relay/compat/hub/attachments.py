@@ -74,7 +74,10 @@ class Attachments:
         streams = hub.streams
         stream = streams[0] if len(streams) == 1 else hub._rules.default_stream
         if stream is None:
-            raise ConfigurationError("attach clients name no stream: give a hub of several streams a default_stream")
+            raise ConfigurationError(
+                "clients of the old attach protocol don't name a stream, so a hub with several streams needs a"
+                " default_stream"
+            )
         self.hub, self.stream = hub, stream
         self._private_field = hub._rules.by_stream[stream].per_user
         names = RoomNames(stream)
@@ -278,7 +281,7 @@ class Attachments:
                 self._check_progress(client, now)
             except Exception:
                 # A broken connection must not stop the check of the others.
-                _log.warning("a connection cannot be checked", exc_info=True)
+                _log.warning("could not check whether a client has stalled; closing its connection", exc_info=True)
                 client.close(CloseCode.WRITE_ERROR, "write failed", abort=True)
         self._send_positions(now)
 

@@ -45,8 +45,8 @@ class RoomNames:
             if (channel := self.channel(room)) != entry.channel and has_clients(channel):
                 self._reported.add(kind)
                 _log.error(
-                    "attach clients do not get the events of this aggregate type; if it is the type of your rooms, set"
-                    " the variable and restart (see zzol_relay/compat/UPGRADING.md)",
+                    "clients of the old attach protocol do not get the events of this aggregate type; if your rooms"
+                    " have this type, set the environment variable and restart (see zzol_relay/compat/UPGRADING.md)",
                     extra={"aggregate_type": kind, "variable": f"{OLD_ROOMS}={self._stream}={kind}"},
                 )
 
@@ -65,5 +65,5 @@ def _named_types() -> dict[str, str]:
                 f"{OLD_ROOMS} has {pair!r}; write STREAM=AGGREGATE_TYPE, such as game=room,chat=table"
             ) from None
         if types.setdefault(stream, kind) != kind:
-            raise ConfigurationError(f"{OLD_ROOMS} names two types for the stream {stream}; its rooms can have one")
+            raise ConfigurationError(f"{OLD_ROOMS} names two types for the stream {stream}; name only one")
     return types

@@ -82,7 +82,7 @@ class EntryMover:
         with broker_errors(self._servers):
             lengths = self._send([("XLEN", key + DRAFT) for key in self._targets])
         if lengths != [self._counts[key] for key in self._targets]:
-            raise BrokerUnavailableError("Redis has lost a part of the copy")
+            raise BrokerUnavailableError("Redis has lost some of the entries that were copied to the new shards")
 
     def _read(self, key: str, until: str) -> Iterator[_Found]:
         count = 4
