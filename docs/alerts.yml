@@ -10,53 +10,53 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: No worker runs; nothing is retried or cleaned up.
+          summary: No worker is running, so retries, repairs and cleanup have stopped.
           runbook: docs/operations.md#noworker
       - alert: OutboxStuck
         expr: max(zzol_outbox_oldest_unpublished_age_seconds) > 60
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: Events are late; the oldest unpublished one is over a minute old.
+          summary: The oldest event in the outbox backlog has waited over a minute to be published.
           runbook: docs/operations.md#outboxstuck
       - alert: ScheduledEventsLate
         expr: max(zzol_scheduled_late_seconds) > 60
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: A scheduled event was due over a minute ago, and still waits.
+          summary: A scheduled event is more than a minute overdue.
           runbook: docs/operations.md#scheduledeventslate
       - alert: OutboxNotWatched
         expr: absent(zzol_outbox_backlog{status="PENDING"})
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: No process reports the backlog; MySQL is down, or no process is scraped.
+          summary: No process is reporting the outbox backlog. The database may be down, or Prometheus may not be scraping the relay.
           runbook: docs/operations.md#outboxnotwatched
       - alert: DeadLetters
         expr: max(max_over_time(zzol_outbox_backlog{status="DEAD_LETTER"}[5m])) > 0
         labels: {severity: ticket}
         annotations:
-          summary: Events failed for good and wait for somebody.
+          summary: Dead letters in the outbox are waiting to be replayed or discarded.
           runbook: docs/operations.md#deadletters
       - alert: UndoneEvents
         expr: max(max_over_time(zzol_outbox_undone_events[5m])) > 0
         labels: {severity: page}
         annotations:
-          summary: The database has lost commits whose events were sent.
+          summary: The database lost transactions whose events were already published.
           runbook: docs/operations.md#undoneevents
       - alert: RedisUnavailable
         expr: zzol_circuit_open > 0 or zzol_direct_circuit_open > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: A process finds Redis unavailable.
+          summary: Redis is unavailable to a relay process.
           runbook: docs/operations.md#redisunavailable
       - alert: RedisLostData
         expr: max(max_over_time(zzol_redis_lost_shards[5m])) > 0
         labels: {severity: page}
         annotations:
-          summary: Redis lost recorded events, and the worker could not send them again.
+          summary: Redis lost recorded events that the worker can't resend automatically.
           runbook: docs/operations.md#redislostdata
       - alert: LossCheckBehind
         # Without a worker or without Redis, other alerts fire. A check that fails may have no new events to look up.
@@ -68,20 +68,20 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: No worker looks for lost events; a loss in Redis would not be repaired.
+          summary: The check for Redis data loss is behind or failing, so lost events would not be resent.
           runbook: docs/operations.md#losscheckbehind
       - alert: ShardUnusable
         expr: increase(zzol_redis_shards_unusable_total[10m]) > 0
         labels: {severity: page}
         annotations:
-          summary: One stream key cannot be written while Redis is up.
+          summary: Redis is up, but a shard is rejecting writes.
           runbook: docs/operations.md#shardunusable
       - alert: SubscriptionDeaf
         expr: zzol_subscription_deaf_readers > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: An instance reads nothing; its players see nothing new.
+          summary: A process's subscription is getting no response from Redis, so its clients aren't receiving events.
           runbook: docs/operations.md#subscriptiondeaf
       - alert: SubscriptionMissedEntries
         expr: >-
@@ -90,14 +90,14 @@ groups:
           unless last_over_time(zzol_subscription_missed_total[1h] offset 10m)
         labels: {severity: ticket}
         annotations:
-          summary: Entries were trimmed before an instance had read them.
+          summary: Events were trimmed from Redis before a subscription read them.
           runbook: docs/operations.md#subscriptionmissedentries
       - alert: StreamHeldUp
         expr: max by (consumer, stream_key) (zzol_consumer_oldest_age_seconds) > 300
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: A consumer is minutes behind, and its stream cannot be trimmed.
+          summary: A consumer is more than five minutes behind, which keeps its stream from being trimmed.
           runbook: docs/operations.md#streamheldup
       - alert: ConsumerNotRunning
         expr: >-
@@ -106,20 +106,20 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: No process runs a consumer that ran before.
+          summary: A consumer that ran in the last day is no longer running in any process.
           runbook: docs/operations.md#consumernotrunning
       - alert: ConsumerFails
         expr: max by (consumer) (zzol_consumer_failing_attempts) >= 5
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: A consumer fails on an event again and again.
+          summary: A consumer has failed at least five times in a row on the same event.
           runbook: docs/operations.md#consumerfails
       - alert: ConsumerDeadLetters
         expr: max by (consumer) (max_over_time(zzol_consumer_dead_letters[5m])) > 0
         labels: {severity: ticket}
         annotations:
-          summary: A consumer gave entries up.
+          summary: A consumer has dead letters that are waiting to be replayed or discarded.
           runbook: docs/operations.md#consumerdeadletters
       - alert: ConsumerLostEntries
         expr: >-
@@ -128,27 +128,27 @@ groups:
           unless last_over_time(zzol_consumer_entries_total{outcome="lost"}[1h] offset 10m)
         labels: {severity: page}
         annotations:
-          summary: Entries were gone before their consumer handled them.
+          summary: Events were deleted from Redis before a consumer handled them.
           runbook: docs/operations.md#consumerlostentries
       - alert: StreamTrimmedByTime
         expr: max by (stream_key) (zzol_consumer_trimmed_after_seconds) > 0
         labels: {severity: ticket}
         annotations:
-          summary: A process deletes events without waiting for consumers.
+          summary: A process is trimming a stream by age, even if consumers haven't read the events.
           runbook: docs/operations.md#streamtrimmedbytime
       - alert: PauseForgotten
         expr: max by (kind, name) (zzol_paused) > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: Something has been paused for an hour.
+          summary: A consumer or stream has been paused for over an hour.
           runbook: docs/operations.md#pauseforgotten
       - alert: LoopSilent
         expr: zzol_live == 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: A loop of a process hangs.
+          summary: A background loop in a relay process is hung.
           runbook: docs/operations.md#loopsilent
       - alert: ClaimsExpire
         # A sum, because another worker takes over each time. One crash counts for only ten minutes.
@@ -159,7 +159,7 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: Claims run out again and again; workers die or hang.
+          summary: Claims on outbox rows keep expiring (stale leases), which means that workers are crashing or hanging.
           runbook: docs/operations.md#claimsexpire
       - alert: CommitsWait
         # One slow commit counts for only five minutes.
@@ -169,14 +169,14 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: One commit in a hundred waits over 100 ms for its event.
+          summary: More than 1% of commits wait over 100 ms for their events to be published.
           runbook: docs/operations.md#commitswait
       - alert: ClientsDropped
         expr: sum(rate(zzol_hub_closed_total{reason="slow"}[5m])) > 1
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: WebSocket clients are dropped because they cannot follow.
+          summary: Hubs are disconnecting clients that read too slowly.
           runbook: docs/operations.md#clientsdropped
       - alert: HubOverloaded
         # Clients that reconnect all at once count for only two minutes.
@@ -184,5 +184,5 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: Servers refuse inputs and new connections because they are overloaded.
+          summary: Hubs are overloaded, and are refusing client inputs and new connections.
           runbook: docs/operations.md#huboverloaded
