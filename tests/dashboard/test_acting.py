@@ -75,9 +75,9 @@ def test_a_replay_is_done_only_when_its_events_have_gone_through(producer, worke
         return " ".join(admin.get(place).text.partition("</progress>")[2].partition("</p>")[0].split()[1:])
 
     wait_until(lambda: state() != "Running…")
-    assert state() == "Not finished yet: 1 still waits for its next attempt."
+    assert state() == "Not finished yet: 1 event is still waiting for another attempt."
     make_dead(engine)
-    assert state() == "1 has failed again."
+    assert state() == "1 event failed again."
     producer.dead_letters.replay(DeadLetterFilter())
     assert worker.run_once() == 1
     assert state() == "Done."
@@ -89,8 +89,8 @@ def test_reports_of_lost_data_are_not_called_losses(producer, engine, make_relay
     for shard in range(30):
         other._process.counters(DataLossDetected(f"zzol:{{room:{shard}}}", "restarted"))
     other.beat()
-    wait_until(lambda: "Reports of data lost in Redis</dt><dd>30" in admin.get("/").text)
-    assert "each process reports each shard" in admin.get("/").text
+    wait_until(lambda: "Redis data losses detected</dt><dd>30" in admin.get("/").text)
+    assert "every process counts each affected shard" in admin.get("/").text
 
 
 def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, visit):
@@ -114,8 +114,8 @@ def test_invalid_forms_are_refused(admin):
     for form, said in (
         ({"do": "delete-selected"}, "unknown action"),
         ({"do": "replay-selected", "id": "1; DROP TABLE"}, "invalid"),
-        ({"do": "replay-selected"}, "nothing to do"),
-        ({"do": "replay-matching", "expected": "x"}, "nothing to do"),
+        ({"do": "replay-selected"}, "No events are selected"),
+        ({"do": "replay-matching", "expected": "x"}, "No events are selected"),
         ({"do": "replay-matching", "older_than": "x", "expected": "1"}, "not a duration"),
     ):
         answer = admin.post("/dead-letters/act", form)
@@ -172,7 +172,7 @@ def test_payloads_can_be_hidden(producer, engine, admin, visit):
         visitor.log_in()
         page = visitor.get(f"/events/{event.event_id}").text
         assert "DE02" not in page
-        assert "settings of this dashboard hide it" in page
+        assert "configured to hide this payload" in page
 
 
 @pytest.mark.extended
@@ -212,7 +212,7 @@ def test_a_declined_replay_is_not_advised_again(start_consumer, engine, effects,
     wait_until(relay.consumer_dead_letters.count)
     for path in paths:
         page = visitor.get(path).text
-        assert "by hand" in page
+        assert "make it manually" in page
         assert (advice in page, highlight in page, traceback in page) == (False, False, False)
 
 
@@ -249,6 +249,6 @@ def test_the_page_of_an_event_says_when_it_has_stopped_counting(behind, shown, p
     for module in ("formatting", "sql.find_events"):
         monkeypatch.setattr(f"zzol_relay.operations.{module}.CAP", 3)
     first, *_ = record(producer, engine, "A", 1 + behind)
-    assert f"Events waiting behind it: {shown}." in admin.get(f"/events/{first.event_id}").text
+    assert f"Its channel has {shown} later events waiting for it." in admin.get(f"/events/{first.event_id}").text
     make_dead(engine, "sequence = 1")
-    assert f"<strong>{shown}</strong>" in admin.get(f"/events/{first.event_id}").text
+    assert f"<strong>{shown} later events</strong>" in admin.get(f"/events/{first.event_id}").text

@@ -41,7 +41,7 @@ def test_a_retry_that_the_preview_spared_stays(producer, database, open_page):
     add_retry(database, 2, "KeyError: 'winner'")
     on_call = open_page(producer)
     preview(on_call, "retries?consumer=billing", "discard-matching", "Discard 1 failing event?")
-    expect(on_call.page.get_by_text("This spares 1")).to_be_visible()
+    expect(on_call.page.get_by_text("This keeps 1 event")).to_be_visible()
     add_retry(database, 1, "OSError: new")
     confirm(on_call)
     assert [each.channel for each in producer.retries.list()] == ["orders:o1"]

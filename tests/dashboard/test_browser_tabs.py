@@ -27,7 +27,7 @@ def test_hidden_overviews_leave_connections_free_and_catch_up_when_shown(produce
         tab = first.context.new_page()
         tab.goto(on_call.url, timeout=15_000)
     add_consumer_dead_letter(engine, 1)
-    expect(first.locator("#link")).to_have_text("paused")
+    expect(first.locator("#link")).to_have_text("updates paused")
     first.evaluate(SET_HIDDEN, False)
     expect(first.locator("#link")).to_have_text("live")
     expect(first.locator("#dead-letters-entrance a")).to_have_text("Dead letters 1")

@@ -59,7 +59,7 @@ def test_the_largest_cause_comes_first_and_is_moved_alone(engine, admin, path, a
     assert f"1 {same}" in words(preview)
     assert "KeyError" not in preview.text
     assert "HTTPError at a.py:1" in words(preview)
-    assert ("only its database changes apply once" in preview.text) == (path == LIST)
+    assert ("database changes apply only once" in preview.text) == (path == LIST)
     confirm(admin, path, preview)
     retried = "SELECT id FROM zzol_relay_failure WHERE next_at < last_at + INTERVAL 60 SECOND ORDER BY id"
     assert column(engine, REPLAYED if path == LIST else retried) == ids
@@ -70,7 +70,7 @@ def test_a_preview_says_whose_errors_it_lists(engine, admin, monkeypatch):
     for number, error in enumerate(("<b>", None, "third"), 1):
         add_consumer_dead_letter(engine, number, last_error=error)
     preview = words(admin.post(f"{LIST}/preview", {"do": "discard-matching"}))
-    assert "Discard 3 consumer dead letters? 1 No message 1 <b> These are the errors of the first 2." in preview
+    assert "Discard 3 consumer dead letters? 1 No message 1 <b> These errors cover only the first 2 events." in preview
     assert "letter? 1 third No" in words(admin.post(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
 
 
@@ -101,12 +101,12 @@ def test_the_last_rows_lead_to_all_that_the_causes_leave_out(engine, admin, monk
         consumer = "mail" if number > 3 else "billing"
         add_consumer_dead_letter(engine, number, last_error=f"{name}Error: no", consumer=consumer)
     first = admin.get(LIST)
-    assert "4 with smaller causes" in words(first)
-    second = follow(admin, first, "with smaller causes")
+    assert "4 with less common causes" in words(first)
+    second = follow(admin, first, "with less common causes")
     assert sorted(re.findall(r"(\w)Error in", words(first) + words(second))) == list("ABCDEFGHIJKL")
     monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_GROUPED_ROWS", 9)
     page = words(admin.get(LIST))
-    assert "Estimated from a sample of the whole list" in page
+    assert "These counts are estimated from a sample" in page
     assert "billing (3), mail (9)" in page
 
 
@@ -158,8 +158,8 @@ def test_hidden_payloads_are_neither_shown_nor_searched(producer, engine, option
         reader.log_in(READONLY)
         assert [int(each) for each in re.findall(r"private(\d)", reader.get(LIST).text)] == visible
         page = words(reader.post(LIST, {"payload": "private"}))
-    assert f"Found {len(visible)} in {len(visible)} payload" in page
-    assert f"hidden or not in the database: {3 - len(visible)}." in page
+    assert re.search(rf"Found {len(visible)} match(es)? in {len(visible)} payload", page)
+    assert re.search(rf"Skipped {3 - len(visible)} payloads? that (is|are) hidden or not in the database", page)
 
 
 @pytest.mark.extended
@@ -191,9 +191,9 @@ def test_the_outbox_and_the_retries_are_searched_too(producer, engine, admin):
     make_dead(engine)
     for path in ("/retries", "/dead-letters"):
         page = admin.post(path, {"payload": "1"})
-        assert "Found 3 in 12 payloads" in words(page)
+        assert "Found 3 matches in 12 payloads" in words(page)
         preview = admin.post(f"{path}/preview", fields(page, 'id="letters"') | {"do": "discard-found"})
-        assert ("This spares 1" in preview.text) == (path == "/retries")
+        assert ("This keeps 1 event" in preview.text) == (path == "/retries")
         confirm(admin, path, preview)
     assert (producer.retries.count(), producer.dead_letters.count()) == (10, 9)
 

@@ -65,7 +65,7 @@ def test_a_job_is_not_done_until_each_batch_was_counted(producer, engine, admin,
     execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED'")
     monkeypatch.setattr("zzol_relay.operations.job_results._BATCHES_PER_REFRESH", 2)
     page = admin.get(place).text
-    assert "Still counting: 1 not checked" in page
+    assert "Still counting the results: 1 event not checked" in page
     assert "Done." not in page
     assert "data-poll" in page
     assert "Done." in admin.get(place).text
@@ -153,6 +153,6 @@ def test_a_queued_replay_names_its_stopped_consumers(engine, database, admin):
     execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DONE' WHERE consumer = 'ranking'")
     page = admin.get(place).text
     assert "of 3 queued" in page
-    assert re.findall(r"No process runs the consumer (\w+)", page) == ["billing"]
+    assert re.findall(r"No process is running consumer (\w+)", page) == ["billing"]
     assert ">mail</td>" in page
     assert page.count(">room:ABCD</td>") == 3

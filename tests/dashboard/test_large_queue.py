@@ -45,7 +45,7 @@ def test_a_preview_counts_a_recent_cause(engine, admin, monkeypatch):
     assert "Replay 3,000 consumer dead letters?" in words(preview)
     assert "CauseRuntimeError" in words(preview).replace(" ", "")
     monkeypatch.setattr("zzol_relay.dashboard.failure_lists._SEARCH_SECONDS", 0)
-    assert "No match yet" in admin.post(f"{LIST}/preview", form).text
+    assert "No matches so far" in admin.post(f"{LIST}/preview", form).text
     assert "Replay 3,000" in admin.post(f"{LIST}/preview", form | {"count": "all"}).text
     confirm(admin, LIST, preview)
     assert column(engine, REPLAYED) == list(range(26_001, 29_001))
@@ -55,9 +55,9 @@ def test_the_first_page_of_a_filter_has_its_only_match(engine, admin, monkeypatc
     add_dead_letters(engine, [OLD] * 11_000)
     page = admin.get(f"{LIST}?channel=orders:o7")
     assert listed(page) == [7]
-    assert "Search on" not in page.text
+    assert "Continue searching" not in page.text
     monkeypatch.setattr("zzol_relay.dashboard.failure_lists._SEARCH_SECONDS", 0)
-    assert "Search on" in words(admin.get(f"{LIST}?channel=orders:o7"))
+    assert "Continue searching" in words(admin.get(f"{LIST}?channel=orders:o7"))
 
 
 @ON_ONE_DATABASE
@@ -65,7 +65,7 @@ def test_the_badge_is_capped_and_is_true_right_after_an_action(engine, admin):
     add_dead_letters(engine, [OLD] * 9_990 + [NEW] * 30)
     for path in ("/audit", "/"):
         assert "Dead letters 9,999+" in words(admin.get(path))
-    assert "Of consumers 10,020" in words(admin.get(LIST))
+    assert "From consumers 10,020" in words(admin.get(LIST))
     confirm(admin, LIST, admin.post(f"{LIST}/preview", {"do": "discard-matching", "error": "closed"}))
     for path in ("/", "/audit"):
         assert "Dead letters 9,990 Retries" in words(admin.get(path))
@@ -87,6 +87,7 @@ def test_a_preview_reports_dead_letters_at_the_limit_of_replays(engine, admin, m
     for number, replays in enumerate((32_767, 32_766, 32_767, 0), 1):
         add_consumer_dead_letter(engine, number, replays=replays)
     preview = admin.post(f"{LIST}/preview", form)
-    assert "Replay 2 consumer dead letters? This skips 2 that were replayed 32,767 times" in words(preview)
+    skips = "This skips 2 dead letters that have reached the limit of 32,767 replays"
+    assert f"Replay 2 consumer dead letters? {skips}" in words(preview)
     confirm(admin, LIST, preview)
     assert column(engine, REPLAYED) == [2, 4]

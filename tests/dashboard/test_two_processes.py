@@ -45,7 +45,7 @@ def test_either_dashboard_stops_a_job(producer, engine, admin, other, through, r
             assert request.getfixturevalue(through).post(path, {}).place == place
         waiting = [each.get(place).text for each in (admin, other)]
     for each in (admin, other):
-        assert "Stopped. The first 1,000" in wait_for_state(each, place, "stopped")
+        assert "Stopped after 1,000 events" in wait_for_state(each, place, "stopped")
     assert statuses(engine) == {"DISCARDED": 1000, "DEAD_LETTER": 1}
     assert all("not confirmed" in page and "Stopped" not in page for page in waiting)
     assert column(engine, "SELECT COUNT(*) FROM zzol_relay_audit WHERE action = 'job-stop-request'") == [1]
@@ -57,7 +57,7 @@ def test_a_job_has_a_page_before_its_first_batch_and_a_late_stop_claims_nothing(
         assert (page.status, "Discard 2 dead letters" in page.text) == (200, True)
         other.post(stop_path(page), {})
     for each in (admin, other):
-        assert "came too late" in wait_for_state(each, place, "done")
+        assert "finished before the request took effect" in wait_for_state(each, place, "done")
 
 
 def test_job_records_are_no_entries_of_the_audit_log(producer, engine, admin, other):

@@ -117,5 +117,5 @@ def test_the_dashboard_shows_direct_and_unordered_events(app, engine, visit, red
     assert f"/events/{shown}" in visitor.get(f"/find?q={shown}").text
     redis_server.kill()
     page = visitor.get("/find")
-    assert "Redis does not answer" in page.text
+    assert "Redis is unavailable or refused the search" in page.text
     assert str(unordered.event_id) in page.text

@@ -196,7 +196,7 @@ def test_the_dashboard_says_how_many_a_filter_spares(engine, start_consumer, adm
     the_retry(relay)
     question = admin.post("/retries/preview", {"do": "discard-matching"}).text
     assert "Discard 0 " in question
-    assert "This spares 1 that waits for a release" in question
+    assert "This keeps 1 event that is only waiting for a newer version" in question
 
 
 @pytest.mark.extended

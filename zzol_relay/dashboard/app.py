@@ -82,7 +82,7 @@ def make_dashboard(
         return site.render(request, "error.html", viewer, status=status, error=text)
 
     def crashed(scope: Scope) -> Response:
-        text = "This page has a bug. The log of the dashboard's process has the details."
+        text = "The dashboard hit an unexpected error. See its log for details."
         return site.render(Request(scope), "error.html", None, status=500, error=text)
 
     routes = [
@@ -155,7 +155,7 @@ def _explain(error: Exception) -> tuple[int, str]:
         case HTTPException():
             return error.status_code, error.detail
         case SchemaError():
-            return 503, f"The relay's tables do not fit this release: {error}."
+            return 503, f"The relay's tables are incompatible with this release: {error}."
         case ConfigurationError() | InvalidEventError():
             return 400, f"This input is not valid: {error}."
         case PausedError():
@@ -164,7 +164,11 @@ def _explain(error: Exception) -> tuple[int, str]:
             return 503, f"This page needs Redis. {error}"
         case SQLAlchemyError() if not is_outage(error):
             _log.error("the database refused a query of the dashboard", exc_info=error)
-            return 500, f"The database refused this ({type(error).__name__}). The dashboard's log has the details."
+            return 500, f"The database rejected a query ({type(error).__name__}). See the dashboard's log for details."
         case _:
             _log.warning("the database did not answer the dashboard", extra={"error": type(error).__name__})
-            return 503, "The database does not answer. Bring it back; the relay then continues by itself."
+            # An outage can also be a refused login or a read-only server, so leave the advice to the findings.
+            return 503, (
+                "The database is unavailable or refused the dashboard's login. To see the cause and what to do, open"
+                " the overview or run 'zzol-relay status'."
+            )

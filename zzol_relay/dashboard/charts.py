@@ -34,9 +34,9 @@ class Chart:
 
 def charts(hour: LastHour) -> list[Chart]:
     return [
-        _chart("Waiting for Redis", hour.waiting, "{:,.0f}".format, hour.is_estimate),
+        _chart("Outbox backlog", hour.waiting, "{:,.0f}".format, hour.is_estimate),
         # Scale to at least one second, or a healthy hour's millisecond waits would fill the chart like an outage.
-        _chart("Longest wait", hour.longest_wait, format_duration, hour.is_estimate, scale=1.0),
+        _chart("Longest outbox wait", hour.longest_wait, format_duration, hour.is_estimate, scale=1.0),
         _chart("New dead letters", hour.dead_letters, "{:,.0f}".format, is_estimate=False),
         _chart("Published / s", hour.published, format_rate, hour.is_estimate),
     ]

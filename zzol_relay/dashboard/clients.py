@@ -23,23 +23,23 @@ _PAGE_SIZE = 30
 _MAX_SLOWEST = 10
 _TRANSPORTS = {"websocket": "WebSocket", "http_stream": "HTTP stream", "sse": "SSE", "events": "EventSource"}
 _REASONS = {
-    "left": "The client left, or its network broke",
-    "application": "Your application closed it",
-    "bad_request": "It sent something invalid",
-    "connection_limit": "Its user had too many connections",
-    "expired": "Its token expired",
-    "flood": "It sent far too much",
+    "left": "Client left or lost its network",
+    "application": "Closed by your application",
+    "bad_request": "Invalid request",
+    "connection_limit": "Too many connections for one user",
+    "expired": "Token expired",
+    "flood": "Client sent too many messages",
     "force_disconnect": "Disconnected by an operator or your code",
     "force_reconnect": "Asked to reconnect",
-    "insufficient_state": "Events were lost, so it had to subscribe again",
-    "invalid_token": "Its token was invalid",
-    "no_pong": "It did not answer a ping",
-    "server_error": "The server failed",
-    "shutdown": "The server restarted",
-    "slow": "It did not read fast enough",
-    "stale": "It never logged in",
-    "too_big": "Its message was too large",
-    "write_error": "Writing to it failed",
+    "insufficient_state": "Client missed events and had to resubscribe",
+    "invalid_token": "Invalid token",
+    "no_pong": "No reply to a ping",
+    "server_error": "Server error",
+    "shutdown": "Server shut down or restarted",
+    "slow": "Client read too slowly",
+    "stale": "Client didn't authenticate in time",
+    "too_big": "Message too large",
+    "write_error": "Sending to the client failed",
 }
 
 

@@ -52,7 +52,7 @@ class EventPages:
             if letters:
                 return RedirectResponse(f"{root(request)}/find?q={event_id}", 303)
         if history is None:
-            raise HTTPException(404, "This event was not found. The outbox and the streams delete old events.")
+            raise HTTPException(404, "This event was not found. It may have been deleted after its retention period.")
         record = history.record
         before = await self._site.fetch(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
         shown = self._site.shows_payload(record.event_type or None)

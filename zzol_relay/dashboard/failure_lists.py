@@ -222,7 +222,7 @@ class ListPages:
         id = request.path_params["id"]
         entry = (await self._site.fetch(self.letters.store.find, [id], payloads=True)).get(id)
         if entry is None:
-            raise HTTPException(404, "This entry does not exist. Settled entries are deleted after the retention.")
+            raise HTTPException(404, "This dead letter was not found. The cleanup deletes handled and discarded ones.")
         shown = self._site.shows_payload(entry.event_type)
         fields = {name: value.decode(errors="replace") for name, value in entry.fields.items() if name != "data"}
         data = entry.fields.get("data")
@@ -238,7 +238,7 @@ class ListPages:
         id = request.path_params["id"]
         event = (await self._site.fetch(self.letters.store.find, [id], payloads=True)).get(id)
         if event is None:
-            raise HTTPException(404, "This undone event does not exist. The cleanup deletes discarded ones.")
+            raise HTTPException(404, "This undone event was not found. The cleanup deletes discarded ones.")
         payload = format_payload(event.payload) if self._site.shows_payload(event.event_type) else None
         return self._site.render(request, "undone.html", viewer, event=event, payload=payload)
 
@@ -289,7 +289,7 @@ class ListPages:
         # Limit the action to the previewed count, because the operator hasn't confirmed newer dead letters.
         number = len(choice.ids) if choice.selected else parse_number(form.get("expected")) or 0
         if not number:
-            raise HTTPException(400, "There is nothing to do: nothing is selected.")
+            raise HTTPException(400, "No events are selected.")
         which = choice.ids if choice.selected else choice.query.filter()
         has_cutoff = self._kind == RETRIES or form.get("at")
         if has_cutoff and isinstance(which, DeadLetterFilter):
@@ -363,11 +363,11 @@ class ListPages:
             raise HTTPException(400, "Search for the payload text first, then act on the results.")
         ids = form.all("id") if scope == "selected" else []
         if len(ids) > _MAX_SELECTED_ROWS:
-            raise HTTPException(400, f"You can select up to {_MAX_SELECTED_ROWS}. To act on more, use a filter.")
+            raise HTTPException(400, f"You can select up to {_MAX_SELECTED_ROWS} events. For more, use a filter.")
         try:
             parsed = [self.parse_id(id) for id in ids]
         except ValueError:
-            raise HTTPException(400, "One of the ids is invalid.") from None
+            raise HTTPException(400, "One of the IDs is invalid.") from None
         return _Choice(action, scope == "selected", parsed, query)
 
     async def _choose_found(self, action: str, found: str, query: Query) -> _Choice:
@@ -418,7 +418,7 @@ def _as_inbox(route: Route) -> Route:  # compat
 def _parse_numbers(text: str) -> list[int]:
     numbers = [parse_number(each) for each in text.split()]
     if None in numbers:
-        raise HTTPException(400, "One of the ids is invalid.")
+        raise HTTPException(400, "One of the IDs is invalid.")
     return [number for number in numbers if number is not None]
 
 

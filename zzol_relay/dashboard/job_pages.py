@@ -35,8 +35,8 @@ _IDLE_TIMEOUT_SECONDS = 600.0
 _STALLED_AFTER_SECONDS = 30.0
 """A job in another process is considered stalled if it hasn't committed a batch for this long."""
 _CANNOT_STOP = (
-    "Nothing was stopped. This job belongs to an older release or to the command line, or it does not exist. "
-    "If it still runs, end the process that runs it."
+    "Nothing was stopped. This job was started from the command line or by an older release, or it does not exist. "
+    "If it is still running, stop its process."
 )
 
 
@@ -56,7 +56,7 @@ class JobPages:
         tracker = self._tracker(id, above)
         result = await self._site.fetch(tracker.refresh)
         if job is None and result.is_complete and not result.action:
-            raise HTTPException(404, "The audit has no entry of this job. If it has just begun, reload this page.")
+            raise HTTPException(404, "This job isn't in the audit log. If it has just started, reload this page.")
         prefix, _, action = result.action.rpartition("-")
         kind = job.kind if job else _BY_AUDIT_PREFIX.get(prefix, EVENTS)
         total = result.counts[only] if only else result.selected

@@ -37,7 +37,9 @@ class Login:
         wait = await sessions.login_delay(request)
         if wait is None:
             _log.warning("refused a login to the dashboard: too many attempts", extra={"client": client})
-            refusal = self._render(request, next_path, "Too many login attempts from your network. Try again.", 429)
+            refusal = self._render(
+                request, next_path, "Too many login attempts from your network. Try again soon.", 429
+            )
             refusal.headers["Retry-After"] = "1"
             return refusal
         await asyncio.sleep(wait)

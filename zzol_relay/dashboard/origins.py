@@ -31,8 +31,8 @@ def check_csrf(request: Request, *, scripts: bool) -> None:
     if site is not None or _host(origin or "") not in requested_hosts - {None}:
         raise HTTPException(
             403,
-            f"This form was sent by a page of {origin or 'another site'}, not by this dashboard."
-            " If this is the dashboard's address, let your proxy pass on the header Host.",
+            f"This form was submitted from {origin or 'another site'}, not from this dashboard."
+            " If that is the dashboard's own address, configure your proxy to forward the Host header.",
         )
 
 

@@ -55,7 +55,7 @@ class OverviewPages:
         try:
             first = await anext(watching)
         except TooManyViewers:
-            raise HTTPException(503, "Too many people have the overview open. Close some of its tabs.") from None
+            raise HTTPException(503, "The overview is open in too many browser tabs. Close some of them.") from None
         return StreamingResponse(
             self._events(request, first, watching),
             media_type="text/event-stream",
@@ -87,7 +87,7 @@ class OverviewPages:
         try:
             until = datetime.fromisoformat(form.get("found_at")).replace(tzinfo=UTC)
         except ValueError:
-            raise HTTPException(400, "This form does not say which loss it means. Reload the page.") from None
+            raise HTTPException(400, "The form doesn't identify the loss to dismiss. Reload the page.") from None
         await self._site.fetch(self._site.parts.republish.dismiss, until, actor=f"{viewer.name} (dashboard)")
         return RedirectResponse(f"{root(request)}/loss", 303)
 

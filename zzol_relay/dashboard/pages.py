@@ -25,10 +25,13 @@ from zzol_relay.dashboard.jobs import Jobs
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.menu import DeadLetterCounts, format_badge
 from zzol_relay.dashboard.origins import check_csrf
+from zzol_relay.dashboard.shard_names import shard_name
+from zzol_relay.dashboard.stored_errors import explain_errors
 from zzol_relay.operations.formatting import (
     format_capped_count,
     format_count,
     format_duration,
+    format_quantity,
     format_rate,
     format_relative,
     format_size,
@@ -69,6 +72,9 @@ class Site:
             badge=format_badge,
             capped_count=format_capped_count,
             count=format_count,
+            counted=format_quantity,
+            explain_errors=explain_errors,
+            shard_name=shard_name,
             seconds=format_duration,
             when=_when,
             rate=format_rate,
@@ -123,7 +129,7 @@ class Site:
             if viewer is None:
                 return self._require_login(request)
             if viewer.role != "admin" and not readers:
-                raise HTTPException(403, "You are logged in as read-only, so you cannot change anything.")
+                raise HTTPException(403, "You have read-only access, so you cannot change anything.")
             check_csrf(request, scripts=self.sessions.has_token(request))
             return await action(request, viewer, await read_form(request))
 

@@ -34,5 +34,5 @@ class ScheduledPages:
     async def cancel(self, request: Request, viewer: Viewer, form: Form) -> Response:
         cancel, event_id = self._site.parts.scheduled.cancel_as, parse_event_id(form.get("id"))
         if event_id is None or not await self._site.fetch(cancel, f"{viewer.name} (dashboard)", event_id):
-            raise HTTPException(409, "This event does not wait any more. It was recorded, or cancelled before.")
+            raise HTTPException(409, "This event is no longer scheduled. It has already been recorded or canceled.")
         return RedirectResponse(f"{root(request)}/scheduled", 303)

@@ -95,7 +95,7 @@ def test_a_loss_can_be_dismissed(lossy, engine, own_redis, database_url, visit):
     assert lossy.republish.loss() is not None
     assert admin.post("/loss/dismiss", form).place == "/loss"
     assert lossy.republish.loss() is None
-    assert "No loss is reported" in admin.get("/loss").text
+    assert "No data loss needs your attention" in admin.get("/loss").text
     assert "dismiss-loss" in admin.get("/audit").text
     (entry,) = lossy.dead_letters.audit()
     assert (entry.actor, entry.action, entry.affected) == ("ann (dashboard)", "dismiss-loss", 1)

@@ -71,7 +71,7 @@ function disconnect() {
 function connect() {
   disconnect();
   if (document.hidden) {
-    showConnection("paused", "paused");
+    showConnection("updates paused", "paused");
     return;
   }
   source = new EventSource(live.dataset.live);
@@ -97,7 +97,7 @@ function connect() {
     }
     // EventSource gives up on any status but 200 without exposing it, so fetch the page to detect an ended session.
     source.close();
-    showConnection("connection lost, trying again", "lost");
+    showConnection("connection lost, reconnecting", "lost");
     retry = setTimeout(() => fetchPage().then(connect), 3000);
   };
 }

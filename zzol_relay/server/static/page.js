@@ -14,7 +14,7 @@ function copyButton(name, text) {
   const button = element("button", "copy", "Copy");
   button.ariaLabel = `Copy: ${name}`;
   button.onclick = async () => {
-    button.textContent = await navigator.clipboard.writeText(text).then(() => "Copied", () => "Not allowed");
+    button.textContent = await navigator.clipboard.writeText(text).then(() => "Copied", () => "Copy failed");
     setTimeout(() => (button.textContent = "Copy"), 1500);
   };
   return button;
@@ -32,7 +32,7 @@ function showHelp({ commands, facts }) {
 function showMessage({ number, time, channel, type, sequence, data }) {
   if (number <= newest) return;
   newest = number;
-  const about = `${sequence ? `recorded #${sequence}` : "published"} · ${new Date(time).toLocaleTimeString()}`;
+  const about = `${sequence ? `recorded #${sequence}` : "direct"} · ${new Date(time).toLocaleTimeString()}`;
   $("messages").prepend(element("li", "",
     element("strong", "", channel), element("span", "", type), element("span", "quiet", about), element("code", "", data),
   ));
@@ -85,8 +85,8 @@ $("publish").onsubmit = async (event) => {
     $("problem").textContent = (await response.json()).error?.message ?? "";
   } catch (error) {
     $("problem").textContent = error instanceof SyntaxError
-      ? 'The data is not JSON. Write it like this: {"text": "hello"}'
-      : "The server does not answer. Start it again.";
+      ? 'The data must be valid JSON, such as {"text": "hello"}.'
+      : "The server isn't responding. Check that zzol-relay serve --dev is still running.";
   }
 };
 
