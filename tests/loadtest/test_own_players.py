@@ -382,7 +382,7 @@ async def play(player):
 """
     answer = await play(JOIN + turn, rpc=rpc)
     assert answer.code == 0, answer.err
-    assert "Errors: 40 % (6 in 15 requests)." in answer.err
+    assert "The error rate was 40 % (6 errors in 15 requests)." in answer.err
 
     answer = await play(JOIN + turn, "--threshold errors<1% --threshold p95<300s --html report.html", rpc=rpc)
     assert (answer.code, answer.json["exact"], answer.json["passed"]) == (1, True, False)
@@ -433,7 +433,7 @@ async def play(player):
 """
     answer = await play(JOIN + turn)
     assert answer.code == 0, answer.err
-    assert "Errors: 50 % (3 in 6 requests)." in answer.err
+    assert "The error rate was 50 % (3 errors in 6 requests)." in answer.err
 
 
 async def test_a_room_that_joins_in_the_ramp_up_and_gets_nothing_has_lost_its_events(play):
