@@ -181,7 +181,7 @@ def test_LossCheckBehind(start, prometheus, runbook, engine):
         wait_until_published(engine)
         execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 61 SECOND")
         prometheus.expect("LossCheckBehind", after=6)
-        assert "they wouldn't be resent" in runbook.run()
+        assert "aren't detected or resent" in runbook.run()
     worker.run_once()
     prometheus.expect(after=1)
 

@@ -174,7 +174,7 @@ def check_skipped_versions(sample: Sample) -> Iterator[Finding]:
             f" example, {oldest.type} version {oldest.version}).",
             "Deploy a consumer that supports this version. Wait until the stream's retention and dedup_window have"
             f" passed, then resend the recorded events with 'zzol-relay republish --since {since:%Y-%m-%dT%H:%M:%S}"
-            " --include-trimmed'. Direct events can't be resent. This warning clears a day after the last skipped"
+            " --include-trimmed'. Direct events cannot be resent. This warning clears a day after the last skipped"
             " event, even if you resend the events sooner. See docs/guides/change-an-event.md.",
             link="#streams",
         )  # fmt: skip

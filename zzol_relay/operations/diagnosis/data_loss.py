@@ -26,8 +26,8 @@ def check_lossy_failovers(sample: Sample, settings: Settings) -> Iterator[Findin
         yield Finding(
             "setback", "critical",
             f"The database may have lost commits in a failover or restore: {reason.rstrip('.')}.",
-            "Follow the instructions above. The worker then resumes without a restart, and publishes the waiting"
-            " events.",
+            "Follow the instructions in this message. The worker then resumes without a restart, and publishes the"
+            " waiting events.",
         )  # fmt: skip
     undone = sample.overview.backlog.undone_events if sample.overview is not None else 0
     if undone:
@@ -85,8 +85,8 @@ def check_losses(sample: Sample, settings: Settings) -> Iterator[Finding]:
             )
         yield Finding(
             "unverified", "critical" if is_critical else "warning",
-            f"No worker has verified for {format_duration(backlog.unverified_age)} that published events are still in"
-            " Redis. If Redis lost events now, they wouldn't be resent.",
+            f"The data loss check is {format_duration(backlog.unverified_age)} behind. Until it catches up, events"
+            " that Redis loses aren't detected or resent.",
             advice,
             link="#instances",
         )  # fmt: skip

@@ -27,18 +27,18 @@ def check_retries(sample: Sample) -> Iterator[Finding]:
         events = format_quantity(total, "event has", "events have")
         yield Finding(
             "retries", "warning" if total >= MIN_REPORTED_FAILURES else "notice",
-            f"{at_least}{events} failed in {_failure_sources(retrying)} and will be retried.",
+            f"{at_least}{events} failed and will be retried by {_retried_by(retrying)}.",
             _retries_advice(retrying), link="retries",
         )  # fmt: skip
 
 
-def _failure_sources(names: Collection[str]) -> str:
-    """Describe where events have failed, as in "the outbox and consumer billing". An empty name is the outbox."""
-    sources = ["the outbox"] if "" in names else []
+def _retried_by(names: Collection[str]) -> str:
+    """Name who retries the events, as in "the poller and by consumer billing". An empty name means the outbox."""
+    sources = ["the poller"] if "" in names else []
     consumers = sorted(name for name in names if name)
     if consumers:
         sources.append(format_names(consumers, "consumer"))
-    return " and ".join(sources)
+    return " and by ".join(sources)
 
 
 def _retries_advice(names: Collection[str]) -> str:

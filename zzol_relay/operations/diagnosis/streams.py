@@ -50,9 +50,9 @@ def check_pauses(sample: Sample, settings: Settings) -> Iterator[Finding]:
     for pause in sample.pauses:
         age = max(0.0, sample.at - pause.since.replace(tzinfo=UTC).timestamp())
         refused = "" if pause.kind == "consumer" else "Direct events are refused during the pause. "
-        ending = "When the pause is no longer needed, lift it with the command below."
+        ending = "When the pause is no longer needed, lift it with 'zzol-relay resume'."
         if pause.kind == "reshard":
-            ending = "The pause ends when resharding finishes. If resharding was interrupted, run the command below."
+            ending = "The pause ends when resharding finishes. If it was interrupted, run 'zzol-relay reshard' again."
         yield Finding(
             f"paused:{pause.name or pause.kind}", "warning",
             f"{pause}. The pause began {format_duration(age)} ago.", f"{refused}{ending}",
@@ -94,9 +94,9 @@ def check_layouts(sample: Sample, settings: Settings) -> Iterator[Finding]:
     if mismatched:
         yield Finding(
             "shards-ignored", "critical",
-            f"The wrong shard count is in use in {format_names(mismatched, 'process', 'processes')}.",
-            "Older releases don't follow the deployment's shard count, so they miss events when reading and publish"
-            " events out of order. Upgrade or stop each of these processes.",
+            f"The deployment's shard count is ignored by {format_names(mismatched, 'process', 'processes')}.",
+            "Older releases use their own shard count, so they miss events when reading and publish events out of"
+            " order. Upgrade or stop each of these processes.",
             link="#instances",
         )  # fmt: skip
     kept = sorted(name for name, seconds in sample.keeps.items() if seconds > settings.retention)
