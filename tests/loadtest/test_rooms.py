@@ -81,7 +81,7 @@ async def test_each_flaw_is_found_and_refusals_are_none(relay, tmp_path):
     found = answer.json
     assert [found[name] for name in ("lost", "duplicated", "out_of_order", "invented")] == [2, 2, 2, 2]
     assert (answer.code, found["exact"], found["taps"]["refused"]) == (1, False, 2)
-    assert "Failed: 2 lost, 2 duplicated" in answer.err
+    assert "Failed: 2 deliveries lost, 2 deliveries duplicated" in answer.err
     (report,) = tmp_path.glob("loadtest-*.html")
     page = report.read_text()
     assert page.count("<svg") == 6
@@ -148,7 +148,7 @@ async def test_what_an_overloaded_hub_refuses_is_not_lost(relay, monkeypatch):
     assert (answer.code, answer.json["stranded"], answer.json["recovered"]) == (0, 0, 1), answer.err
     assert answer.json["taps"]["refused"] > 0
     assert "taps because it was overloaded" in answer.err
-    assert "refused 3 connections" in answer.err
+    assert "refused 3 connection attempts" in answer.err
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ async def test_a_first_try_says_what_to_change(make_relay, sqlite_engine, dead_p
             (f"--token-key {KEY} --stream shut", 2, "Let tokens subscribe"),
             (f"--token-key {KEY} --stream read", 2, "may not publish"),
             (f"--token-key {KEY} --size 20000", 2, "Check --size"),
-            (f"--token-key {KEY} --size 155", 2, "unchanged"),
+            (f"--token-key {KEY} --size 155", 2, "must not change it"),
             (f"--token-key {KEY} --patience 2", 2, "did not reach"),
             (f"--token-key {KEY} --target 127.0.0.1:{dead_port}", 3, "Start the server"),
         ]:
