@@ -32,7 +32,7 @@ function showHelp({ commands, facts }) {
 function showMessage({ number, time, channel, type, sequence, data }) {
   if (number <= newest) return;
   newest = number;
-  const about = `${sequence ? `recorded #${sequence}` : "direct"} · ${new Date(time).toLocaleTimeString()}`;
+  const about = `${sequence ? `recorded #${sequence}` : "published"} · ${new Date(time).toLocaleTimeString()}`;
   $("messages").prepend(element("li", "",
     element("strong", "", channel), element("span", "", type), element("span", "quiet", about), element("code", "", data),
   ));
