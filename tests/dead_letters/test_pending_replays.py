@@ -212,7 +212,7 @@ def test_a_discard_spares_replays_requested_while_its_prompt_is_open(engine, mak
     other_operator = make_shop()
 
     def confirm_slowly(question, yes):
-        assert "Discard 1 pending" in question
+        assert "discard 1 pending replay" in question
         assert other_operator.consumer_dead_letters.replay(numbers(engine)[:1]) == 1
 
     monkeypatch.setattr("zzol_relay.cli.pending_replays.confirm", confirm_slowly)
