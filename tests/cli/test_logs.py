@@ -114,5 +114,5 @@ def test_all_that_a_process_says_is_json(monkeypatch):
     monkeypatch.setattr("zzol_relay.cli.settings.print_table", faulty_print)
     answer = run_cli("--log-json", "settings", ZZOL_SOURCE="shop\n")
     lines = [json.loads(line) for line in answer.err.splitlines()]
-    phrases = ["a line end", "in a finaliser", "of a library", "in a thread", "the end"]
+    phrases = ["a line break", "in a finaliser", "of a library", "in a thread", "the end"]
     assert [phrase in str(line) for phrase, line in zip(phrases, lines, strict=True)] == [True] * 5

@@ -106,7 +106,7 @@ def capture_warnings_and_errors() -> Iterator[None]:
 
     def log_error(found: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> None:
         if found.exc_type is not SystemExit:
-            _log.error("uncaught exception in a thread or finalizer", exc_info=found.exc_value)
+            _log.error("a thread or finalizer raised an uncaught exception", exc_info=found.exc_value)
 
     of_threads = threading.excepthook
     of_finalisers = sys.unraisablehook
