@@ -14,8 +14,8 @@ from loadtest.game.player import PlayerLog
 from loadtest.game.player_process import ProcessLog
 from loadtest.game.samples import COMMIT, CREATE, INPUT, MOVE, WAYS, Samples, Summary
 from loadtest.harness.faults import recovered_after
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.faults import Occurrence
-from zzol_relay.loadtest.wording import quantity
 
 __all__ = [
     "ERROR_LEGEND",

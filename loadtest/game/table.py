@@ -13,8 +13,8 @@ from loadtest.game.monitor import Reading
 from loadtest.game.player_process import Counts
 from loadtest.game.result import ERROR_LEGEND, FAULT_COLUMNS, Result, means, peaks
 from loadtest.game.samples import WAY_MEANINGS, WAYS
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.machine import machine_line
-from zzol_relay.loadtest.wording import quantity
 
 __all__ = ["conclusion", "progress_line"]
 

@@ -26,5 +26,6 @@ The remaining modules are:
 - ``private_access``: rules and helpers for using other libraries' private APIs.
 - ``listening``: opens the listening sockets for ``serve`` and the dashboard.
 - ``matched_texts``: parts of messages that the relay's own code looks for.
+- ``plurals``: puts counts into messages.
 - ``pickling``: loads old pickles that lack newer fields.
 """

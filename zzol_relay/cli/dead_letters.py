@@ -14,6 +14,7 @@ import typer
 from zzol_relay.app import Relay
 from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.errors import DeadLetterError
+from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.dead_letter_hints import (
     report_exhausted,
@@ -39,7 +40,6 @@ from zzol_relay.cli.filters import (
 )
 from zzol_relay.cli.output import (
     MAX_GROUPS,
-    plural,
     print_groups,
     print_json,
     print_note,
@@ -247,7 +247,7 @@ def move(
                 row_filter = freeze(row_filter, letters.store.now())
             total = letters.count(row_filter)
             if total:
-                confirm(question.format(plural(total, "dead letter"), f" ({filters})" if filters else ""), yes)
+                confirm(question.format(quantity(total, "dead letter"), f" ({filters})" if filters else ""), yes)
             with progress(done, total) as report_progress:
                 moved = act(row_filter, limit=None if yes else total, progress=report_progress, tag=tag)
             if replay and moved < total:
@@ -256,7 +256,7 @@ def move(
             if consumers:
                 suggest_event_ids(relay, ids)
             if not replay:
-                confirm(question.format(plural(len(ids), "dead letter"), ""), yes)
+                confirm(question.format(quantity(len(ids), "dead letter"), ""), yes)
             exhausted = letters.store.exhausted(ids) if replay else []
             moved = act(ids, tag=tag)
             report_exhausted(exhausted)

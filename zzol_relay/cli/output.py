@@ -43,11 +43,6 @@ def _printable(json: bytes) -> str:
     return _BREAKS_AND_CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", json.decode())
 
 
-def plural(number: int, noun: str) -> str:
-    """Format a count with its noun, as in ``1 event`` or ``2 events``."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
 def print_note(note: str) -> None:
     """Print a line on stderr, so that it does not reach a script that reads the result."""
     print(f"zzol-relay: {note}", file=sys.stderr)

@@ -10,9 +10,10 @@ from typer.core import TyperCommand
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import confirm
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import plural, print_note, progress
+from zzol_relay.cli.output import print_note, progress
 from zzol_relay.dead_letters.api import process_user
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
@@ -40,7 +41,7 @@ def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
     total = len(ids) or store.count(row_filter).number
     if total:
         scope = f" ({filters})" if filters else ""
-        confirm(f"Permanently discard {plural(total, 'pending replay')}{scope}?", yes)
+        confirm(f"Permanently discard {quantity(total, 'pending replay')}{scope}?", yes)
     discarded = 0
     with progress("discarded", total) as report_progress:
         for moved in store.move("discard", ids or row_filter, process_user()):

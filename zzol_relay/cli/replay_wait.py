@@ -13,8 +13,9 @@ import typer
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditStore
+from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import plural, print_note, progress
+from zzol_relay.cli.output import print_note, progress
 from zzol_relay.operations.formatting import parse_duration
 from zzol_relay.operations.job_results import JobResult, JobTracker, new_tag
 from zzol_relay.operations.sql.replay_outcomes import ReplayOutcome
@@ -67,7 +68,7 @@ class ReplayWaiter:
                 " Run 'zzol-relay status' to see whether their consumer or worker is running."
             )
         if missing:
-            print_note(f"the result is unknown for {plural(missing, 'event')}, because the audit entries are gone.")
+            print_note(f"the result is unknown for {quantity(missing, 'event')}, because the audit entries are gone.")
         if failed or waiting or missing:
             raise typer.Exit(Exit.FAILED)
 

@@ -10,9 +10,10 @@ from typing import Annotated, Any
 import typer
 
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import plural, print_json, print_pairs, progress
+from zzol_relay.cli.output import print_json, print_pairs, progress
 from zzol_relay.operations.formatting import format_duration, parse_time
 
 _WHEN = "A UTC time such as 2026-01-31T08:15, or 2h for two hours ago."
@@ -59,7 +60,7 @@ def republish(
             _print(found, "examined", "absent", "trimmed", "unknown")
         if not dry_run:
             if found.absent:
-                confirm(f"Send {plural(found.absent, 'event')} again?", yes)
+                confirm(f"Send {quantity(found.absent, 'event')} again?", yes)
             # Republish even if nothing is missing, because a successful run clears the reported data loss.
             with progress("restored", found.absent) as show:
                 found = relay.republish(
@@ -69,7 +70,7 @@ def republish(
                 _print(found, "restored", "remembered", "failed")
             if found.remembered and include_trimmed:
                 _note(
-                    f"Redis ignored {plural(found.remembered, 'event')} that it had already received within the last"
+                    f"Redis ignored {quantity(found.remembered, 'event')} that it had already received within the last"
                     f" {format_duration(relay.settings.dedup_window)} (dedup_window). Unless an earlier run did the"
                     " resending, run this command again after that time"
                 )
@@ -77,7 +78,7 @@ def republish(
         print_json({"dry_run": dry_run, **dataclasses.asdict(found)})
     if found.failed:
         _note(
-            f"Redis rejected {plural(found.failed, 'event')}, so any reported data loss remains open."
+            f"Redis rejected {quantity(found.failed, 'event')}, so any reported data loss remains open."
             " Fix the errors in the log, and try again"
         )
         raise typer.Exit(Exit.FAILED)
@@ -93,7 +94,7 @@ def dismiss_loss(context: typer.Context, yes: Yes = False) -> None:
         if loss is None:
             print("no loss is reported")
             raise typer.Exit(Exit.FAILED)
-        shards = plural(len(loss.stream_keys), "shard")
+        shards = quantity(len(loss.stream_keys), "shard")
         print(f"Redis lost events in {shards}. The loss was detected {format_duration(loss.age)} ago.")
         confirm("Dismiss this loss?", yes)
         print(f"dismissed, of {relay.republish.dismiss(loss.found_at.replace(tzinfo=UTC))} shard(s)")

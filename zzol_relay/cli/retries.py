@@ -7,10 +7,11 @@ from typing import Annotated
 
 import typer
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError
-from zzol_relay.cli.output import MAX_GROUPS, plural, print_groups, print_json, print_note, print_table
+from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.operations.formatting import format_relative
@@ -107,17 +108,17 @@ def move(
             row_filter = dataclasses.replace(row_filter, only_rows=frozenset(rows))
             total = len(rows)
             if total:
-                confirm(f"Permanently discard {plural(total, 'event')}?", yes)
+                confirm(f"Permanently discard {quantity(total, 'event')}?", yes)
             moved = relay.retries.discard(ids or row_filter, limit=total)
             print(f"discarded {moved}")
             if spared:
                 print_note(
-                    f"skipped {plural(spared, 'event')} waiting for a newer release, or for an outage or a pause to"
+                    f"skipped {quantity(spared, 'event')} waiting for a newer release, or for an outage or a pause to"
                     " end. To discard such events, give their row numbers."
                 )
             if moved < total:
                 print_note(
-                    f"could not discard {total - moved} of {plural(total, 'event')}. An event can't be discarded if it"
+                    f"could not discard {total - moved} of {quantity(total, 'event')}. An event can't be discarded if it"
                     " is no longer being retried, is in the middle of an attempt, or is waiting behind an unpublished"
                     " event."
                 )

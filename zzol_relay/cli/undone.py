@@ -7,10 +7,11 @@ from typing import Annotated, Any
 import orjson
 import typer
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import After, All, Count, Limit, OfChannel, OfType, Payload
-from zzol_relay.cli.output import plural, print_json, print_json_line, print_pairs, print_table, progress, undone_fields
+from zzol_relay.cli.output import print_json, print_json_line, print_pairs, print_table, progress, undone_fields
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.operations.formatting import format_time, parse_duration, parse_number
 from zzol_relay.operations.sql.undone import UndoneEvent
@@ -144,7 +145,7 @@ def discard(
         row_filter = freeze(row_filter, undone.store.now())
         total = len(ids) or undone.count(row_filter)
         if total:
-            events = plural(total, "undone event")
+            events = quantity(total, "undone event")
             confirm(f"Discard {events}? An undone event may be the only trace of its transaction.", yes)
         with progress("discarded", total) as report_progress:
             moved = undone.discard(ids or row_filter, limit=total, progress=report_progress)

@@ -13,12 +13,13 @@ import statistics
 from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.machine import describe_machine
 from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded, warnings_about
 from zzol_relay.loadtest.turns import TurnCounts
-from zzol_relay.loadtest.wording import deliveries, quantity
+from zzol_relay.loadtest.wording import deliveries
 from zzol_relay.version import __version__
 
 if TYPE_CHECKING:

@@ -12,10 +12,10 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.machine import machine_line
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Watcher
-from zzol_relay.loadtest.wording import quantity
 
 
 class ProgressDisplay(Watcher):

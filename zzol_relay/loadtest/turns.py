@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, Self
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.wording import quantity
 
 Outcome = Literal["ok", "errors", "refused", "not_begun"]
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-
-def quantity(count: int, singular: str, plural: str = "") -> str:
-    """Return the count with its noun, such as "1 room" or "1,200 rooms". ``plural`` defaults to adding an "s"."""
-    return f"{count:,} {singular if count == 1 else plural or f'{singular}s'}"
+from zzol_relay.base.plurals import quantity
 
 
 def deliveries(count: int) -> str:

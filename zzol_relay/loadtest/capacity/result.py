@@ -5,11 +5,11 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.capacity.search import Trial, bounds_of, next_rooms
 from zzol_relay.loadtest.capacity.step import Step
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.thresholds import rounded, warnings_about
-from zzol_relay.loadtest.wording import quantity
 
 
 @dataclasses.dataclass(slots=True)

@@ -15,6 +15,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.capacity.cpu import CpuSample, CpuUse, cpu_between, sample_cpu
 from zzol_relay.loadtest.capacity.result import Capacity, size_of
 from zzol_relay.loadtest.capacity.search import MAX_STEPS
@@ -25,7 +26,6 @@ from zzol_relay.loadtest.plan import LoadPlan, new_run_id
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Watcher
 from zzol_relay.loadtest.thresholds import parse_threshold, warnings_about
-from zzol_relay.loadtest.wording import quantity
 
 RunLoad = Callable[[LoadPlan, Watcher], Result]
 

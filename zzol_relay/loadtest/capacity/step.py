@@ -8,11 +8,11 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.capacity.cpu import CpuUse
 from zzol_relay.loadtest.result import BUSY, SHORTFALL, Result
 from zzol_relay.loadtest.thresholds import Threshold
 from zzol_relay.loadtest.turns import TurnCounts
-from zzol_relay.loadtest.wording import quantity
 
 _NEVER_ALLOWED = ("duplicated", "out_of_order", "invented")
 _BACKLOGS = ("stuck", "overdue", "unhandled", "still_arriving")

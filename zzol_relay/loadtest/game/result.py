@@ -11,13 +11,13 @@ import math
 from collections import Counter
 from typing import Any, ClassVar
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, SILENCE
 from zzol_relay.loadtest.game.player import ACTIVE_TURN, BUILT_IN_STEPS, STEP
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Latencies
 from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, Result, Row
 from zzol_relay.loadtest.thresholds import Samples
-from zzol_relay.loadtest.wording import quantity
 
 _MAX_PLOTTED_STEPS = 3
 """A chart has six colors, and each step needs two (p50 and p99)."""

@@ -14,6 +14,7 @@ from sqlalchemy import URL, inspect, make_url
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.url import backend_of
+from zzol_relay.base.plurals import quantity
 from zzol_relay.embedded import RedisServer, StartedDatabase
 from zzol_relay.embedded.process import HOST, free_port
 from zzol_relay.loadtest.deployment import Deployment
@@ -28,7 +29,6 @@ from zzol_relay.loadtest.game.private.variables import BACKEND_PORT, USE_THE_VAR
 from zzol_relay.loadtest.plan import LoadPlan, OwnGame
 from zzol_relay.loadtest.sql.logins import add_user
 from zzol_relay.loadtest.temporary import temporary_database
-from zzol_relay.loadtest.wording import quantity
 from zzol_relay.migrations import migrate
 
 _TIMEOUT_FACTOR = 3

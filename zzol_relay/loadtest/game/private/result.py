@@ -10,6 +10,7 @@ import math
 from collections import Counter
 from typing import Any, ClassVar
 
+from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.game.check import Checked
 from zzol_relay.loadtest.game.player import STEP
 from zzol_relay.loadtest.game.private.backlog import Leftovers
@@ -17,7 +18,6 @@ from zzol_relay.loadtest.game.result import GameResult, mostly_broken
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.result import INPUT_OUTCOMES, RECOVERY_SECONDS, Disturbance, counted
-from zzol_relay.loadtest.wording import quantity
 
 _MIN_BROKEN_TURNS = 3
 """Fewer broken turns than this may be noise: a finished game can have one late timeout among its refusals."""
