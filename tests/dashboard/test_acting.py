@@ -50,7 +50,7 @@ def test_no_more_move_than_the_preview_counted(producer, engine, admin):
     record(producer, engine, "B", 5)
     make_dead(engine)
     begun = Visitor(admin.port).post("/dead-letters/act", {**form, "expected": "5"}, Authorization=f"Bearer {TOKEN}")
-    wait_until(lambda: "5 still wait" in admin.get(begun.place).text)
+    wait_until(lambda: "5 events are still waiting" in admin.get(begun.place).text)
     assert producer.dead_letters.count() == 5
     assert producer.dead_letters.audit()[0].actor == "token (dashboard)"
 

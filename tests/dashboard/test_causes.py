@@ -71,7 +71,7 @@ def test_a_preview_says_whose_errors_it_lists(engine, admin, monkeypatch):
         add_consumer_dead_letter(engine, number, last_error=error)
     preview = words(admin.post(f"{LIST}/preview", {"do": "discard-matching"}))
     assert "Discard 3 consumer dead letters? 1 No message 1 <b> These errors cover only the first 2 events." in preview
-    assert "letter? 1 third No" in words(admin.post(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
+    assert "letter? 1 third Each" in words(admin.post(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
 
 
 def test_an_invalid_cause_is_refused(admin):
