@@ -179,7 +179,7 @@ async def test_the_load_test_says_what_it_could_not_judge(play):
 
 async def test_without_the_database_a_loss_for_all_is_not_judged(play):
     answer = await play(JOIN + FIVE_TURNS, database=False, tamper=spoil("lost", "answered", "012"))
-    assert "No player received 1 sequence number. Set ZZOL_DATABASE_URL" in answer.json["not_judged"][0]
+    assert "Every player is missing 1 sequence number. Set ZZOL_DATABASE_URL" in answer.json["not_judged"][0]
 
 
 async def test_players_take_turns_and_change_rooms(play):

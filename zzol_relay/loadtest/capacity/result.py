@@ -73,7 +73,8 @@ class Capacity:
         sentences = []
         if step := self.failed_step or self.best:
             at_size = f" at {quantity(step.players, 'player')}"
-            is_in_outcome = step.result.missed_error_threshold and not (self.failure or step.generator_limit)
+            has_other_reason = self.failure or step.generator_limit or step.result.join_failure
+            is_in_outcome = step.result.missed_error_threshold and not has_other_reason
             percent = step.result.samples.error_percent
             if percent and not is_in_outcome:
                 sentences.append(f"The error rate{at_size} was {rounded(percent)} %.")

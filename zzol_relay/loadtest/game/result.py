@@ -204,7 +204,7 @@ class GameResult(Result):
         lines = []
         if self.outbox_unknown:
             numbers = quantity(verdict["skipped"], "sequence number")
-            skipped = f" No player received {numbers}." if verdict["skipped"] else ""
+            skipped = f" Every player is missing {numbers}." if verdict["skipped"] else ""
             lines.append(
                 f"Whether all players in a room missed the same recorded event.{skipped} {self.outbox_unknown}"
             )
