@@ -118,9 +118,9 @@ def move(
                 )
             if moved < total:
                 print_note(
-                    f"could not discard {total - moved} of {quantity(total, 'event')}. An event can't be discarded if it"
-                    " is no longer being retried, is in the middle of an attempt, or is waiting behind an unpublished"
-                    " event."
+                    f"could not discard {total - moved} of {quantity(total, 'event')}. An event can't be discarded if"
+                    " it is no longer being retried, is in the middle of an attempt, or is waiting behind an"
+                    " unpublished event."
                 )
     if not moved:
         raise typer.Exit(Exit.FAILED)
