@@ -133,7 +133,7 @@ def test_StreamTrimmedByTime(start, stop, prometheus, runbook, engine, redis_cli
 
     wait_until(is_noticed)
     prometheus.expect("StreamTrimmedByTime", after=1)
-    assert f"streams with consumers are trimmed by age alone: {KEY}" in runbook.run()
+    assert f"these shards have consumers, but are trimmed by age alone: {KEY}" in runbook.run()
     record(start("corrected", CONSUMED), engine)
     wait_until(lambda: prometheus.highest("consumer_trimmed_after") == 0)
     prometheus.expect(after=1)

@@ -189,7 +189,7 @@ def test_a_stream_that_is_trimmed_by_time_causes_a_warning(
         with process_of(relay).deployment.settings_sync._lock, redis.Redis.from_url(redis_server.url) as client:
             client.hset(f"{KEY}:shard", "retention_ms", 60_000)
             wait_until(lambda: "without groups=True" in caplog.text)
-            assert told() == f"warn: streams with consumers are trimmed by age alone: {KEY}"
+            assert told() == f"warn: these shards have consumers, but are trimmed by age alone: {KEY}"
 
 
 DAY = 86400.0

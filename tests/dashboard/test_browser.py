@@ -174,7 +174,8 @@ def test_a_failing_consumer_is_paused_fixed_and_retried(engine, start_consumer, 
     on_call: OnCall = open_page(relay)
     on_call.log_in()
     page = on_call.page
-    expect(page.locator("[data-finding=retries]")).to_contain_text("tried again: 3 (billing)")
+    retries = page.locator("[data-finding=retries]")
+    expect(retries).to_contain_text("3 events have failed and will be retried by consumer billing")
     expect(page.locator("#counts")).to_contain_text("Failed handler attempts3")
     on_call.open_from_more("Pauses")
     page.get_by_label("What").select_option(label="Consumer billing")

@@ -209,8 +209,9 @@ def _earlier_releases(running: Sequence[_Process], effective_settings: Effective
             "settings-ignored",
             f"The deployment's {format_names(keys, 'value for', 'values for')} can't take effect in"
             f" {format_names(names, 'process', 'processes')}.",
-            "Releases up to 1.2 use only their own settings, so they may delete or skip events that other processes"
-            " keep. Upgrade each of these processes. Until then, configure them with the same values.",
+            "Releases up to 1.2 use only their own settings, so they may delete events that other processes keep, or"
+            " publish events that a dead letter should block. Upgrade each of these processes. Until then, configure"
+            " them with the same values.",
         )
 
 

@@ -382,10 +382,9 @@ def _trimming(facts: RedisFacts) -> Check:
         return not_checked(["trimming"], "the list of streams with consumers couldn't be read")[0]
     if facts.by_time:
         fix = (
-            "declare these streams with groups=True in your application, and upgrade processes that run release 1.2 or"
+            "declare their streams with groups=True in your application, and upgrade processes that run release 1.2 or"
             " earlier; otherwise, consumers may miss events"
         )
-        return Check(
-            "trimming", "warn", f"streams with consumers are trimmed by age alone: {', '.join(facts.by_time)}", fix
-        )
+        found = f"these shards have consumers, but are trimmed by age alone: {', '.join(facts.by_time)}"
+        return Check("trimming", "warn", found, fix)
     return Check("trimming", "ok", "Redis keeps events until consumers have handled them")

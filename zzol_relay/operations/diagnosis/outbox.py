@@ -33,7 +33,7 @@ def check_outbox(sample: Sample, settings: Settings) -> Iterator[Finding]:
         events = format_quantity(sample.now.backlog, "event is", "events are") if sample.now.backlog else "Events are"
         yield Finding(
             "late", "critical" if age > LATE_CRITICAL_SECONDS else "warning",
-            f"{events} waiting to be published. The longest wait so far is {format_duration(age)}.",
+            f"{events.capitalize()} waiting to be published. The longest wait so far is {format_duration(age)}.",
             advice, link="retries",
         )  # fmt: skip
     late = overview.backlog.scheduled_late
