@@ -56,7 +56,7 @@ groups:
         expr: max(max_over_time(zzol_redis_lost_shards[5m])) > 0
         labels: {severity: page}
         annotations:
-          summary: Redis lost recorded events that the worker can't resend automatically.
+          summary: Redis lost recorded events that the worker isn't resending automatically.
           runbook: docs/operations.md#redislostdata
       - alert: LossCheckBehind
         # Without a worker or without Redis, other alerts fire. A check that fails may have no new events to look up.

@@ -31,7 +31,7 @@ _REASONS = {
     "flood": "Client sent too many messages",
     "force_disconnect": "Disconnected by an operator or your code",
     "force_reconnect": "Asked to reconnect",
-    "insufficient_state": "Client missed events and had to resubscribe",
+    "insufficient_state": "Server-side subscription had to be renewed",
     "invalid_token": "Invalid token",
     "no_pong": "No reply to a ping",
     "server_error": "Server error",

@@ -20,12 +20,12 @@ class Explanation(NamedTuple):
 _EXPLANATIONS = (
     Explanation(
         WAITS_FOR_RELEASE,
-        "The consumer doesn't know this event's type or version. The event waits, without using up attempts, until you"
-        " deploy a version of your application that handles it.",
+        "The consumer didn't know this event's type or version. Such an event waits, without using up attempts, until"
+        " you deploy a version of your application that handles it.",
     ),
     Explanation(
         BACKEND_OUTAGE.strip(" ()"),
-        "The backend isn't accepting requests. The relay keeps retrying without using up attempts.",
+        "The backend wasn't accepting requests. During such an outage, the relay retries without using up attempts.",
     ),
     Explanation(
         Wait.ASKED.prefix("").strip(),
@@ -43,8 +43,8 @@ _EXPLANATIONS = (
     ),
     Explanation(
         "does its handler end the process?",
-        "Every attempt ended without a result, which usually means that the process crashed or was killed while"
-        " handling this event.",
+        "One or more attempts ended without a result, which usually means that the process crashed or was killed"
+        " while handling this event.",
     ),
     Explanation(
         "then max_attempts was lowered",
