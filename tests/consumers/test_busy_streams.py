@@ -12,7 +12,8 @@ from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.monitoring.ignored_entries import IgnoredEntries
 from zzol_relay.consumers.redis.group import Received
 
-PHRASE = "ignores most of the events in a busy stream"
+WARNING = "ignores most entries of a busy stream"
+ADVICE = "ignores most of the events in a busy stream"
 
 
 def count(ignored, *, frames, gap_ms, types=frozenset({"paid"})):
@@ -28,7 +29,7 @@ def count(ignored, *, frames, gap_ms, types=frozenset({"paid"})):
 def test_the_stream_must_be_both_busy_and_mostly_ignored(frames, gap_ms, is_reported, caplog):
     ignored = IgnoredEntries()
     count(ignored, frames=frames, gap_ms=gap_ms)
-    assert ignored.is_mostly_ignored(KEY) == (PHRASE in caplog.text) == is_reported
+    assert ignored.is_mostly_ignored(KEY) == (WARNING in caplog.text) == is_reported
 
 
 def test_the_report_ends_when_the_frames_have_moved():
@@ -56,6 +57,6 @@ def test_frames_behind_a_failing_event_are_named_once(relay_tables, start_consum
 
     relay = start_consumer(fail, declare={"types": [fields["type"]], "max_attempts": 10_000}, heartbeat_interval=0.5)
 
-    wait_until(lambda: any(each.name == "lag:billing" and PHRASE in each.advice for each in relay.diagnose()))
+    wait_until(lambda: any(each.name == "lag:billing" and ADVICE in each.advice for each in relay.diagnose()))
     wait_until(lambda: group_info(redis_client)["last-delivered-id"] == last)
-    assert caplog.text.count(PHRASE) == 1
+    assert caplog.text.count(WARNING) == 1
