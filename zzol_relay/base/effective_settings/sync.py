@@ -260,7 +260,8 @@ class SettingsSync(Part):
                     extra={
                         "stream": stream,
                         "seconds": seconds,
-                        "fix": "to keep the longer period, start a process that sets it",
+                        "fix": "to keep the longer period, set it as the stream's retention and start a process with"
+                        " that setting within ten minutes; otherwise the shorter period applies",
                     },
                 )
 

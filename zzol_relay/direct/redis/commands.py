@@ -229,12 +229,13 @@ class DirectCommands:
             return
         self._warned_streams.add(stream.name)
         _log.warning(
-            "Redis keeps a longer retention than this process sets, because the process has not read the relay's"
-            " tables and cannot know what other programs need",
+            "this process's retention setting is not applied: Redis keeps a longer retention, which other processes may"
+            " need. To find out, this process would have to read their settings from the database",
             extra={
                 "stream": stream.name,
                 "retention": stream.retention,
-                "fix": "start the relay with its tables. Or, if no program needs the longer retention, run"
+                "fix": "start this relay with a database that has the relay's tables. Or, if no process needs the"
+                " longer retention, run"
                 f" 'HDEL {ShardKeys(prepared.key).shard} retention_ms' in Redis, and the same for each other shard",
             },
         )
