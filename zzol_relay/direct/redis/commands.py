@@ -234,7 +234,7 @@ class DirectCommands:
             extra={
                 "stream": stream.name,
                 "retention": stream.retention,
-                "fix": "start this relay with a database that has the relay's tables. Or, if no process needs the"
+                "fix": "start this relay with a database that has been migrated. Or, if no process needs the"
                 " longer retention, run"
                 f" 'HDEL {ShardKeys(prepared.key).shard} retention_ms' in Redis, and the same for each other shard",
             },
