@@ -4,19 +4,28 @@ on:
   push:
     branches: [main]
   pull_request:
+  # These two also run the release jobs.
+  schedule:
+    - cron: "17 3 * * 1"
   workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   test:
+    name: .ci/run ${{ matrix.jobs }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # Without an argument, .ci/run runs the regular jobs.
+        jobs: ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["", "release"]' || '[""]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: ${{ matrix.jobs == 'release' && 180 || 60 }}
     # .ci/run installs its servers from Debian 12, as root.
     container:
       image: python:3.11-bookworm
@@ -35,4 +44,4 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.jobs }}
