@@ -39,7 +39,7 @@ class Excuse(Enum):
         "the worker can't always tell whether the cleanup has deleted the lost events",
     )
     FORGOTTEN = ("concepts/rare-limits.md", "is added a second time if that Redis no longer recognizes it")
-    MARKING_LOST = ("running/failovers.md", "and the worker resends it before detecting the restore")
+    MARKING_LOST = ("concepts/rare-limits.md", "and the worker resends it before detecting the restore")
     TRIMMED_UNREAD = ("api/relay.md", "if entries were trimmed before they were read")
     GONE_BEFORE_SCAN = ("running/failovers.md", "Redis trimmed or lost it before that comparison")
     SENT_LATE = ("concepts/rare-limits.md", "A frozen process sends the event over a minute after the failover")
@@ -49,10 +49,10 @@ class Excuse(Enum):
         "concepts/rare-limits.md",
         "a cleanup runs before the worker checks, and the event is older than",
     )
-    RECORDED_AGAIN = ("running/failovers.md", "Any undone event that is recorded again with the same ID")
-    TRIMMED_AND_SENT_AGAIN = ("running/failovers.md", "(deleted because of its age) can reappear after newer events")
+    RECORDED_AGAIN = ("concepts/rare-limits.md", "An undone event that is recorded again with the same ID")
+    TRIMMED_AND_SENT_AGAIN = ("concepts/rare-limits.md", "other readers see it reappear after newer events")
     GIVEN_UP = ("concepts/rare-limits.md", "If 3 was already past its retention period, newer events don't wait for it")
-    SLIPPED_IN = ("running/failovers.md", "Rarely, a new 6 follows the old 5")
+    SLIPPED_IN = ("concepts/rare-limits.md", "If the third, the new 6, reaches Redis first")
     REPLACED_AGAIN = ("concepts/rare-limits.md", "the worker repairs the order once more")
     LEASE_LOST = ("guides/webhooks.md", "loses its lease in Redis")
 
