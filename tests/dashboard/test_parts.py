@@ -62,7 +62,7 @@ def test_forms_of_other_sites_are_refused(headers, allowed):
     raw = [(name.encode(), value.encode()) for name, value in headers.items()]
     request = Request({"type": "http", "headers": raw})
     for scripts in (False, True):
-        with nullcontext() if allowed else pytest.raises(HTTPException, match="page of"):
+        with nullcontext() if allowed else pytest.raises(HTTPException, match="not from this dashboard"):
             check_csrf(request, scripts=scripts)
 
 

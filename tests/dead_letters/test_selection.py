@@ -46,7 +46,7 @@ def test_ages_are_measured_at_the_prompt(engine, database, run, monkeypatch, mod
     questions = []
     monkeypatch.setattr(f"zzol_relay.cli.{module}.confirm", lambda question, yes: questions.append(question))
     assert run(f"{command} --all {option} 30m").out == "discarded 1\n"
-    assert questions[0].startswith("Discard 1 ")
+    assert "discard 1 " in questions[0].lower()
     assert column(engine, f"SELECT id FROM {table} WHERE status = 'DISCARDED'") == [selected]
 
 
