@@ -86,18 +86,18 @@ class Excuse(enum.Enum):
     )
     SLIPPED_IN = (
         "slipped in",
-        "running/failovers.md",
-        "a new 6 follows the old 5 in the stream before the new 4 and 5 are sent",
+        "concepts/rare-limits.md",
+        "If the third, the new 6, reaches Redis first, Redis accepts it",
     )
     RECORDED_AGAIN = (
         "recorded again",
-        "running/failovers.md",
-        "A subscription receives the event again, but a projection applies it only once",
+        "concepts/rare-limits.md",
+        "A subscription receives the event again, unless its channel has no key. A projection applies it only once",
     )
     SENT_AGAIN = (
         "trimmed and sent again",
-        "running/failovers.md",
-        "(deleted because of its age) can reappear after newer events",
+        "concepts/rare-limits.md",
+        "other readers see it reappear after newer events",
     )
     FORGOTTEN_SENDING = (
         "sending forgotten",

@@ -84,7 +84,7 @@ class Order:
     def _excuse(self, ahead: str, ahead_entry_id: str, late: str, late_entry_id: str) -> Excuse | None:
         """Return the excuse for ``ahead`` overtaking ``late``, or None.
 
-        docs/running/failovers.md allows two exceptions to ordering. Both require that the stream itself held the two
+        docs/concepts/rare-limits.md allows two exceptions to ordering. Both require that the stream itself held the two
         events in this order.
         """
         if self._has_slipped_in(ahead, late):
