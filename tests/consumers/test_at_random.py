@@ -89,9 +89,11 @@ def delete_missing(client, events):
 
 def assert_effects(effects, model, expected):
     """Wait for as many rows as expected, and compare them."""
-    # After a timeout, the comparison shows what is missing.
+    total = sum(map(len, expected.values()))
+    # Only a stall ends the wait, since tiny buffers are slow. The comparison then shows what is missing.
     with contextlib.suppress(AssertionError):
-        wait_until(lambda: effects.count() >= sum(map(len, expected.values())))
+        while (count := effects.count()) < total:
+            wait_until(lambda count=count: effects.count() > count)
     rows = effects.all()
     for key, numbers in expected.items():
         applied = [number for channel, number in rows if channel == key]
