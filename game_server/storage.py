@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import msgspec
 from sqlalchemy import Connection, Engine, bindparam, insert, select, update
@@ -83,7 +84,7 @@ def _write_minigame(connection: Connection, result: MinigameFinished) -> int | N
     if connection.scalar(_FIND_MINIGAME, game):
         return None
     connection.execute(insert(MinigameRow), game | {"game": result.game, "finished_at": _datetime(result.at)})
-    standings = [game | msgspec.structs.asdict(each) for each in result.standings]
+    standings: list[dict[str, Any]] = [game | msgspec.structs.asdict(each) for each in result.standings]
     for standing in standings:
         standing["score"] = max(-_MAX_SCORE, min(standing["score"], _MAX_SCORE))
         standing["probability_change"] = standing.pop("change")

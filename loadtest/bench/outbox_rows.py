@@ -7,7 +7,7 @@ import secrets
 import uuid
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 import redis
 from sqlalchemy import Engine, select, text
@@ -47,8 +47,7 @@ def require_published_once(engine: Engine, tables: Tables, client: redis.Redis, 
     surplus: Counter[bytes] = Counter()
     for key in keys:
         start = b"-"
-        entries: Any
-        while entries := client.xrange(key, start, count=_ENTRIES_PER_READ):
+        while entries := cast(list[Any], client.xrange(key, start, count=_ENTRIES_PER_READ)):
             surplus.update(uuid.UUID(fields[b"id"].decode()).bytes for _, fields in entries)
             start = b"(" + entries[-1][0]
     with engine.connect() as connection:

@@ -14,7 +14,7 @@ import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 from urllib.parse import urlencode
 
 from starlette.exceptions import HTTPException
@@ -35,6 +35,7 @@ from zzol_relay.dead_letters.sql.error_causes import CauseSummary
 from zzol_relay.dead_letters.sql.error_groups import FIRST_KEYLESS_ID
 from zzol_relay.dead_letters.sql.failure_list import (
     MAX_REPLAYS,
+    Action,
     CauseFilter,
     DeadLetterFilter,
     ListCursor,
@@ -120,7 +121,7 @@ class Query:
 class _Choice:
     """The action that a form requests, and whether it applies to the selected rows or to all that match the filter."""
 
-    action: str
+    action: Action
     selected: bool
     ids: list[Any]
     query: Query
@@ -353,9 +354,10 @@ class ListPages:
         return dataclasses.replace(choice, ids=ids, exhausted=len(exhausted))
 
     async def _parse_choice(self, form: Form) -> _Choice:
-        action, _, scope = form.get("do").partition("-")
-        if action not in (self._retry_action, "discard") or scope not in ("selected", "matching", "found"):
+        name, _, scope = form.get("do").partition("-")
+        if name not in (self._retry_action, "discard") or scope not in ("selected", "matching", "found"):
             raise HTTPException(400, "This form asks for an unknown action.")
+        action = cast(Action, name)
         query = Query({name: form.get(name) for name in Query.NAMES})
         if scope == "found":
             return await self._choose_found(action, form.get("found"), query)
@@ -370,7 +372,7 @@ class ListPages:
             raise HTTPException(400, "One of the IDs is invalid.") from None
         return _Choice(action, scope == "selected", parsed, query)
 
-    async def _choose_found(self, action: str, found: str, query: Query) -> _Choice:
+    async def _choose_found(self, action: Action, found: str, query: Query) -> _Choice:
         """Select a payload search's results by the row IDs in the form, since a new search could find other rows."""
         numbers = _parse_numbers(found)
         movable = await self._site.fetch(self.letters.store.movable_among, numbers, action)
