@@ -142,7 +142,7 @@ async def test_operators_see_misfits(process, redis_client):
     await one.publish("auction:vase", "bid", 30.5)
     await until(finding)
     assert finding().level == "warning"
-    assert "'vase': Expected `int`, got `float` - at `$.price`" in finding().problem
+    assert "'vase' is: Expected `int`, got `float` - at `$.price`" in finding().problem
     await one.stop()
     redis_client.hset(SNAPSHOT, "state:vase", '{"price":30.5}')
     await process()
