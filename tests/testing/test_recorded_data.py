@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr
 from sqlalchemy.orm import Session
 
 from tests.typed.models import Joined, Left, Rolled
-from zzol_relay import Stream
+from zzol_relay import Event, Stream
 from zzol_relay.testing import recorded_events
 
 ID = uuid.UUID(int=7)
@@ -119,3 +119,15 @@ def test_a_key_may_be_given_as_in_python_or_as_in_json(record):
     events.one(data={7: 100})
     events.one(data={"7": 100})
     events.none(data={7: 50})
+
+
+def test_a_rolled_back_event_stays_uncommitted_when_a_retry_reuses_its_id(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, [Stream(name="room")], start=False)
+    with recorded_events(relay) as events, Session(sqlite_engine) as session:
+        relay.record(session, Event("room:A", "paid", "first try", event_id=ID))
+        session.rollback()
+        relay.record(session, Event("room:A", "paid", "retry", event_id=ID))
+        session.commit()
+    assert events.committed.one().data == "retry"
+    assert events.matching(type="paid").uncommitted.one().data == "first try"
+    assert repr(events).count("not committed") == 1

@@ -33,16 +33,19 @@ class RecordedEvents(list[Event]):
         super().__init__(events)
         self._committed = set(committed)
         self._stored: dict[tuple[str, str, int], StoredData] = {}
+        self._awaiting_commit: dict[uuid.UUID | None, tuple[Relay | None, Event]] = {}
+        self._rolled_back: dict[int, Event] = {}
+        """The uncommitted events whose event ID was recorded again, by ``id()``."""
 
     @property
     def committed(self) -> RecordedEvents:
         """The events whose Session or ``relay.begin`` block has committed, even inside a fixture's transaction."""
-        return self._filtered(lambda event: event.event_id in self._committed)
+        return self._filtered(self._is_committed)
 
     @property
     def uncommitted(self) -> RecordedEvents:
         """The events that were rolled back, or whose transaction is open."""
-        return self._filtered(lambda event: event.event_id not in self._committed)
+        return self._filtered(lambda event: not self._is_committed(event))
 
     @property
     def types(self) -> list[str]:
@@ -84,7 +87,16 @@ class RecordedEvents(list[Event]):
             event_types = process_of(relay).event_types
             for event, its_copy in zip(events, copies, strict=True):
                 self._stored[_key(its_copy)] = StoredData(event, its_copy.data, event_types, converter)
+        for event in copies:
+            its_relay, earlier = self._awaiting_commit.get(event.event_id, (None, None))
+            # An outbox accepts an event ID again only after a rollback.
+            if earlier is not None and its_relay is relay and event.event_id is not None:
+                self._rolled_back[id(earlier)] = earlier
+            self._awaiting_commit[event.event_id] = (relay, event)
         self += copies
+
+    def _is_committed(self, event: Event) -> bool:
+        return event.event_id in self._committed and id(event) not in self._rolled_back
 
     def _data_of(self, event: Event) -> StoredData:
         # There is no stored data for an event that the test appended to the list itself.
@@ -97,7 +109,9 @@ class RecordedEvents(list[Event]):
         )
 
     def _commit(self, events: Sequence[Event], outer: bool) -> None:
-        self._committed.update(event.event_id for event in events)
+        for event in events:
+            self._committed.add(event.event_id)
+            self._awaiting_commit.pop(event.event_id, None)
         # Events from record_at_commit() only receive their sequence numbers on commit.
         sequences = {event.event_id: event.sequence for event in events}
         for index in reversed(range(len(self))):
@@ -110,11 +124,12 @@ class RecordedEvents(list[Event]):
     def _filtered(self, wanted: Callable[[Event], object]) -> RecordedEvents:
         found = RecordedEvents([event for event in self if wanted(event)], self._committed)
         found._stored = self._stored
+        found._rolled_back = self._rolled_back
         return found
 
     def _line(self, event: Event) -> str:
         where = f"{event.channel} #{event.sequence}" if event.sequence is not None else event.channel
-        note = "" if event.event_id in self._committed else " (not committed)"
+        note = "" if self._is_committed(event) else " (not committed)"
         data = repr(self._data_of(event).shown)
         return f"  {event.type} [{where}] {data if len(data) <= 120 else data[:119] + '…'}{note}"
 
