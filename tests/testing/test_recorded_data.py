@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
 
+import orjson
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
 from sqlalchemy.orm import Session
@@ -131,3 +132,8 @@ def test_a_rolled_back_event_stays_uncommitted_when_a_retry_reuses_its_id(sqlite
     assert events.committed.one().data == "retry"
     assert events.matching(type="paid").uncommitted.one().data == "first try"
     assert repr(events).count("not committed") == 1
+
+
+def test_data_that_cannot_be_copied_is_captured(record):
+    events = record("chat:A", said={"board": orjson.Fragment(b"[1,2]")})
+    events.one(data={"board": [1, 2]})

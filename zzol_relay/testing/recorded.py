@@ -82,7 +82,7 @@ class RecordedEvents(list[Event]):
     def _add(self, events: Sequence[Event], relay: Relay | None = None, converter: JsonConverter | None = None) -> None:
         """Append copies of the events. The event types declared on ``relay`` determine which data is stored."""
         # Copy the data so that, as in the outbox, later mutations have no effect.
-        copies = [dataclasses.replace(event, data=copy.deepcopy(event.data)) for event in events]
+        copies = [dataclasses.replace(event, data=_copy_of(event.data)) for event in events]
         if relay is not None:
             event_types = process_of(relay).event_types
             for event, its_copy in zip(events, copies, strict=True):
@@ -165,6 +165,14 @@ def listening(relay: Relay, listener: RecordingListener) -> Iterator[None]:
         yield
     finally:
         listeners.remove(listener)
+
+
+def _copy_of(data: object) -> object:
+    """Deep-copy the data if possible. The outbox also accepts values that can't be copied, such as a JSON fragment."""
+    try:
+        return copy.deepcopy(data)
+    except TypeError:
+        return data
 
 
 def _key(event: Event) -> tuple[str, str, int]:
