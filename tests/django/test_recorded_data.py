@@ -4,7 +4,9 @@ from datetime import UTC, datetime
 from decimal import Decimal
 
 import pytest
+from django.conf import settings
 from django.db import transaction
+from django.test import override_settings
 from pydantic import BaseModel, ConfigDict
 
 from tests.support.databases import ON_ONE_DATABASE
@@ -43,3 +45,17 @@ def test_recorded_and_published_events():
         each.one(data={"at": NOON, "tip": Decimal("0.10")})
         each.none(data={"card": "4242"})
         each.none(data=Paid(amount=Decimal(2)))
+
+
+def test_events_are_captured_after_a_setting_has_replaced_the_relay():
+    def say(type_):
+        with transaction.atomic():
+            record("chat:A", type_)
+
+    with recorded_events() as events:
+        say("before")
+        with override_settings(ZZOL_RELAY=settings.ZZOL_RELAY):
+            say("during")
+        say("after")
+    say("outside")
+    assert events.committed.types == ["before", "during", "after"]

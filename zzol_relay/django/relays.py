@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -45,6 +46,9 @@ class _CachedRelay(NamedTuple):
 
 event_types = EventTypes()
 """The project's declared event types. Each relay adopts the types for its own streams."""
+
+relay_listeners: list[Callable[[str, Relay], None]] = []
+"""Callbacks registered by ``testing``. They are called with the database alias and each new relay."""
 
 _relays: dict[str, _CachedRelay] = {}
 _locks: dict[tuple[int, str], Any] = {}
@@ -153,6 +157,8 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
     _declare_types(relay)
     for stream in layer_streams():
         process_of(relay).adapter_streams.add_adapter(stream, LAYER_BACKEND)
+    for listener in tuple(relay_listeners):
+        listener(alias, relay)
     has_test_database = in_tests() and not is_real_database_in_tests(alias)
     cached = _relays[alias] = _CachedRelay(relay, config, connections.settings[alias]["NAME"], has_test_database)
     return cached

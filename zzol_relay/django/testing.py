@@ -9,12 +9,13 @@ from typing import Any
 
 from django.db import connections
 
+from zzol_relay.app import Relay
 from zzol_relay.base.events.event import Event
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.data import to_json_values
 from zzol_relay.django.events import publish_listeners
 from zzol_relay.django.private import is_from_test_case
-from zzol_relay.django.relays import get_relay
+from zzol_relay.django.relays import get_relay, relay_listeners
 from zzol_relay.django.transactions import commit_in_test
 from zzol_relay.outbox.recorder import RecordingListener
 from zzol_relay.testing.recorded import RecordedEvents, listening
@@ -43,12 +44,19 @@ def recorded_events(using: str | None = None) -> Iterator[ProjectEvents]:
             events.published._add([event], get_relay(alias), to_json_values)
             events.published._commit([event], outer=False)
 
-    with ExitStack() as stack:
+    def listen(alias: str, relay: Relay) -> None:
+        if alias in aliases:
+            listener = RecordingListener(partial(events._add_from, alias), events._commit)
+            listeners.enter_context(listening(relay, listener))
+
+    with ExitStack() as listeners, ExitStack() as stack:
         publish_listeners.append(published)
         stack.callback(publish_listeners.remove, published)
         for alias in aliases:
-            listener = RecordingListener(partial(events._add_from, alias), events._commit)
-            stack.enter_context(listening(get_relay(alias), listener))
+            listen(alias, get_relay(alias))
+        # override_settings() and flush replace the relays.
+        relay_listeners.append(listen)
+        stack.callback(relay_listeners.remove, listen)
         stack.callback(events._connections.clear)
         stack.callback(events._detect_commits)
         yield events
