@@ -5,7 +5,9 @@ import signal
 import socket
 import sys
 import threading
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -318,3 +320,21 @@ def test_a_database_replaces_an_interrupted_setup_and_spares_redis(tmp_path):
             assert client.get("key") is None
             assert (tmp_path / "data" / "ibdata1").exists()
             assert query(database.url, "SELECT 1") == [(1,)]
+
+
+def test_setting_up_the_data_does_not_count_toward_the_start_timeout(monkeypatch):
+    skipped = []
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + sum(skipped), sleep=time.sleep)
+    monkeypatch.setattr("zzol_relay.embedded.server.time", clock)
+    first_answers = [False]
+
+    class SlowToSetUp(RedisServer):
+        def _prepare(self):
+            skipped.append(self.start_timeout + 1)
+            return super()._prepare()
+
+        def _is_ready(self):
+            return first_answers.pop() if first_answers else super()._is_ready()
+
+    with SlowToSetUp() as server:
+        assert server.running

@@ -197,13 +197,14 @@ class Server(ABC):
         return argv
 
     def _launch(self) -> None:
-        deadline = time.monotonic() + self.start_timeout
         for attempt in range(5):
             if self._port_may_change and attempt:
                 self._port = free_port()
             if self._needs_port_check:
                 self._avoid_used_port()
             argv = self._prepare()
+            # Setting up a database's files has its own, longer timeout.
+            deadline = time.monotonic() + self.start_timeout
             with self.log.open("wb") as log:
                 try:
                     child = self._resources.child = self._run(argv, log)
