@@ -476,6 +476,23 @@ async def test_a_connection_of_your_own_enters_several_rooms(start, redis_client
     assert (refused.value.code, len(hub)) == (names.CLOSE_RESTART, 0)
 
 
+async def test_a_lagging_client_gets_the_last_message_of_its_session(start):
+    server, own = await start(), Collector()
+
+    async def receive():
+        return json.dumps({"op": "attach", "room": "A", "token": TOKENS.issue("ann", "A")})
+
+    async def play(session):
+        own.buffered = server.hub.limits.lag_bytes + 1
+        await server.relay.publish("room:A", "frame", 1, latest="frame")
+        await until(lambda: server.hub.clients[0].unsent > own.buffered)
+        session.send({"op": "result"})
+
+    own.receive = receive
+    await server.hub.serve(own, play)
+    assert ([each["op"] for each in own.got], own.closed) == (["attached", "event", "result"], names.CLOSE_ENDED)
+
+
 HIDDEN = {"room": Rules(per_user="hands")}
 DEALT = {"turn": 3, "hands": {"ann": [7], "bob": [2]}}
 FOR_BOB = {"turn": 3, "hands": {"bob": [2]}}

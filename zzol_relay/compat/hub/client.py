@@ -104,6 +104,12 @@ class AttachClient(Client):
         self.flush()
         return not self.closed
 
+    def flush_all(self) -> None:
+        """Write the queued messages and a lagging client's backlog, which closing the connection would discard."""
+        self.flush()
+        if self._backlog is not None:
+            self._release_backlog(self._backlog)
+
 
 class AttachMember(Member):
     def __init__(self, client: AttachClient, channel: str, on_end: Callable[[Member], None], rules: Rules) -> None:

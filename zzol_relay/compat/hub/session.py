@@ -59,7 +59,7 @@ class Session:
         self._send_error(code, message, ref)
 
     def close(self, code: int = codes.CLOSE_ENDED, reason: str = "") -> None:
-        self._client.flush()
+        self._client.flush_all()
         self.connection.close(code, reason)
 
     def __aiter__(self) -> Self:
