@@ -12,13 +12,14 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from zzol_relay.base.errors import ConfigurationError, RejectedError, RetryLater
+from zzol_relay.base.events.data import decode_data
 from zzol_relay.base.events.event import Event
-from zzol_relay.base.reporting.error_report import report_error
+from zzol_relay.base.reporting.error_report import redact_data, report_error
 from zzol_relay.base.untraced import in_untraced_block
 from zzol_relay.version import __version__
 
@@ -120,10 +121,23 @@ def handler_span(consumer: str, event: Event) -> Iterator[None]:
             raise
         except Exception as error:
             span.set_attribute("error.type", type(error).__qualname__)
-            span.set_status(trace.StatusCode.ERROR, report_error(error, event.data).text)
+            span.set_status(trace.StatusCode.ERROR, _error_text(error, event))
             raise
         finally:
             _handled_parent.reset(token)
+
+
+def _error_text(error: Exception, event: Event) -> str:
+    """Describe the error, redacting the data both as it was sent and as an upcast or the handler has changed it."""
+    sent = None
+    with suppress(ValueError):
+        sent = decode_data(getattr(event, "raw_data", b""))
+    text = report_error(error, sent).text
+    # The changed data may no longer be JSON. An exception here would replace the handler's.
+    with suppress(TypeError, ValueError):
+        if event.data != sent:
+            text = redact_data(event.data, text)
+    return text
 
 
 def _api() -> Any:
