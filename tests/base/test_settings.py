@@ -111,6 +111,12 @@ def test_repr_shows_no_password():
     assert "mysql://u:***@db/x" in repr(settings)
 
 
+def test_rich_tracebacks_show_no_secret():
+    settings = Settings.load({}, redis_url="redis://:s3cret@r", token_key="s3cret" * 6)
+    shown = dict(settings.__rich_repr__())
+    assert (shown["redis_url"], shown["token_key"], shown["mode"]) == ("redis://:***@r", "***", "hybrid")
+
+
 @pytest.mark.parametrize(
     ("url", "masked"),
     [

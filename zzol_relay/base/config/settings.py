@@ -437,12 +437,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return functools.partial(type(self), **given), ()
 
     def __repr__(self) -> str:
+        return f"Settings({', '.join(f'{name}={value!r}' for name, value in self.__rich_repr__())})"
+
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        # Rich prefers this method to __repr__, and msgspec's version would reveal the secrets in its tracebacks.
         shown = {name: getattr(self, name) for name in self.__struct_fields__}
         shown["database_url"] = mask_value(self.database_url)
         shown["redis_url"] = mask_value(self.redis_url)
         shown["token_jwks_url"] = mask_value(self.token_jwks_url)
         shown |= {name: "***" for name in SECRETS if shown[name]}
-        return f"Settings({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+        return list(shown.items())
 
     @classmethod
     def load(cls, environ: Mapping[str, str] | None = None, /, **arguments: Any) -> Settings:
