@@ -100,6 +100,12 @@ def test_values_at_the_limit_are_accepted(arguments):
     assert {name: getattr(settings, name) for name in arguments} == arguments
 
 
+@pytest.mark.parametrize("retention", [float("inf"), "inf"])
+def test_an_infinite_stream_retention_keeps_events_forever(retention):
+    stream = Stream(name="room", retention=retention)
+    assert (stream.trim_ms, stream.retention) == (0, 0)
+
+
 def test_settings_cannot_be_changed():
     with pytest.raises(AttributeError):
         Settings.load({}).mode = "polling"  # type: ignore[misc]

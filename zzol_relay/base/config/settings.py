@@ -7,6 +7,7 @@ with ``_FILE`` names a file that holds the value (``ZZOL_DATABASE_URL_FILE``).
 from __future__ import annotations
 
 import functools
+import math
 import os
 import re
 import reprlib
@@ -146,6 +147,9 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
             is_seconds = isinstance(value, float) and isinstance(given, int | float)
             if not is_seconds:
                 msgspec.structs.force_setattr(self, name, value)
+        if self.retention == math.inf:
+            # Redis and the database store whole milliseconds, with 0 for forever.
+            msgspec.structs.force_setattr(self, "retention", 0.0)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Omit sentinel defaults. Unpickling would create new objects, which would look like explicit values.
