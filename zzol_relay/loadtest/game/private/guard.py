@@ -39,6 +39,7 @@ class Guard:
         """Start and verify the command. Only a command with a database ``user`` of its own can be the backend."""
         earlier = {(each.name, each.started_at) for each in self._backlog.instances()}
         may_be_backend = not command.is_web_server and not answers_as_backend(self._backend_port)
+        command.start_timeout = max(command.start_timeout, self._seconds)
         command.start()
         deadline = time.monotonic() + self._seconds
         earlier_logins: int | None = None
