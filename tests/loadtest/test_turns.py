@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
@@ -113,3 +113,15 @@ async def test_a_refusal_does_not_hide_a_bug_in_another_task():
 async def test_a_refusal_explains_a_timeout_in_another_task_but_not_an_internal_error(second, broken):
     shared = await play_one_turn(Mock(side_effect=ExceptionGroup("", [RefusedError("a rule", 409), second])))
     assert [turn.broken for turn in shared.turns] == [broken]
+
+
+async def test_inputs_that_all_time_out_are_not_reported_as_unsent():
+    async def play(player):
+        player._device.connection = Mock(rpc=lambda method, data: asyncio.Future(), close=AsyncMock())
+        async with asyncio.timeout(0):
+            await player.rpc("roll")
+
+    result = GameResult(plan_with(), "here")
+    assert result.untested == "the players sent nothing"
+    result.add(0, (await play_one_turn(play)).meter)
+    assert result.untested == "the game answered no inputs (1 timed out)"

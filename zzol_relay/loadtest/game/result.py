@@ -157,10 +157,10 @@ class GameResult(Result):
     @property
     def untested(self) -> str:
         counts = self.total.counts
-        if not counts["sent"] and not counts["sends"]:
-            return "the players sent nothing"
         if counts["timed out"] and not counts["sent"]:
             return f"the game answered no inputs ({counts['timed out']:,} timed out)"
+        if not counts["sent"] and not counts["sends"]:
+            return "the players sent nothing"
         if counts["sent"] and not counts["acknowledged"]:
             return f"the game accepted no inputs ({counts['sent']:,} sent)"
         # Search in reverse, because a named step is more informative than the "play" step that contains it.
