@@ -66,7 +66,7 @@ def test_status_says_how_to_find_the_transaction(engine, vanished, start_consume
     def findings():
         return {finding.name: finding for finding in relay.diagnose()}
 
-    wait_until(lambda: "wait: 2 (orders:A, orders:B)" in str(findings().get("held:billing")))
+    wait_until(lambda: "in 2 channels (orders:A, orders:B)" in str(findings().get("held:billing")))
     assert "failing:billing" not in findings()
     query = findings()["held:billing"].advice.split("'")[1]
     assert vanished.execute(text("SELECT CONNECTION_ID()")).scalar_one() in column(engine, query)
