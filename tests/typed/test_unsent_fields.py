@@ -12,6 +12,20 @@ from tests.support.typed_rows import Masked, Starred, Table, sent
 MASKED = {"email": "h***"}
 
 
+class PrivacyRow(Table, table=True):
+    is_shy: bool = sqlmodel.Field(True, primary_key=True)
+
+
+class ProfileOwnerRow(Table, table=True):
+    email: str = sqlmodel.Field(SECRET, primary_key=True)
+    is_shy: bool | None = sqlmodel.Field(None, foreign_key="privacyrow.is_shy")
+    privacy: PrivacyRow = sqlmodel.Relationship()
+
+    @property
+    def is_hidden(self):
+        return True
+
+
 class AccountRow(Table, table=True):
     email: str = sqlmodel.Field(SECRET, primary_key=True)
     note: str | None = sqlmodel.Field(None, exclude=True)
@@ -85,3 +99,20 @@ def test_an_excluded_column_chooses_the_member_of_a_union(note, email, is_public
     model = create_model("Outer", to=public | private if is_public_first else private | public)
     account = AccountRow(note=note, email=SECRET if note == "private" else email)
     assert sent(model, row(to=account)) == {"to": {"email": email}}
+
+
+@pytest.mark.parametrize(
+    ("name", "columns", "warns"),
+    [
+        ("privacy", {"privacy": PrivacyRow()}, True),
+        ("privacy", {}, True),
+        ("is_hidden", {}, True),
+        ("is_shy", {}, False),
+        ("metadata", {}, False),
+        ("absent", {}, False),
+    ],
+)
+def test_an_excluded_field_that_cannot_be_read_from_the_row_is_reported(name, columns, warns, caplog):
+    model = create_model("Shown", email=Masked, **{name: (Any, Field(None, exclude=True))})
+    assert sent(model, ProfileOwnerRow(**columns)) == MASKED
+    assert bool(warnings_with("unmasked", caplog)) == warns

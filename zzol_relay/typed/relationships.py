@@ -13,6 +13,7 @@ from zzol_relay.base.events.data import encode_data, key_as_text
 from zzol_relay.base.events.pydantic_models import dump_model, is_model
 from zzol_relay.typed.objects import COLLECTIONS, forms_of, is_mapped
 from zzol_relay.typed.pruning import Key
+from zzol_relay.typed.row_input import unread_excluded
 from zzol_relay.typed.rows import Node, children, joined, replace_rows, resolved, shape_at, split
 from zzol_relay.typed.shapes import Choice, Entries, Items, Record, Shape
 
@@ -41,6 +42,8 @@ class Relationships:
         """The fields that were filled from related rows."""
         self.not_loaded: set[Key] = set()
         self.without_class: set[Key] = set()
+        self.unread: set[Key] = set()
+        """The excluded fields that keep their defaults, although the row has them. A mask may depend on them."""
 
     def added_to(self, shape: Shape | None, data: object, text: bytes) -> bytes:
         """Return ``text`` with the relationships added. Raise ``UnsendableError`` if they can't be sent."""
@@ -52,6 +55,7 @@ class Relationships:
             raise UnsendableError(f"the relationships of {record.cls.__name__} have a cycle")
         self._ancestors.add(visit)
         parts = split(row.text)
+        self.unread.update((record.cls.__name__, name) for name in unread_excluded(record, row.value, parts))
         for key, child in children(row, parts):
             parts[key] = replace_rows(child, self._row)
         if is_mapped(row.value):

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import copy
 import enum
+import functools
+import inspect
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from zzol_relay.base.events.data import decode_data
@@ -166,6 +168,23 @@ class RowInput:
         fields.update(self.plain(getattr(value, "model_extra", None) or {}))
         fields.excluded = record.excluded
         return fields
+
+
+def unread_excluded(record: Record, row: Any, written_keys: Collection[str]) -> Iterator[str]:
+    """Yield the excluded fields that the row has, but that validators don't get because they aren't loaded columns."""
+    if not record.excluded:
+        return
+    attributes = _attributes_of(row)
+    excluded = {slot.name for key, slot in record.slots.items() if key in record.excluded}
+    written = {record.slots[key].name for key in written_keys if key in record.slots}
+    for name in excluded.difference(written, written_keys):
+        if name in attributes:
+            is_unread = not _is_column_value(attributes[name])
+        else:
+            member = inspect.getattr_static(type(row), name, None)
+            is_unread = inspect.isdatadescriptor(member) or isinstance(member, functools.cached_property)
+        if is_unread:
+            yield name
 
 
 def _without_refused(cls: type, values: dict[str, Any], optional: list[str], accepts: Accepts) -> dict[str, Any]:

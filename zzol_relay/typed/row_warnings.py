@@ -34,6 +34,14 @@ def without_class(fields: LogFields) -> None:
     )
 
 
+def unread(fields: LogFields) -> None:
+    _log.warning(
+        "a row may be sent unmasked, because an excluded field is not a loaded column, so validators and serializers"
+        " get its default. Pass Model.model_validate(row, from_attributes=True) as the data",
+        extra=fields,
+    )
+
+
 def unmasked(fields: LogFields) -> None:
     _log.warning(
         "a field is sent unmasked, with the row's original value, because handlers validate the event again and the"

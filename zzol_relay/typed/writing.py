@@ -141,6 +141,7 @@ class TypeWriter:
             self._warn_of_fields(row_warnings.left_out, related.followed, reason=reason)
         self._warn_of_fields(row_warnings.not_loaded, related.not_loaded)
         self._warn_of_fields(row_warnings.without_class, related.without_class)
+        self._warn_of_fields(row_warnings.unread, related.unread)
         result, conversion = converted or self._convert(data, text, self._data_type.read(text))
         self._warn_of_fields(row_warnings.unmasked, conversion.unmasked)
         self._warn_of_fields(row_warnings.validated_twice, conversion.validated_twice)
