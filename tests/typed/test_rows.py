@@ -27,7 +27,15 @@ from pydantic import (
     model_serializer,
     model_validator,
 )
-from sqlalchemy.orm import Session, selectinload
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    MappedAsDataclass,
+    Session,
+    make_transient_to_detached,
+    mapped_column,
+    selectinload,
+)
 
 from tests.support.outbox import column
 from tests.support.private_fields import SECRET, row, sender, warnings, warnings_with
@@ -466,3 +474,24 @@ def test_the_size_limit_is_that_of_the_relay(plain, count, sqlite_engine):
         plain.record(session, "room:A", "joined", data)
     (payload,) = column(sqlite_engine, "SELECT payload FROM zzol_outbox_event")
     assert len(json.loads(payload).get("players", [])) == count
+
+
+def test_an_expired_column_of_a_dataclass_row_is_reported(caplog):
+    class Base(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Team(Base):
+        __tablename__ = "team"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        score: Mapped[int]
+
+    model = create_model("Scored", id=int, score=(int, 0))
+    team = Team(id=1, score=5)
+    with Session() as session:
+        make_transient_to_detached(team)
+        session.add(team)
+        assert sent(model, team) == {"id": 1, "score": 5}
+        assert not warnings(caplog)
+        session.expire(team, ["score"])
+        assert sent(model, team) == {"id": 1}
+    assert warnings_with("session.refresh()", caplog)

@@ -41,6 +41,7 @@ class Relationships:
         self.columns: set[Key] = set()
         """The fields that were filled from related rows."""
         self.not_loaded: set[Key] = set()
+        self.columns_not_loaded: set[Key] = set()
         self.without_class: set[Key] = set()
         self.unread: set[Key] = set()
         """The excluded fields that keep their defaults, although the row has them. A mask may depend on them."""
@@ -59,6 +60,7 @@ class Relationships:
         for key, child in children(row, parts):
             parts[key] = replace_rows(child, self._row)
         if is_mapped(row.value):
+            self.columns_not_loaded.update(_columns_not_loaded(record, row.value))
             parts |= self._relationships(record, row.value, parts)
         self._ancestors.remove(visit)
         return joined(parts)
@@ -110,6 +112,16 @@ class Relationships:
         if self._rows_left < 0:
             raise UnsendableError("the related rows do not fit into max_payload_bytes")
         return self._row(record, Node(record, row, text))
+
+
+def _columns_not_loaded(record: Record, row: Any) -> list[Key]:
+    """Return the declared columns that a dataclass row has no value for. Encoding rejects such a SQLModel row."""
+    if is_model(row):
+        return []
+    attributes = vars(row)
+    columns = attributes["_sa_instance_state"].mapper.column_attrs
+    names = {record.slots[key].name for key in record.allowed_keys - record.computed}
+    return [(record.cls.__name__, name) for name in names if name not in attributes and name in columns]
 
 
 def _inner_shape(shape: Shape, kind: type[Items | Entries], key: str | int) -> Shape:

@@ -26,6 +26,14 @@ def not_loaded(fields: LogFields) -> None:
     )
 
 
+def column_not_loaded(fields: LogFields) -> None:
+    _log.warning(
+        "a declared column is not loaded, so it was left out of an event, and handlers get the field's default. The"
+        " relay runs no query: call session.flush() and session.refresh() first",
+        extra=fields,
+    )
+
+
 def without_class(fields: LogFields) -> None:
     _log.warning(
         "a relationship was left out of an event, because its field would take every column. Give the field a model,"

@@ -140,6 +140,7 @@ class TypeWriter:
             reason = str(error) if isinstance(error, UnsendableError | PayloadTooLargeError) else type(error).__name__
             self._warn_of_fields(row_warnings.left_out, related.followed, reason=reason)
         self._warn_of_fields(row_warnings.not_loaded, related.not_loaded)
+        self._warn_of_fields(row_warnings.column_not_loaded, related.columns_not_loaded)
         self._warn_of_fields(row_warnings.without_class, related.without_class)
         self._warn_of_fields(row_warnings.unread, related.unread)
         result, conversion = converted or self._convert(data, text, self._data_type.read(text))
