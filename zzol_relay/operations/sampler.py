@@ -91,7 +91,7 @@ class Sampler:
         with self._lock:
             began = time.monotonic()
             database, database_error = self._try(self._database)
-            overview, instances = database or (None, ())
+            overview, instances, instances_read_at = database or (None, (), began)
             redis_result, redis_error = self._try(self._redis, timeouts=1 + len(self._keys) // _SHARDS_PER_TIMEOUT)
             redis, unattended = redis_result or (None, {})
             neighbours_error = None
@@ -108,7 +108,7 @@ class Sampler:
                     conflicts, neighbours_error = self._try(self._query_conflicts)
             now = time.monotonic()
             if overview is not None:
-                self._trends.feed(now, instances)
+                self._trends.feed(instances_read_at, instances)
                 if now > self._hour_due:
                     self._refresh_hour(overview, instances)
             hour, hour_read = self._hour or (LastHour(), now)
@@ -174,10 +174,12 @@ class Sampler:
         except Exception as error:
             _log.warning("the dashboard could not read the last hour", extra={"error": format_error(error)})
 
-    def _read_database(self) -> tuple[Overview, list[Instance]]:
+    def _read_database(self) -> tuple[Overview, list[Instance], float]:
+        """Return the overview, the processes, and the monotonic time at which their heartbeat ages were measured."""
         parts = self._operator.parts
         overview = parts.overview.overview()
         instances = parts.instances()
+        instances_read_at = time.monotonic()
         self._stored = parts.stored_settings()
         self._pauses = tuple(parts.pauses.list())
         running = [each for each in instances if not each.is_silent(self._operator.settings.heartbeat_interval)]
@@ -193,7 +195,7 @@ class Sampler:
             self._keeps = parts.keeps()
             self._failing_calls = parts.failing_calls()
             self._refresh_at = time.monotonic() + _SLOW_REFRESH_SECONDS
-        return overview, instances
+        return overview, instances, instances_read_at
 
     def _read_redis(self) -> tuple[RedisState, dict[str, float]]:
         inspector = self._operator.parts.redis
