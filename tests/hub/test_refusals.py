@@ -247,3 +247,14 @@ async def test_the_official_client_gets_in_after_these_refusals(serve, site):
     finally:
         await client.disconnect()
     assert [reason for reason in served.refused() if reason != "internal"] == ["expired", "token_expired"]
+
+
+@pytest.mark.parametrize("adapter", ["websockets", "asgi"])
+async def test_a_long_reason_is_cut_to_fit_the_close_frame(serve, identify_with, adapter):
+    async def identify(client):
+        raise TokenError("é" * 100)
+
+    identify_with(identify)
+    peer = await (await serve(adapter)).open()
+    assert refusal(await asyncio.wait_for(peer.ask("connect"), MAX_WAIT)) == CloseCode.INVALID_TOKEN
+    assert peer.websocket.close_reason == "é" * 61

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from zzol_relay.base.errors import BrokerError, InvalidEventError, PayloadTooLargeError, PublishUncertainError
 from zzol_relay.hub.auth.tokens import LEEWAY, TokenError, TokenExpiredError
-from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnavailableError, try_again
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnavailableError, shortened_reason, try_again
 
 INPUTS = ("publish", "rpc", "send")
 """The commands that have side effects."""
@@ -52,7 +52,7 @@ def answer_to(command: str, error: BaseException, *, may_have_acted: bool) -> Re
             # Unless the error is temporary, clients abandon a refresh instead of fetching a new token.
             return RefusedError("token expired", ErrorCode.TOKEN_EXPIRED, temporary=not may_have_acted)
         case TokenError() if command in ("connect", "refresh"):
-            return Closing(CloseCode.INVALID_TOKEN, str(error))
+            return Closing(CloseCode.INVALID_TOKEN, shortened_reason(str(error)))
         case TokenError():
             return RefusedError(f"permission denied: {error}")
         case PublishUncertainError() if command in INPUTS:

@@ -133,6 +133,11 @@ def check_close_code(code: int, reason: str) -> None:
         raise ValueError(f"the reason for closing a connection may have {_MAX_REASON} bytes at most")
 
 
+def shortened_reason(reason: str) -> str:
+    """Return as much of ``reason`` as fits into a WebSocket close frame."""
+    return reason.encode(errors="replace")[:_MAX_REASON].decode(errors="ignore")
+
+
 def name_of(kind: type[IntEnum], code: int) -> str:
     """Return the metric label for a code."""
     return next((known.name.lower() for known in kind if known == code), "application")
