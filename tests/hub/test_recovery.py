@@ -9,7 +9,7 @@ import pytest
 from tests.support.hub import ELSEWHERE, NEIGHBOUR, add, key
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError
-from zzol_relay.hub import Limits, NotRecoverableError
+from zzol_relay.hub import Forward, Limits, NotRecoverableError
 from zzol_relay.hub.rooms.positions import entry_id_of, offset_of
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import BufferUsage, ReplayBuffer
@@ -290,6 +290,26 @@ async def test_the_application_finds_what_it_has_just_published_in_the_history(s
     for count in range(3):
         assert len((await hub.history("room:A", -1))["publications"]) == count
         add(redis_client, "A", count)
+
+
+async def test_a_client_finds_its_own_publication_in_the_history_of_each_channel(serve, monkeypatch):
+    caught_up = []
+    catch_up = HubShard.catch_up
+
+    async def spy(shard):
+        caught_up.append(shard.key)
+        await catch_up(shard)
+
+    rooms = ["A", ELSEWHERE]
+    peer = await (await serve(publish=Forward())).peer(*rooms)
+    for room in rooms:
+        await peer.ask("publish", channel=f"room:{room}", data=room)
+    monkeypatch.setattr(HubShard, "catch_up", spy)
+    for room in rooms * 2:
+        history = await peer.ask("history", channel=f"room:{room}", limit=1)
+        assert [each["data"] for each in history["publications"]] == [room]
+    # The hub usually reads an entry in time anyway, so check that it has made sure, and only once.
+    assert caught_up == [key(room) for room in rooms]
 
 
 async def test_a_shard_is_read_only_while_it_has_rooms(serve, redis_client):

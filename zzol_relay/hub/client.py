@@ -82,7 +82,7 @@ class Client:
         # The close code and reason to use when handshake_timeout expires. None while a connect command is running.
         self.handshake_timeout_closing: Closing | None = HANDSHAKE_TIMED_OUT
         self.closed_with: int | None = None
-        # Whether the client has published since its last history request.
+        # Whether the client has published since its last history request. This covers channels that it isn't in.
         self.has_published = False
         # Set once the server decides to close the connection, even if the client has already left. Any remaining
         # messages from the client are ignored.
@@ -451,6 +451,8 @@ class Member:
         self.joined_at = math.inf
         # The offset from which the client resumes an earlier subscription; infinite for a new one.
         self.resume_offset = math.inf
+        # Whether the member has published since its last history request in this channel.
+        self.has_published = False
         self._state = StateOrigin.OWN
         self.ended = False
         self._on_end = on_end

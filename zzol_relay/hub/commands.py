@@ -244,8 +244,9 @@ class Commands:
         if member.rules.history == 0:
             raise RefusedError("this stream has no history", ErrorCode.NOT_AVAILABLE)
         async with self._rooms.visit(member.channel) as room:
-            if client.has_published and room.keeps_direct_events:
+            if (member.has_published or client.has_published) and room.keeps_direct_events:
                 # Catch up first: the client expects to see its own publication, which the hub may not have read yet.
+                member.has_published = False
                 client.has_published = False
                 with suppress(BrokerError):
                     await room.reach_end()
@@ -298,6 +299,7 @@ class Commands:
             raise RefusedError("permission denied")
         if member.rules.per_user is not None:
             per_user.check_input(request.data, member.rules.per_user)
+        member.has_published = True
         client.has_published = True
         return member
 
