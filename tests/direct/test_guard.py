@@ -167,6 +167,14 @@ async def test_names_and_ids_are_checked(redis_server):
                 made.guard(name, event_id)
 
 
+async def test_a_missing_id_is_reported(redis_server, caplog):
+    async with guards(redis_server.url) as (made, _):
+        assert await is_first(made.guard("email", ID))
+        assert "no event ID" not in caplog.text
+        assert await is_first(made.guard("email", None))
+        assert "no event ID" in caplog.text
+
+
 CHILD = """
 import asyncio, sys, uuid
 from zzol_relay import Settings

@@ -82,6 +82,11 @@ class Guards:
         """Return a context manager that takes the lock and yields True, or yields False if the effect already ran."""
         validate_name("guard", name)
         text = str(event_id)
+        if text == "None":
+            _log.warning(
+                "a guard has no event ID, so it treats all such calls as one event and skips the later ones",
+                extra={"guard": name},
+            )
         validate_text("event_id", text)
         if "}" in text:
             raise InvalidEventError("event_id", f"{text!r} contains '}}', which a Redis Cluster would misread")
