@@ -3,6 +3,7 @@
 import os
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -17,7 +18,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.pool import NullPool
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.waiting import wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay.base.errors import EmbeddedServiceError
 from zzol_relay.embedded import DatabaseServer, RedisServer, free_port, sqlite_url, start_database
 from zzol_relay.embedded.redis import find_redis
@@ -212,6 +213,24 @@ def test_start_database_describes_its_choice(tmp_path):
         assert database.description.startswith("MariaDB 1")
         assert query(database.url, "SELECT 1") == [(1,)]
     assert not database.server.running
+
+
+FORKS = """
+import os, sys
+from zzol_relay.embedded import start_database
+database = start_database("sqlite")
+directory = os.path.dirname(database.url.removeprefix("sqlite:///"))
+if os.fork() == 0:
+    sys.exit()
+os.wait()
+assert os.path.exists(directory)
+database.stop()
+assert not os.path.exists(directory)
+"""
+
+
+def test_a_forked_child_leaves_the_temporary_database_to_its_parent():
+    subprocess.run([sys.executable, "-c", FORKS], check=True, timeout=MAX_WAIT)
 
 
 OWNER = """

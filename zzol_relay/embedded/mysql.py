@@ -309,7 +309,8 @@ class StartedDatabase:
 
     def __post_init__(self, temporary_directory: str | None) -> None:
         # Use a finalizer so that the directory is deleted at exit even if stop() is never called.
-        self._delete = temporary_directory and weakref.finalize(self, shutil.rmtree, temporary_directory, True)
+        owner = os.getpid()
+        self._delete = temporary_directory and weakref.finalize(self, _delete_if_owner, temporary_directory, owner)
 
     def stop(self) -> None:
         """Stop the server and delete temporary files. Safe to call twice."""
@@ -323,6 +324,12 @@ class StartedDatabase:
 
     def __exit__(self, *exc_info: object) -> None:
         self.stop()
+
+
+def _delete_if_owner(directory: str, owner: int) -> None:
+    # A forked child inherits the finalizer, but the directory belongs to its parent.
+    if owner == os.getpid():
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def start_database(
