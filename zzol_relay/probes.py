@@ -101,7 +101,9 @@ class ProbeServer:
         _log.info("serving the probes", extra={"host": host, "port": self.port})
 
     def stop(self) -> None:
-        self._server.shutdown()
+        # A forked child doesn't inherit the thread, so shutdown() would wait for it forever.
+        if self._thread.is_alive():
+            self._server.shutdown()
         self._server.server_close()
         self._thread.join()
 

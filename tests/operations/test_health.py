@@ -2,6 +2,8 @@
 
 import itertools
 import signal
+import subprocess
+import sys
 import threading
 
 import orjson
@@ -14,7 +16,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.facts import circuit_opened
 from tests.support.outbox import execute, record
 from tests.support.timeouts import SHORT
-from tests.support.waiting import wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from tests.support.web import request
 from zzol_relay import ConfigurationError, Health, Relay, Stream, migrate
 from zzol_relay.base.background.liveness import LivenessTracker
@@ -254,6 +256,27 @@ def test_probes_over_http(sqlite_engine, make_relay, facts, monkeypatch):
         assert request(server.port, "/ready", "GET")[0] == 503
     with pytest.raises(OSError, match="refused"):
         request(server.port, "/live", "GET")
+
+
+FORKS = """
+import os, signal, urllib.request
+from wsgiref.simple_server import demo_app
+from zzol_relay.probes import ProbeServer
+with ProbeServer(demo_app, "127.0.0.1", 0) as server:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    opener.open(f"http://127.0.0.1:{server.port}/").close()
+    if os.fork() == 0:
+        signal.alarm(10)
+        server.stop()
+        os._exit(0)
+    assert os.wait()[1] == 0
+    opener.open(f"http://127.0.0.1:{server.port}/").close()
+"""
+
+
+@pytest.mark.extended
+def test_a_forked_child_can_stop_its_copy_of_the_probe_server():
+    subprocess.run([sys.executable, "-c", FORKS], check=True, timeout=MAX_WAIT)
 
 
 @pytest.mark.extended
