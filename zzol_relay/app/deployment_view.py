@@ -33,10 +33,9 @@ from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.redis.keys import logical_stream
+from zzol_relay.base.redis.keys import logical_stream, prefix_of
 from zzol_relay.base.reporting.masking import mask_value
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
-from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.failover.own_databases import OwnDatabases
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.sql.store import DatabaseState

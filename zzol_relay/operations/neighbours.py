@@ -20,9 +20,8 @@ from zzol_relay.base.deployment.redis.deployments import Deployment, announce, r
 from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.redis.keys import logical_stream
+from zzol_relay.base.redis.keys import logical_stream, prefix_of
 from zzol_relay.operations.sql.procedure_keys import read_procedure_keys
-from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.partners import RUNNING_TIMEOUT_SECONDS
 
 _log = get_logger("zzol_relay.health")

@@ -19,6 +19,7 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.effective_settings.rules import Values
 from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.redis.keys import prefix_of
 from zzol_relay.operations.disagreements import settings_among
 from zzol_relay.operations.foreign_shards import ForeignShards
 from zzol_relay.operations.last_hour import LastHour, last_hour
@@ -29,7 +30,6 @@ from zzol_relay.operations.sample import PublishStats, Sample
 from zzol_relay.operations.sql.procedure_calls import FailingCalls
 from zzol_relay.operations.sql.statistics import CAP, Overview
 from zzol_relay.operations.trends import Trends, quantile
-from zzol_relay.recovery.failover.other_prefixes import prefix_of
 
 T = TypeVar("T")
 

@@ -16,6 +16,7 @@ from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.keys import prefix_of
 from zzol_relay.base.telemetry import LoopSucceeded
 from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.outbox.ordering import OutgoingEvent
@@ -26,7 +27,7 @@ from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.detector import SetbackDetector
 from zzol_relay.recovery.failover.fallback_counter import FallbackCounter
 from zzol_relay.recovery.failover.false_duplicates import false_duplicates
-from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes, prefix_of
+from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes
 from zzol_relay.recovery.failover.own_databases import OwnDatabases
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.refusals import Refusals

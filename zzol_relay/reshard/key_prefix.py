@@ -15,8 +15,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.errors import ReshardError
 from zzol_relay.base.events.entry_ids import entry_order
-from zzol_relay.base.redis.keys import logical_stream
-from zzol_relay.recovery.failover.other_prefixes import prefix_of
+from zzol_relay.base.redis.keys import logical_stream, prefix_of
 from zzol_relay.recovery.losses.shard_state import later
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.reshard.redis.shards import ShardView

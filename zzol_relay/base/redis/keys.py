@@ -77,6 +77,10 @@ def stream_keys(prefix: str, stream: str, shards: int) -> tuple[str, ...]:
     return tuple(stream_key(prefix, stream, shard) for shard in range(shards))
 
 
+def prefix_of(stream_key: str) -> str:
+    return stream_key.partition(":{")[0]
+
+
 def logical_stream(key: str) -> str:
     """Return the stream name in a shard key. Raises ``ValueError`` if ``key`` isn't a shard key."""
     match = _STREAM_KEY.match(key)

@@ -18,9 +18,8 @@ from zzol_relay.base.database.row_status import SETTLED
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
-from zzol_relay.base.redis.keys import logical_stream, stream_keys
+from zzol_relay.base.redis.keys import logical_stream, prefix_of, stream_keys
 from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Cutoffs, Sweep
-from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 from zzol_relay.recovery.losses.sql.verification import CheckProgress, VerificationStore
 

@@ -17,10 +17,9 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.redis.keys import logical_stream, stream_keys
+from zzol_relay.base.redis.keys import logical_stream, prefix_of, stream_keys
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.recovery.bookmarks import Bookmarks
-from zzol_relay.recovery.failover.other_prefixes import prefix_of
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.refusals import Refusals

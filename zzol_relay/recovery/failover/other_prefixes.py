@@ -13,15 +13,12 @@ from contextlib import suppress
 
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.keys import prefix_of
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.timeline import ABSENCE_MS, Identity, classify_databases
 
 _CACHE_TTL_SECONDS = 5.0
 """How long a prefix's idle time is cached."""
-
-
-def prefix_of(stream_key: str) -> str:
-    return stream_key.partition(":{")[0]
 
 
 class OtherPrefixes:
